@@ -25,6 +25,7 @@ MATCH ?=
 # Only the command line sets these, so that no variable of the environment leaves tests out.
 SLOW := slow or long
 AREA :=
+NAME :=
 FAILURES :=
 PYTHONS ?= 3.11 3.12 3.13 3.14
 # Each file records that the packages of one lock file are installed.
@@ -38,7 +39,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench bench-runtime bench-runtime-soak bench-quota bench-rate bench-soak bench-event-time bench-workflows bench-serverless bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard bench-foreign-topics screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -102,56 +103,28 @@ types: $(TEST_STAMP) ## Check types
 imports: $(TEST_STAMP) ## Check the import layers
 	$(BIN)/lint-imports
 
-bench: $(STAMP) ## Measure; the last line is one JSON object
-	$(BIN)/python -m bench
+# The benchmarks by NAME: a module with its options. docs/benchmarks.md says what each measures, and how long it takes.
+bench. = bench
+bench.runtime = bench.runtime
+bench.runtime-soak = bench.runtime soak
+bench.quota = bench.quota
+bench.rate = bench.rate --bus $(BUS)
+bench.soak = bench.soak --minutes $(MINUTES) --seed $(SEED)
+bench.event-time = bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$(ONLY)
+bench.workflows = bench.workflows
+bench.serverless = bench.serverless
+bench.kms = bench.kms
+bench.volume = bench.volume
+bench.deploy = bench.deploy
+bench.git = bench.git
+bench.retention = bench.git.retention
+bench.mysql = bench.mysql --bus $(BUS) --only='$(ONLY)' $(if $(ROUNDS),--rounds $(ROUNDS))
+bench.foreign-topics = bench.foreign_topics
+bench.dashboard = bench.dashboard
+BENCH_NAMES = $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
-bench-runtime: $(STAMP) ## Measure the runtime against its Python peers on a real Kafka (40 minutes; docs/benchmarks.md)
-	$(BIN)/python -m bench.runtime
-
-bench-runtime-soak: $(STAMP) ## Measure a function's memory: a minute idle, ten at full rate
-	$(BIN)/python -m bench.runtime soak
-
-bench-quota: $(STAMP) ## Measure a function under a produce quota against confluent-kafka (6 minutes; docs/benchmarks.md)
-	$(BIN)/python -m bench.quota
-
-bench-rate: $(STAMP) ## Measure three workers with a rate limit against a server with a token bucket (1 minute; BUS=embedded or kafka)
-	$(BIN)/python -m bench.rate --bus $(BUS)
-
-bench-soak: $(STAMP) ## Change, block and kill an application of twenty functions on three secured brokers that throttle, restart and move (MINUTES=10 SEED=1)
-	$(BIN)/python -m bench.soak --minutes $(MINUTES) --seed $(SEED)
-
-bench-event-time: $(STAMP) ## Check order, windows and joins with real processes; measure a backfill's memory (BUS=embedded, kafka or three-brokers FAULTS_S=30 ONLY=pairs,…)
-	$(BIN)/python -m bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$(ONLY)
-
-bench-workflows: $(STAMP) ## Measure workflows against DBOS and Restate, through kill -9, and asleep (12 minutes; docs/benchmarks.md)
-	$(BIN)/python -m bench.workflows
-
-bench-serverless: $(STAMP) ## Measure cold starts, sleeping functions, releases under load, and canaries of slow handlers (15 minutes; docs/benchmarks.md)
-	$(BIN)/python -m bench.serverless
-
-bench-kms: $(STAMP) ## Measure key management against moto's server, over signed HTTP (3 minutes; docs/benchmarks.md)
-	$(BIN)/python -m bench.kms
-
-bench-volume: $(STAMP) ## Measure the quorum volume against etcd and MariaDB on a real Kafka (20 minutes; docs/benchmarks.md)
-	$(BIN)/python -m bench.volume
-
-bench-deploy: $(STAMP) ## Measure releases under load, deployments a minute, a large fleet, and crashes (25 minutes; docs/benchmarks.md)
-	$(BIN)/python -m bench.deploy
-
-bench-git: $(STAMP) ## Measure pushes, merges and builds against Gitea, pushes to deployments, and crashes (10 minutes; docs/benchmarks.md)
-	$(BIN)/python -m bench.git
-
-bench-retention: $(STAMP) ## Check that artifacts stop growing: 200 executions of 5 MB with a retention of ten (10 minutes)
-	$(BIN)/python -m bench.git.retention
-
-bench-mysql: $(STAMP) ## Measure MySQL against semi-synchronous MariaDB and Galera, crashes, overload, restores and clients (an hour; ONLY=crashes,… BUS=kafka ROUNDS=20)
-	$(BIN)/python -m bench.mysql --bus $(BUS) --only='$(ONLY)' $(if $(ROUNDS),--rounds $(ROUNDS))
-
-bench-foreign-topics: $(STAMP) ## Measure the bytes that an idle function reads on Kafka with 30 and with 1,000 foreign topics (7 minutes)
-	$(BIN)/python -m bench.foreign_topics
-
-bench-dashboard: $(STAMP) ## Measure the dashboard's first view and its CPU time, with 500 functions (2 minutes; needs Chromium)
-	$(BIN)/python -m bench.dashboard
+bench: $(STAMP) ## Measure the log and the volume, or one subject (NAME=mysql, runtime, git, …; see docs/benchmarks.md)
+	$(BIN)/python -m $(or $(bench.$(NAME)),$(error NAME=$(NAME): expected one of $(BENCH_NAMES)))
 
 screenshots: $(STAMP) ## Regenerate the pictures of the dashboard in docs/images, by running its tests in Chromium
 	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/dashboard/test_browser.py tests/dashboard/test_workflows.py tests/dashboard/test_releases.py
@@ -159,8 +132,8 @@ screenshots: $(STAMP) ## Regenerate the pictures of the dashboard in docs/images
 size: $(STAMP) ## Measure memory and CPU time of an idle system, its start, and the command line (3 minutes)
 	$(BIN)/python -m bench.size $(ONLY)
 
-compare: $(STAMP) ## Measure this checkout against another revision (REV=main; commits and appends with BUS=kafka, or BENCH=bench-kms; TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
-	$(BIN)/python -m bench.compare $(REV) $(BENCH) --bus $(BUS) --turns $(TURNS) --only=$(ONLY) --mode=$(COMPARE)
+compare: $(STAMP) ## Measure this checkout against another revision (REV=main; commits and appends with BUS=kafka, or NAME=kms; TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
+	$(BIN)/python -m bench.compare $(REV) $(NAME) --bus $(BUS) --turns $(TURNS) --only=$(ONLY) --mode=$(COMPARE)
 
 simulate: $(TEST_STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --first $(FIRST) $(if $(MUTATION),--mutation $(MUTATION))

@@ -1,4 +1,4 @@
-"""Measures a function under a produce quota against confluent-kafka's producer: `make bench-quota`.
+"""Measures a function under a produce quota against confluent-kafka's producer: `make bench NAME=quota`.
 
 The function emits 4,000 events of 2 KB of random bytes. Its time runs from the start of `sixfold run` to its last
 commit. The peer only publishes the records that the function has emitted, with their keys and headers. All run in turn

@@ -1,6 +1,6 @@
 """How long it takes to restore a volume of a gigabyte: from its backup in a directory to a new volume that serves a read.
 
-`restore_1gb_s` is what `make_epoch bench-volume` reports. The backup is made first and not counted.
+`restore_1gb_s` is what `make bench NAME=volume` reports. The backup is made first and not counted.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from sixfold.files import system_file
 ROOT = Path(__file__).parents[1]
 ROOTS = ("events", "runtime", "functions")
 SIXFOLD = str(Path(sys.executable).with_name("sixfold"))
-COMMANDS = (("topics", "list"), ("functions",), ("deploy", "list"), ("kms", "status"))
+COMMANDS = (("topics", "list"), ("functions", "list"), ("deploy", "list"), ("kms", "status"))
 COMMAND_RUNS = 9
 ONLY = "git,pipeline"
 STARTS = 5

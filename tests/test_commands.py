@@ -15,7 +15,7 @@ WITHOUT_JSON = {
     "completion": "prints a shell script",
     "help": "prints the help",
     "mysql shell": "becomes MariaDB's own client",
-    "new": "prints Python",
+    "generate function": "prints Python",
     "run": "runs until it is stopped, and prints a log",
 }
 STREAMING = {
@@ -33,7 +33,7 @@ STREAMING = {
 }
 """Commands that print while they run."""
 OWN_OUTPUT = {
-    "asyncapi": "its --json selects the format of the document",
+    "generate asyncapi": "its --json selects the format of the document",
     "dashboard": "prints the link before it opens the browser",
     "pr diff": "prints the bytes of a patch",
     "version": "must not import the framework",

@@ -135,7 +135,7 @@ def test_every_event_type_has_a_sample_that_fits_its_schema(cls: type[Event]) ->
 
 
 def test_every_event_type_is_frozen_and_compatible() -> None:
-    """What `sixfold schema check` finds, CI finds."""
+    """What `sixfold schemas check` finds, CI finds."""
     problems = compatibility.check(SCHEMAS, CLASSES)
     assert not problems, "\n".join(f"{problem.path.relative_to(ROOT)}: {problem.message}" for problem in problems)
 

@@ -1,4 +1,4 @@
-"""`python -m bench.compare REVISION [BENCH]`: this checkout beside a revision; the last line is one JSON object."""
+"""`python -m bench.compare REVISION [NAME]`: this checkout beside a revision; the last line is one JSON object."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ from bench.runtime import environments
 
 ROOT = Path(__file__).parents[2]
 COMMIT_PATH = "commit-path"
+BASIC = "bench"
+"""Stands for `make bench` without a name."""
 SAMPLE_S = 0.2
 EXIT_TIMEOUT_S = 180.0
 """Time for a broker to stop after a run, on a busy machine."""
@@ -136,6 +138,15 @@ def run(command: Sequence[str], only: str) -> ratios.Run:
         return ratios.Run(report, [work.Work(*json.loads(line)) for line in log], readings)
 
 
+def find_make_target(directory: Path, name: str) -> list[str]:
+    """The arguments of make that run the benchmark `name` in a checkout. Old revisions have a target for each."""
+    if name == BASIC:
+        return ["bench", "NAME="]
+    if f"\nbench-{name}:" in (directory / "Makefile").read_text():
+        return [f"bench-{name}"]
+    return ["bench", f"NAME={name}"]
+
+
 def run_in_turns(bench: str, old: Path, count: int, only: str) -> list[tuple[ratios.Run, ratios.Run]]:
     """Run each revision's own benchmark `count` times. Return the runs of each turn: new, old."""
     directories = {"new": ROOT, "old": old}
@@ -144,7 +155,8 @@ def run_in_turns(bench: str, old: Path, count: int, only: str) -> list[tuple[rat
         runs = {}
         for side in ("new", "old") if index % 2 == 0 else ("old", "new"):
             print(f"turn {index + 1} of {count}, {side}", flush=True)
-            runs[side] = run(["make", "--no-print-directory", "-C", str(directories[side]), bench], only)
+            target = find_make_target(directories[side], bench)
+            runs[side] = run(["make", "--no-print-directory", "-C", str(directories[side]), *target], only)
         turns.append((runs["new"], runs["old"]))
     return turns
 
@@ -183,7 +195,7 @@ def main() -> None:
         "bench",
         nargs="?",
         default=COMMIT_PATH,
-        choices=[COMMIT_PATH, "bench", "bench-deploy", "bench-git", "bench-kms", "bench-runtime", "bench-volume"],
+        choices=[COMMIT_PATH, BASIC, "deploy", "git", "kms", "runtime", "volume"],
     )
     parser.add_argument("--bus", choices=["embedded", "kafka"], default="embedded", help=f"of {COMMIT_PATH}")
     parser.add_argument("--turns", type=int, default=5)
@@ -194,7 +206,7 @@ def main() -> None:
     arguments = parser.parse_args()
     only = [*filter(None, arguments.only.split(","))]
     if arguments.bench == COMMIT_PATH and not set(only) <= set(commit_path.KEYS):
-        parser.error(f"ONLY={arguments.only}: expected some of {', '.join(commit_path.KEYS)}, or another BENCH")
+        parser.error(f"ONLY={arguments.only}: expected some of {', '.join(commit_path.KEYS)}, or another NAME")
     try:
         git(ROOT, "rev-parse", "--verify", "--quiet", f"{arguments.revision}^{{commit}}")
     except subprocess.CalledProcessError:

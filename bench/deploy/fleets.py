@@ -194,7 +194,7 @@ async def large_fleet(count: int) -> dict[str, float]:
 async def idle_agent(seconds: float) -> dict[str, float]:
     """Measures a real agent, started as on a machine of its own, that waits after one deployment."""
     async with running() as system:
-        credential = (await system.run("deploy", "register", "idle", "--fleet", "idle"))["credential"]
+        credential = (await system.run("deploy", "instances", "register", "idle", "--fleet", "idle"))["credential"]
         agent = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance", "idle", "--credential", credential),
             *("--gateway", f"http://127.0.0.1:{system.port}", "--directory", str(system.data_dir / "idle")),
@@ -212,9 +212,7 @@ async def idle_agent(seconds: float) -> dict[str, float]:
 
         try:
             directory = str(write_revision(system.data_dir / "revision", 10_000))
-            await system.run(
-                "deploy", "create", "--wait", "--application", "web", "--group", "idle", "--directory", directory
-            )
+            await system.run("deploy", "create", "--application", "web", "--group", "idle", "--directory", directory)
             before_s = cpu_s()
             await asyncio.sleep(seconds)
             return {"agent_mb": memory_mb(agent.pid, "Pss"), "agent_cpu_percent": (cpu_s() - before_s) / seconds * 100}

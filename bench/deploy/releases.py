@@ -76,10 +76,10 @@ class Site:
         run = self.system.run
         with contextlib.closing(await asyncio.start_server(collect, "127.0.0.1", self._collector_port)):
             try:
-                await run("deploy", "fleet", "create", "web", "--size", str(INSTANCES))
+                await run("deploy", "fleets", "create", "web", "--size", str(INSTANCES))
                 ports = ("--port", str(self.port), "--instance-port", str(self._instance_port))
-                await run("deploy", "balancer", "create", "web", *ports, "--health-path", "/health")
-                await run("deploy", "group", "set", "web", "web", "--balancer", "web")
+                await run("deploy", "balancers", "create", "web", *ports, "--health-path", "/health")
+                await run("deploy", "groups", "create", "web", "web", "--balancer", "web")
                 await self.release()
                 yield
             finally:
@@ -89,7 +89,7 @@ class Site:
 
     async def set_style(self, style: str) -> None:
         """Makes the next releases `in-place` or `blue-green`."""
-        await self.system.run("deploy", "group", "set", "web", "web", f"--{style}")
+        await self.system.run("deploy", "groups", "create", "web", "web", f"--{style}")
 
     async def create(self, *, good: bool = True) -> str:
         """Creates a deployment of a new revision, and returns its id."""
@@ -256,7 +256,7 @@ async def crashes(count: int, seed: int) -> dict[str, float]:
     outcomes = Counter[str]()
     wrong = 0
     async with running() as system, (site := Site(system)).running(), _in_background(site.detect_half_installed()):
-        await system.run("deploy", "group", "set", "web", "web", "--config", "HalfAtATime")
+        await system.run("deploy", "groups", "create", "web", "web", "--config", "HalfAtATime")
         while (number := outcomes.total()) < count:
             if number == count // 2:
                 await site.set_style("blue-green")

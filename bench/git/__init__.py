@@ -1,1 +1,1 @@
-"""Git, pull requests and pipelines beside Gitea with its runner: `make bench-git`."""
+"""Git, pull requests and pipelines beside Gitea with its runner: `make bench NAME=git`."""

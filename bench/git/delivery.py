@@ -57,7 +57,7 @@ async def _team(side: Sixfold, name: str) -> AsyncIterator[Team]:
     files = {"pipeline.yaml": _PIPELINE.format(name=name), "appspec.yml": _APPSPEC, "check.sh": "#!/bin/sh\ntrue\n"}
     await copy.commit(files)
     (copy.directory / "check.sh").chmod(0o755)
-    credential = (await system.run("deploy", "register", name, "--fleet", name))["credential"]
+    credential = (await system.run("deploy", "instances", "register", name, "--fleet", name))["credential"]
     agent = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance", name, "--credential", credential),
         *("--gateway", f"http://127.0.0.1:{system.port}", "--directory", str(system.data_dir / f"agent-{name}")),

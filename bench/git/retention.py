@@ -1,4 +1,4 @@
-"""Measures whether the artifacts of a pipeline stop growing: `make bench-retention`.
+"""Measures whether the artifacts of a pipeline stop growing: `make bench NAME=retention`.
 
 A pipeline with a retention of ten executions builds 5 MB of new content, and deploys it to a real agent. The first size is
 read after `sixfold gc`, the second after the gateway's next automatic collection. The last line of the output is one JSON object.
@@ -78,7 +78,7 @@ async def measure() -> dict[str, float]:
     async with running() as system, open_bus("embedded:", data_dir=system.data_dir) as bus:
         process = Process(name="bench", data_dir=system.data_dir, registry=load_catalog().registry, bus=bus)
         await system.run("git", "create", "web")
-        await system.run("deploy", "fleet", "create", "web", "--size", "1")
+        await system.run("deploy", "fleets", "create", "web", "--size", "1")
         token = (system.data_dir / "credentials" / "bootstrap.token").read_text().strip()
         url = f"http://bootstrap:{token}@127.0.0.1:{system.port}/git/web"
         (system.data_dir / "work").mkdir()

@@ -1,1 +1,1 @@
-"""MySQL databases beside MariaDB with a semi-synchronous replica: `make bench-mysql`."""
+"""MySQL databases beside MariaDB with a semi-synchronous replica: `make bench NAME=mysql`."""

@@ -1,4 +1,4 @@
-"""A database as `sixfold mysql up` makes it."""
+"""A database as `sixfold mysql create` makes it."""
 
 from __future__ import annotations
 
@@ -165,5 +165,5 @@ async def running(
         args = ("--failover-ms", failover_ms, *args)
     with start_bus(bus) as (bus_url, broker_pid):
         async with systems.running(bus_url, python=python, environment=environment) as system:
-            access = await system.run("mysql", "up", name, "--port", str(free_port()), *args)
+            access = await system.run("mysql", "create", name, "--port", str(free_port()), *args)
             yield Database(system, name, parse_login(access), broker_pid)

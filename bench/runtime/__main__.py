@@ -61,7 +61,7 @@ async def measure(lab: Lab, *, soak: bool) -> Outcome:
             outcome.merge(await part(lab))
     if not soak and lab.scale.wants(*SOAK):
         for name in SOAK:
-            outcome.add_missing(name, "run `make bench-runtime-soak`")
+            outcome.add_missing(name, "run `make bench NAME=runtime-soak`")
     return outcome
 
 

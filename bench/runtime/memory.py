@@ -1,4 +1,4 @@
-"""Memory of a function that idles and then works at full rate for long: what `make bench-runtime-soak` measures."""
+"""Memory of a function that idles and then works at full rate for long: what `make bench NAME=runtime-soak` measures."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""`make bench-serverless`: cold starts, the memory of sleeping functions, and releases under load."""
+"""`make bench NAME=serverless`: cold starts, the memory of sleeping functions, and releases under load."""

@@ -91,7 +91,7 @@ class _Run:
                 self.violations["bad_promoted"] += not (await self._release(defect, "--canary", CANARY)).has_failed
             if (await self._release("", "--canary", CANARY)).has_failed:
                 self.violations["good_rolled_back"] += 1
-            elif (rollback := await self._follow("rollback", name)).state is not ReleaseState.RELEASED:
+            elif (rollback := await self._follow("releases", "rollback", name)).state is not ReleaseState.RELEASED:
                 raise SideError(f"the rollback of {name} has failed: {rollback.reason}")
         finally:
             publishing.cancel()

@@ -1,1 +1,1 @@
-"""A week of an application in ten minutes, on a real Kafka: `make bench-soak`."""
+"""A week of an application in ten minutes, on a real Kafka: `make bench NAME=soak`."""

@@ -3,7 +3,7 @@
 Twenty functions (`app.py`) run by `sixfold run`, new versions of their event types are rolled out in turn, function
 processes are killed at random, a topic gets more partitions, and clients in Java, JavaScript and C write the events.
 
-The three brokers (`cluster.py`) require SASL, and the application has only the ACLs that `sixfold kafka-acls` prints.
+The three brokers (`cluster.py`) require SASL, and the application has only the ACLs that `sixfold generate acls` prints.
 Their administrator lowers quotas, restarts them in turn and moves them to other addresses.
 
 At the end every event was handled by every function, or is a dead letter because nobody can handle it, and the tables
@@ -237,7 +237,7 @@ async def count_table_errors(bus: Bus, directory: Path, url: str) -> int:
         handled = set(orders) if function.delivery == "effectively-once" else orders
         expected = collections.Counter(order.customer for order in handled if not app.is_bad(order.number))
         for table in function.tables:
-            result = json.loads(await run_command(directory, url, "table", "scan", function.name, table, "--json"))
+            result = json.loads(await run_command(directory, url, "tables", "scan", function.name, table, "--json"))
             totals = collections.Counter({row["key"]: row["value"] for row in result["rows"]})
             errors += (totals - expected).total() + (expected - totals).total()
     return errors
@@ -305,7 +305,7 @@ async def soak(cluster: Cluster, directory: Path, minutes: float, seed: int) -> 
         await bus.create_topics(TOPICS)
         await run_command(directory, url, "topics", "apply")
         acls = await run_command(
-            directory, url, "kafka-acls", "--json", f"--principal-template=User:{APPLICATION.name}"
+            directory, url, "generate", "acls", "--json", f"--principal-template=User:{APPLICATION.name}"
         )
         await asyncio.to_thread(cluster.add_acls, msgspec.json.decode(acls, type=list[Grant]))
         await asyncio.to_thread(cluster.set_quotas, HIGH_QUOTAS)
@@ -341,7 +341,7 @@ def main(minutes: float, seed: int, *, keep: bool) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="make bench-soak", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make bench NAME=soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--keep", action="store_true", help="keep the logs and the brokers' data")

@@ -17,7 +17,6 @@ from tests.support import commandline
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.catalog import load_catalog
 from sixfold.cli import main
-from sixfold.cli.main import COMMANDS
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.supervisor import plan
 from sixfold.telemetry import metrics
@@ -51,10 +50,10 @@ INTERNAL = ("spawn.py", "entrypoint.py", "processes.py")
 def cli() -> str:
     """Every command with its options."""
     commands = commandline.commands()
+    entries = main.Root().get_entries()
     panels: dict[str, list[commandline.Command]] = {}
     for command in commands:
-        entry = COMMANDS.get(command.path[0])
-        panels.setdefault(entry.panel if entry else "Capabilities", []).append(command)
+        panels.setdefault(entries[command.path[0]].panel, []).append(command)
     parts = [
         HEAD,
         "# Command line",
@@ -204,7 +203,7 @@ def functions() -> str:
         (
             HEAD,
             "# Installed functions, processes and topics",
-            "These belong to the services that come with Sixfold. `sixfold functions --all` lists them together with your own.",
+            "These belong to the services that come with Sixfold. `sixfold functions list --all` lists them together with your own.",
             "## Functions",
             "Each function has a dead-letter topic, `FUNCTION.dlq`.",
             table(("function", "consumes", "emits"), handlers),

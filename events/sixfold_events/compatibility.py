@@ -284,7 +284,7 @@ def _check_class(directory: Path, cls: type[Event]) -> list[Problem]:
     current_path = get_frozen_path(directory, cls)
     if not current_path.exists():
         return [
-            Problem(declaration.type, current_path, "not frozen yet; run `sixfold schema freeze` and commit the file")
+            Problem(declaration.type, current_path, "not frozen yet; run `sixfold schemas freeze` and commit the file")
         ]
     frozen: dict[int, Schema] = {}
     for path in sorted(current_path.parent.glob("v*.avsc")):

@@ -252,7 +252,7 @@ class TypeRegistry:
             raise UnknownSchemaError(
                 f"{cls.__event__.type}: unknown schema id {identifier}. If a producer registered it, "
                 "configure its schema registry (SIXFOLD_REGISTRY_URL). Otherwise copy the writer's frozen "
-                f".avsc file to a directory schemas beside the code of {cls.__name__} (`sixfold schema freeze` "
+                f".avsc file to a directory schemas beside the code of {cls.__name__} (`sixfold schemas freeze` "
                 f"writes it){unreadable}",
                 identifier,
             )
@@ -272,7 +272,7 @@ class TypeRegistry:
         return identifier if identifier in self._schemas else None
 
     def _add_frozen(self, cls: type[Event]) -> str:
-        """Adds the schema versions of `cls` that `sixfold schema freeze` has stored in files.
+        """Adds the schema versions of `cls` that `sixfold schemas freeze` has stored in files.
 
         Returns a text with the errors of unreadable files; empty if there are none.
         """
@@ -320,7 +320,7 @@ def _extract_json(cls: type[Event], value: bytes, headers: Iterable[cloudevents.
 
 
 def list_frozen_directories(cls: type[Event]) -> list[Path]:
-    """Returns the directories in which `sixfold schema freeze` may have stored schema files of `cls`.
+    """Returns the directories in which `sixfold schemas freeze` may have stored schema files of `cls`.
 
     These are the directories named `schemas` beside its module and beside each enclosing package.
     """

@@ -1,4 +1,4 @@
-# Written by: sixfold --app app.py --bus kafka://kafka.kafka.svc:9092 keda shop
+# Written by: sixfold --app app.py --bus kafka://kafka.kafka.svc:9092 generate keda shop
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:

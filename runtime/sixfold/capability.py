@@ -101,7 +101,10 @@ class Capability:
     commands: str | None = None
     """`module:attribute` of a typer.Typer, mounted as `sixfold <name> …`."""
     command_groups: Mapping[str, tuple[str, str]] = field(default_factory=dict)
-    """Further commands by name: (`module:attribute` of a typer.Typer or of a single command, summary)."""
+    """Further commands by name: (`module:attribute` of a typer.Typer or of a single command, summary).
+
+    A name of two words, such as `iam roles`, belongs to the group of a capability that has no `commands`.
+    """
     panels: tuple[str, ...] = ()
     """`module:attribute` of each `sixfold.dashboard.panel.Panel`."""
     field_keys: str | None = None

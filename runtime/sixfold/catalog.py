@@ -259,7 +259,7 @@ class Catalog:
     def function(self, name: str) -> AnyFunction:
         if name not in self.functions:
             raise unknown_name_error(
-                "function", name, self.functions, self.advise_app("`sixfold functions --all` lists all")
+                "function", name, self.functions, self.advise_app("`sixfold functions list --all` lists all")
             )
         return self.functions[name]
 
@@ -283,7 +283,7 @@ class Catalog:
             if on_topic:
                 types = ", ".join(sorted(cls.__event__.type for cls in on_topic))
                 raise UnknownNameError(f"{name!r} is a topic with several event types; choose one of {types}")
-        raise unknown_name_error("event type", name, self.events, self.advise_app("`sixfold event types` lists all"))
+        raise unknown_name_error("event type", name, self.events, self.advise_app("`sixfold events list` lists all"))
 
     def advise_app(self, advice: str) -> str:
         """Returns `advice` for an unknown name. It also mentions `--app` if no function of the user is loaded."""

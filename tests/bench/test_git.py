@@ -1,4 +1,4 @@
-"""The crashes of `make bench-git`: that their judge finds each fault, and a short run."""
+"""The crashes of `make bench NAME=git`: that their judge finds each fault, and a short run."""
 
 from __future__ import annotations
 

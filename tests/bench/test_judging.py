@@ -1,4 +1,4 @@
-"""The judges of `make bench-runtime` and `make bench-volume` let no wrong figure through."""
+"""The judges of `make bench NAME=runtime` and `make bench NAME=volume` let no wrong figure through."""
 
 from __future__ import annotations
 

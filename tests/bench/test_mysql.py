@@ -1,4 +1,4 @@
-"""`make bench-mysql`: the judge of crashes finds each fault, and ONLY selects keys."""
+"""`make bench NAME=mysql`: the judge of crashes finds each fault, and ONLY selects keys."""
 
 from __future__ import annotations
 

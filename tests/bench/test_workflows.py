@@ -1,4 +1,4 @@
-"""Workflows keep their guarantees through `kill -9`, and the checker of `make bench-workflows` notices if not."""
+"""Workflows keep their guarantees through `kill -9`, and the checker of `make bench NAME=workflows` notices if not."""
 
 from __future__ import annotations
 

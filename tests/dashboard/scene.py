@@ -70,7 +70,7 @@ class Scene:
         await self.order(("o-2001", "alan", 120_000), ("o-2002", "ada", 95_000))
         await self.sixfold("volume", "append", "--data", "first")
         await self.sixfold("kms", "create-key", "--alias", "alias/payments")
-        await self.sixfold("user", "create", "ada")
+        await self.sixfold("iam", "users", "create", "ada")
         self.clone_url = (await self.sixfold("git", "create", "web"))["clone_url"]
         await self.checkout.create()
         pipeline = self.checkout.directory / "pipeline.yaml"
@@ -79,4 +79,4 @@ class Scene:
         server = self.checkout.service / "server.py"
         server.write_text(server.read_text().replace("import json\n", "import json\nimport logging\n", 1))
         await self.push("Log each request", "logging")
-        await self.sixfold("pr", "create", "--repo", "web", "--from", "logging", "--title", "Log each request")
+        await self.sixfold("pr", "create", "--repository", "web", "--from", "logging", "--title", "Log each request")

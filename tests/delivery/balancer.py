@@ -77,16 +77,16 @@ class Balancer:
 
     async def fill(self, codedeploy: Any) -> None:
         if self._service:
-            await self._shell.call("deploy", "balancer", "delete", NAME)
+            await self._shell.call("deploy", "balancers", "delete", NAME)
         else:
             self._service = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _HealthHandler)
             threading.Thread(target=self._service.serve_forever, daemon=True).start()
-            await self._shell.call("deploy", "group", "set", NAME, NAME, "--tag", "T=a")
+            await self._shell.call("deploy", "groups", "create", NAME, NAME, "--tag", "T=a")
         tags = [{"Key": "T", "Value": "a"}, {"Key": "Address", "Value": "127.0.0.1"}]
         codedeploy.add_tags_to_on_premises_instances(tags=tags, instanceNames=self._instances)
         _select(codedeploy, "a")
         options = ("--port=0", f"--instance-port={self._service.server_port}", "--fleet=production")
-        await self._shell.call("deploy", "balancer", "create", NAME, *options)
+        await self._shell.call("deploy", "balancers", "create", NAME, *options)
 
     async def change(self, codedeploy: Any, mode: str, changes: Sequence[str]) -> None:
         if mode == "paused":

@@ -236,7 +236,7 @@ class System:
         await self._tree.kill()
         await self._kill_leftovers()
         shutil.rmtree(self.data_dir)
-        await self._shell.call("restore", str(self._store), "--passphrase-file", str(self._passphrase_file))
+        await self._shell.call("backup", "restore", str(self._store), "--passphrase-file", str(self._passphrase_file))
         await self._start()
 
     async def _start(self) -> None:

@@ -39,7 +39,9 @@ async def create(data_dir: Path, bus_url: str) -> Database:
     without = [arg for name in ("storage", "writer", "backup") for arg in ("--without", f"volume.{name}")]
     await system.run("up", "--detach", "--port", "0", "--only", "mysql", *without)
     try:
-        access = await system.run("mysql", "up", NAME, "--port", str(databases.free_port()), "--buffer-pool-mb", "32")
+        access = await system.run(
+            "mysql", "create", NAME, "--port", str(databases.free_port()), "--buffer-pool-mb", "32"
+        )
         database = Database(system, NAME, databases.parse_login(access))
         await database.login.run(*crashes.TABLES, _INSERTS)
     finally:

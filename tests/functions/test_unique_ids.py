@@ -567,7 +567,7 @@ def webhook_of_its_pipeline(cloud: Cloud, name: str) -> Probe:
 
 
 def create_pipeline_role(cloud: Cloud, name: str) -> str:
-    """A role as `sixfold role create --for-pipeline` makes it. It has no permissions."""
+    """A role as `sixfold iam roles create --for-pipeline` makes it. It has no permissions."""
     condition = {"ArnLike": {"aws:SourceArn": f"arn:aws:codepipeline:*:*:{name}"}}
     return create_role(cloud, {"Principal": {"Service": "codepipeline.amazonaws.com"}, "Condition": condition})
 

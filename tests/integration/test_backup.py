@@ -191,7 +191,9 @@ async def test_a_deleted_system_comes_back_with_all_that_it_acknowledged(
         after.bus_url = successor.bus_url = new_bus()
 
         assert not (await after.call("backup", "verify", str(store), "--passphrase-file", str(secret)))["findings"]
-        restored = await after.call("--bus", successor.bus_url, "restore", str(store), "--passphrase-file", str(secret))
+        restored = await after.call(
+            "--bus", successor.bus_url, "backup", "restore", str(store), "--passphrase-file", str(secret)
+        )
         assert restored["at_ms"] >= latest_ms
         await successor.start()
         await check(after, acknowledged, restored["at_ms"])

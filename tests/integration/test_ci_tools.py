@@ -45,9 +45,9 @@ async def test_pushes_and_pull_requests_at_gitea_start_pipelines_and_get_their_s
         await host.call("PATCH", api, private=True)
         (tmp_path / "token.txt").write_text(host.token + "\n")
         options = ("--token-file", str(tmp_path / "token.txt"), "--url", host.url, "--api-url", f"{host.url}/api/v1")
-        connection = await system.run("pipeline", "connect", "github", f"{gitea.USER}/web", *options)
+        connection = await system.run("pipeline", "connections", "create", "github", f"{gitea.USER}/web", *options)
         config = {"url": connection["webhook_url"], "secret": connection.pop("webhook_secret"), "content_type": "json"}
-        assert await system.run("pipeline", "connections") == [connection]
+        assert await system.run("pipeline", "connections", "list") == [connection]
         await host.call(
             "POST", f"{api}/hooks", type="gitea", active=True, config=config, events=["push", "pull_request"]
         )
@@ -72,8 +72,8 @@ async def test_pushes_and_pull_requests_at_gitea_start_pipelines_and_get_their_s
         fixed = await working_copy.commit()
         await working_copy.push("feature")
         await wait_for_status(fixed, "success", "pipeline/web/into/main")
-    assert await system.run("pipeline", "disconnect", "web") == connection
-    assert await system.run("pipeline", "connections") == []
+    assert await system.run("pipeline", "connections", "delete", "web") == connection
+    assert await system.run("pipeline", "connections", "list") == []
 
 
 async def test_the_example_takes_a_push_through_travis_jenkins_and_teamcity(system: System, tmp_path: Path) -> None:

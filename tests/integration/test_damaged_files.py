@@ -66,9 +66,11 @@ async def use_system(data_dir: Path, work: Path) -> None:
         commit = await checkout.git("rev-parse", "HEAD")
         repositories = GitRepositories(data_dir)
         await repositories.run("web", "update-ref", "refs/heads/topic", f"{commit}^")
-        await shell.call("git", "protect", "web", "main", "--approvals", "1")
-        await shell.call("pr", "create", "--repo", "web", "--from", "main", "--into", "topic", "--title", "A change")
-        await shell.call("user", "create", "alice")
+        await shell.call("git", "protections", "create", "web", "main", "--approvals", "1")
+        await shell.call(
+            "pr", "create", "--repository", "web", "--from", "main", "--into", "topic", "--title", "A change"
+        )
+        await shell.call("iam", "users", "create", "alice")
         await shell.call("kms", "create-key", "--alias", "alias/payments")
         await shell.call("volume", "append", "--count", "10")
         development_issuer.create(data_dir, "local")

@@ -1,4 +1,4 @@
-"""After `topics apply`, each format and option of `@function` works with exactly the ACLs that `kafka-acls` prints."""
+"""After `topics apply`, each format and option of `@function` works with exactly the ACLs that `generate acls` prints."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def secured_cluster(java: None, tmp_path_factory: pytest.TempPathFactory) -> Ite
                 await bus.create_topics([*inputs, TopicSpec(name="upstream.done", partitions=1)])
             await add_acls(broker, cluster.grants)
 
-        cluster.grants.extend(sixfold.json(*APP, "kafka-acls"))
+        cluster.grants.extend(sixfold.json(*APP, "generate", "acls"))
         asyncio.run(prepare())
         sixfold.run_ok(*APP, "--bus", cluster.url, "topics", "apply")
         yield cluster

@@ -171,7 +171,7 @@ async def test_records_in_an_open_transaction_are_lag(kafka: Bus, cluster: buses
                 await producer.send_and_wait(ORDERS, record.value, partition=1, headers=list(record.headers))
             assert await kafka.lag(take.name, [ORDERS]) == {TopicPartition(ORDERS, 0): 0, TopicPartition(ORDERS, 1): 3}
             assert await kafka.in_transaction([ORDERS]) == {TopicPartition(ORDERS, 1): 3}
-            output = await asyncio.to_thread(Sixfold(tmp_path / "data").run_ok, "--bus", cluster.url, "topics")
+            output = await asyncio.to_thread(Sixfold(tmp_path / "data").run_ok, "--bus", cluster.url, "topics", "list")
             message = "3 records wait for an open transaction"
             assert message in " ".join(output.split())
             await eventually(lambda: [log for log in logs if log["event"] == message], "the log says so", SOON_S)

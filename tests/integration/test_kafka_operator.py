@@ -96,7 +96,7 @@ def test_the_documented_acls_suffice_for_an_operator_and_a_function_can_pause_no
         sixfold.run_ok(*bus, *app, "topics", "apply")
         for key in ("a", "bad", "a"):
             sixfold.run_ok(*bus, *app, "publish", "pay", "--data", f'{{"key": "{key}"}}')
-        grants = sixfold.json(*bus, *app, "kafka-acls")
+        grants = sixfold.json(*bus, *app, "generate", "acls")
         allow(broker, "ANONYMOUS", [(g["resource"], g["name"], g["pattern"], g["operations"]) for g in grants])
         allow(broker, secured.USER, [grant for grant in OPERATOR if "totals" not in grant[1]])
         monkeypatch.undo()
@@ -106,7 +106,7 @@ def test_the_documented_acls_suffice_for_an_operator_and_a_function_can_pause_no
             process = sixfold.start("--bus", open_url, "run", str(sixfold.app))
             read_until(process, "total 2")
             sixfold.run_ok(*bus, "pause", "count")
-            assert sixfold.json(*bus, *app, "dlq", "drop", "count", "--all")["dropped"] == [0]
+            assert sixfold.json(*bus, *app, "dlq", "delete", "count", "--all")["dropped"] == [0]
             rewind = [*bus, *app, "rewind", "count", "--to", "earliest", "--tables", "empty"]
             assert "count.totals.changelog" in sixfold.run_failing(*rewind, code=1)
             allow(broker, secured.USER, OPERATOR)

@@ -385,7 +385,7 @@ async def test_a_dead_letter_topic_that_may_not_be_written_to_holds_up_one_parti
             assert [event.name for event in await read_replies(guarded, len(good))] == good
             reason = find_logs("dead_letter.waiting")[0]["reason"]
             assert "acl-answer.dlq" in reason
-            assert "sixfold kafka-acls" in reason
+            assert "sixfold generate acls" in reason
             assert not find_logs("dead_letter.stored")
             await allow("Write", f"--topic {function_.dead_letter_topic}")
             await waiting.eventually(

@@ -192,12 +192,12 @@ def test_a_changelog_may_be_compacted_but_not_truncated(
     assert f"sixfold topics delete {log.topic} --force --yes" in application.read_rejection()
     assert f"{log.topic} has lost records" in application.diagnose()
     assert "has lost rows" in sixfold.run_failing(
-        *application.options, "table", "get", application.name, "totals", "a", code=1
+        *application.options, "tables", "get", application.name, "totals", "a", code=1
     )
     with monkeypatch.context() as patch:
         patch.setenv("SIXFOLD_ACCEPT_TRUNCATED", f"other,{application.name}.*")
         assert log.topic not in application.diagnose()
-        assert "has lost" not in sixfold.run(*application.options, "table", "scan", application.name, "totals").stderr
+        assert "has lost" not in sixfold.run(*application.options, "tables", "scan", application.name, "totals").stderr
         patch.setattr(commands.Sixfold, "environment", dict(os.environ))
         with commands.running(sixfold, *application.run_command, ready="partitions assigned"):
             assert application.count_next() == count + 2, "its replica still has the row"
@@ -214,7 +214,7 @@ def test_doctor_counts_replicas(application: Application) -> None:
     with commands.running(application.sixfold, *application.run_command, ready="fewer replicas than"):
         assert application.count_next() == 1, "Kafka accepts the write"
     assert f"{application.changelog} (1 of 2)" in application.diagnose()
-    details = application.sixfold.json(*application.options, "topics", "describe", application.changelog)
+    details = application.sixfold.json(*application.options, "topics", "show", application.changelog)
     assert (details["settings"]["min.insync.replicas"], len(details["partitions"][0]["replicas"])) == ("2", 1)
     assert details["users"] == [{"name": application.name, "reasons": ["table totals"], "is_running": False}]
 

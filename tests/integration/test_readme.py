@@ -101,7 +101,7 @@ class Reader:
         """Waits for the first records in the volume's backup, as the text says."""
 
         def has_records() -> bool:
-            return any(backup["last_lsn"] for backup in json.loads(self.run("sixfold volume backups --json")))
+            return any(backup["last_lsn"] for backup in json.loads(self.run("sixfold volume list-backups --json")))
 
         eventually_sync(has_records, "the backup has records")
 

@@ -28,9 +28,9 @@ async def add_aws_calls(tree: ProcessTree, checkout: Checkout) -> None:
     policy.write_text(
         json.dumps({"Version": "2012-10-17", "Statement": {"Effect": "Allow", "Action": "*", "Resource": "*"}})
     )
-    await sixfold(tree, "role", "create", "builder", "--for-pipeline", "web", "--policy", str(policy))
-    await sixfold(tree, "role", "create", "server", "--for-instances", "--policy", str(policy))
-    await sixfold(tree, "deploy", "associate-profile", "server", "i-1")
+    await sixfold(tree, "iam", "roles", "create", "builder", "--for-pipeline", "web", "--policy", str(policy))
+    await sixfold(tree, "iam", "roles", "create", "server", "--for-instances", "--policy", str(policy))
+    await sixfold(tree, "deploy", "instances", "associate-profile", "server", "i-1")
     pipeline_file = checkout.directory / "pipeline.yaml"
     script = checkout.service / "scripts" / "validate.sh"
     pipeline = yaml.safe_load(pipeline_file.read_text()) | {"role": "builder"}
@@ -63,14 +63,14 @@ async def test_a_push_is_deployed_over_tls(tmp_path: Path) -> None:
         execution = await sixfold(tree, "pipeline", "show", "web", "--commit", commit, "--follow")
         assert execution["status"] == "Succeeded", execution
         assert (await sixfold(tree, "status"))["functions"]
-        assert await sixfold(tree, "pr", "list", "--repo", "web") == []
+        assert await sixfold(tree, "pr", "list", "--repository", "web") == []
 
         plain = ["git", "ls-remote", url.replace("https:", "http:")]
         environment = {**os.environ, "GIT_TERMINAL_PROMPT": "0"}
         result = await asyncio.to_thread(subprocess.run, plain, env=environment, capture_output=True, text=True)
         assert "use https://" in result.stderr
 
-        files = await sixfold(tree, "deploy", "register", "i-9")
+        files = await sixfold(tree, "deploy", "instances", "register", "i-9")
         assert (await sixfold(tree, "tls", "ca"))["file"] == files["ca_file"]
         command = [sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance", "i-9"]
         command += ["--gateway", url.removesuffix("/git/web"), "--directory", str(tmp_path / "agent")]

@@ -309,7 +309,15 @@ async def test_a_pod_works_with_mounted_credentials_and_the_printed_acls(tmp_pat
                 path.chmod(0o440)
                 node.variables[f"SIXFOLD_KAFKA_{name}_FILE"] = str(path)
 
-        options = ["--app", str(tmp_path / "app.py"), "kafka-acls", "--run-port", "--principal-template", "User:shop"]
+        options = [
+            "--app",
+            str(tmp_path / "app.py"),
+            "generate",
+            "acls",
+            "--run-port",
+            "--principal-template",
+            "User:shop",
+        ]
         await add_acls(broker, await asyncio.to_thread(Sixfold(tmp_path / "cli").json, *options))
         log_in(secured.ROOT)
         await node.run_job()

@@ -65,11 +65,11 @@ def test_the_core_is_small(core: Installation) -> None:
 
 @pytest.mark.slow
 def test_the_core_runs_the_readmes_function(core: Installation) -> None:
-    assert "amount_cents" in core.run("--app", "app.py", "event", "sample", "order.placed")
+    assert "amount_cents" in core.run("--app", "app.py", "events", "sample", "order.placed")
     core.run("invoke", "app.py:check_limit", "--data", ORDER)
     core.run("run", "--detach", "app.py")
     assert '{"customer":"ada"}' in core.publish_and_tail()
-    assert "check-limit" in core.run("functions")
+    assert "check-limit" in core.run("functions", "list")
     assert "faults: 0" in core.run("--app", "app.py", "doctor", "--port", "0")
 
 
@@ -102,7 +102,7 @@ for name, verb in main.Root().get_entries().items():
         ("run gateway", "gateway"),
         ("run --port 0 app.py", "gateway"),
         ("run volume.storage --node a1", "services"),
-        ("mysql up a", "services"),
+        ("mysql create a", "services"),
     ],
 )
 def test_a_command_that_needs_an_extra_names_it(core: Installation, command: str, extra: str) -> None:
@@ -112,7 +112,7 @@ def test_a_command_that_needs_an_extra_names_it(core: Installation, command: str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["schema check", "schema freeze", "kafka-acls", "asyncapi"])
+@pytest.mark.parametrize("command", ["schemas check", "schemas freeze", "generate acls", "generate asyncapi"])
 def test_a_command_that_describes_functions_requires_the_app(core: Installation, command: str) -> None:
     result = core.call(*command.split())
     assert (result.returncode, result.stdout) == (2, "")

@@ -373,8 +373,8 @@ def test_a_plan_never_repeats_what_the_function_produces_itself(
 
 
 def test_a_replay_warns_that_a_redrive_would_repeat_its_events() -> None:
-    assert "`sixfold dlq drop book`" in " ".join(plan_booking(REBUILD).warnings)
-    assert "dlq drop" not in " ".join(plan_booking(Request("latest", tables="keep")).warnings)
+    assert "`sixfold dlq delete book`" in " ".join(plan_booking(REBUILD).warnings)
+    assert "dlq delete" not in " ".join(plan_booking(Request("latest", tables="keep")).warnings)
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ class Project:
         return json.loads(result.stdout)
 
     def describe(self) -> Any:
-        return self.call("versions", self.name)
+        return self.call("releases", "show", self.name)
 
     def add(self, *keys: str) -> None:
         for key in keys:

@@ -180,7 +180,7 @@ async def test_a_rollback_lets_a_call_end_that_outlasts_the_stop_timeout(host: H
     function = names("count")
     topic = await create_topic(bus, names("orders"), 2)
     await host.stop()
-    host.variables["SIXFOLD_STOP_TIMEOUT"] = "0.1"
+    host.variables["SIXFOLD_STOP_TIMEOUT_S"] = "0.1"
     await host.start()
     declarations = [Declaration(name=function, topics=(topic,))]
     slow = "print('it starts')\n    await asyncio.sleep(3)\n    print('it ends')"

@@ -75,7 +75,7 @@ def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(six
     shop.file.write_text("import no_such_package")
     rejected = sixfold.run("release", str(shop.file))
     assert (rejected.returncode, "no_such_package" in rejected.stdout) == (1, True)
-    assert "shop" not in sixfold.run_ok("versions")
+    assert "shop" not in sixfold.run_ok("releases", "list")
 
     shop.write("one")
     assert shop.release("--env", "SUFFIX=-secret", "--memory", "300")["number"] == 1
@@ -88,23 +88,23 @@ def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(six
     assert "version 2 of shop is live" in sixfold.run_ok("release", shop.write("two"))
     shop.add("ada")
     shop.read_results(2)
-    assert shop.call("rollback", "shop-count", "--force")["number"] == 1
+    assert shop.call("releases", "rollback", "shop-count", "--force")["number"] == 1
     shop.add("ada")
     results = [(result["total"], result["label"]) for result in shop.read_results(3)]
     assert results == [(1, "one-secret"), (2, "two-secret"), (3, "one-secret")]
-    assert "no earlier version" in sixfold.run_failing("rollback", "shop", code=2)
+    assert "no earlier version" in sixfold.run_failing("releases", "rollback", "shop", code=2)
     assert [version["configuration"]["memory_mb"] for version in shop.describe()["versions"]] == [300, 300]
-    assert "1 running (version 1)" in sixfold.run_ok("versions", "shop")
+    assert "1 running (version 1)" in sixfold.run_ok("releases", "show", "shop")
     for topic in ("serverless.catalog", "serverless.releases", "iam.calls"):
         assert "-secret" not in sixfold.run_ok("tail", topic, "--json")
 
     sixfold.run_ok("pause", "shop-count")
-    assert shop.call("rollback", "shop", "--to", "2", "--force")["paused"] == ["shop-count"]
-    shown = " ".join(sixfold.run_ok("versions", "shop").split())
+    assert shop.call("releases", "rollback", "shop", "--to", "2", "--force")["paused"] == ["shop-count"]
+    shown = " ".join(sixfold.run_ok("releases", "show", "shop").split())
     assert ("1 paused (version 2)" in shown, "not run the paused shop-count" in shown) == (True, True), shown
 
-    sixfold.run_ok("serverless", "delete", "shop", "--yes")
-    assert "shop" not in sixfold.run_ok("versions")
+    sixfold.run_ok("releases", "delete", "shop", "--yes")
+    assert "shop" not in sixfold.run_ok("releases", "list")
     assert read_audit(sixfold, "shop")[-1] == ("DeleteFunction", "")
 
 
@@ -125,17 +125,17 @@ def test_commands_know_a_released_function_and_a_rollback_offers_its_dead_letter
     url = f"{system_file.read_gateway_url(sixfold.data_dir)}/events"
     httpx.post(url, json=event, headers=headers, trust_env=False, timeout=None).raise_for_status()
     eventually_sync(lambda: desk.describe()["health"][0]["dead_letters"] == 2, "both events are dead letters")
-    assert "2 dead letters" in " ".join(sixfold.run_ok("versions", "desk").split())
+    assert "2 dead letters" in " ".join(sixfold.run_ok("releases", "show", "desk").split())
     assert "about to fail" in sixfold.run_ok("logs", "desk")
     assert sixfold.run_ok("tail", "desk.in", "--json").count("ada") >= 2
-    assert "desk.in" in sixfold.run_ok("event", "types")
+    assert "desk.in" in sixfold.run_ok("events", "list")
     assert "--app too" in " ".join(sixfold.run_failing("invoke", "desk-count", "--data", "{}", code=2).split())
 
-    shown = " ".join(sixfold.run_ok("rollback", "desk", "--force").split())
+    shown = " ".join(sixfold.run_ok("releases", "rollback", "desk", "--force").split())
     assert "version 2 has left 2 dead letters" in shown
     assert "sixfold dlq redrive desk-count --all" in shown
-    assert desk.call("rollback", "desk", "--force", "--to", "2", "--redrive")["redriven"] == 0
-    assert desk.call("rollback", "desk", "--force", "--redrive")["redriven"] == 2
+    assert desk.call("releases", "rollback", "desk", "--force", "--to", "2", "--redrive")["redriven"] == 0
+    assert desk.call("releases", "rollback", "desk", "--force", "--redrive")["redriven"] == 2
     assert [result["total"] for result in desk.read_results(2)] == [1, 2]
 
     desk.call("pause", "desk-count")
@@ -143,13 +143,13 @@ def test_commands_know_a_released_function_and_a_rollback_offers_its_dead_letter
     desk.call("resume", "desk-count")
     assert [result["total"] for result in desk.read_results(4)] == [1, 2, 1, 2]
 
-    desk.call("rollback", "desk", "--force", "--to", "2")
+    desk.call("releases", "rollback", "desk", "--force", "--to", "2")
     desk.add("ada")
     eventually_sync(lambda: sixfold.json("dlq", "list", "desk-count"), "there is another dead letter")
     keyboard, terminal = os.openpty()
     with open(keyboard, "wb", 0) as keys, open(terminal, "rb") as device:
         keys.write(b"y\n")
-        command = [*sixfold.command, "rollback", "desk", "--force"]
+        command = [*sixfold.command, "releases", "rollback", "desk", "--force"]
         output = subprocess.check_output(command, stdin=device, stderr=device, env=sixfold.environment, text=True)
     assert "dead letters redriven: 1" in " ".join(output.split())
     assert desk.read_results(5)[-1]["total"] == 3
@@ -244,7 +244,9 @@ def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, t
     web = Repository(sixfold, tmp_path, "web")
     allowed = {"Action": ["lambda:*", client.RELEASE_MODULE], "Resource": client.format_arn("web")}
     (tmp_path / "policy.json").write_text(policy(allowed))
-    sixfold.run_ok("role", "create", "web-pipeline", "--for-pipeline", "web", "--policy", str(tmp_path / "policy.json"))
+    sixfold.run_ok(
+        "iam", "roles", "create", "web-pipeline", "--for-pipeline", "web", "--policy", str(tmp_path / "policy.json")
+    )
     for options, action in [("application: other", "lambda:CreateFunction"), ("role: admin", "iam:PassRole")]:
         status, summary = web.follow(web.push(systems.format_app("web", options), options, "web-pipeline"))
         assert (status, f"not authorized to perform: {action}" in summary) == ("Failed", True)
@@ -255,7 +257,7 @@ def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, t
     project.add("ada")
     assert project.read_results(1)[0]["label"] == "one-main"
     assert project.describe()["versions"][0]["code"]["commit"] == commit
-    assert commit[:8] in sixfold.run_ok("versions", "web")
+    assert commit[:8] in sixfold.run_ok("releases", "show", "web")
 
     project.write("by hand")
     project.release("--name", "web")
@@ -268,13 +270,15 @@ def test_a_secret_changes_without_code_and_a_rollback_keeps_it(sixfold: Sixfold,
     risk.write("one")
     risk.release("--env", "SUFFIX=-revoked")
     risk.file.unlink()
-    changed = risk.call("configure", "risk", "--secret", "SUFFIX=-second", "--env", "MODE=a", "--memory", "300")
+    changed = risk.call(
+        "releases", "configure", "risk", "--secret", "SUFFIX=-second", "--env", "MODE=a", "--memory", "300"
+    )
     assert (changed["number"], changed["changed_settings"][-1]) == (2, "the secret SUFFIX")
-    assert risk.call("configure", "risk-count", "--secret", "SUFFIX=-third")["number"] == 2
+    assert risk.call("releases", "configure", "risk-count", "--secret", "SUFFIX=-third")["number"] == 2
     risk.add("ada")
     risk.read_results(1)
-    assert "is a secret" in sixfold.run_failing("configure", "risk", "--env", "SUFFIX=-plain", code=2)
-    shown = " ".join(sixfold.run_ok("rollback", "risk", "--force").split())
+    assert "is a secret" in sixfold.run_failing("releases", "configure", "risk", "--env", "SUFFIX=-plain", code=2)
+    shown = " ".join(sixfold.run_ok("releases", "rollback", "risk", "--force").split())
     assert "version 1 of risk is live again; it changes the memory from 300 to 512 MB, the variable MODE" in shown
     risk.add("ada")
     assert [result["label"] for result in risk.read_results(2)] == ["one-third"] * 2
@@ -297,7 +301,7 @@ def test_latest_is_the_moment_of_the_command(sixfold: Sixfold, tmp_path: Path) -
     mail.add("during")
     mail.read_results(2)
     wait_for_canary(mail)
-    mail.call("promote", "mail")
+    mail.call("releases", "promote", "mail")
     eventually_sync(lambda: "mail for during" in sixfold.run_ok("logs", "mailer"), "it gets the event")
     assert "mail for before" not in sixfold.run_ok("logs", "mailer")
 
@@ -320,7 +324,7 @@ def test_a_pipeline_shows_its_canary_waits_for_another_release_and_undoes_it_at_
     site.push(systems.format_app("site", "three"), "application: site, canary: 1h")
     wait_for_summary("waits, because another release")
     wait_for_canary(project)
-    project.call("rollback", "site")
+    project.call("releases", "rollback", "site")
     wait_for_summary("version 3 of site runs as a canary")
     sixfold.run_ok("pipeline", "stop", "site")
     eventually_sync(lambda: project.describe()["releases"][0]["state"] == "rolled_back", "the release is undone")
@@ -350,16 +354,16 @@ def test_a_canary_passes_is_promoted_or_is_rolled_back_without_a_lost_event(sixf
     assert "It goes on" in process.communicate(timeout=4 * HANG_TIMEOUT_S)[0]
     bank.add(*KEYS)
     assert {result["label"] for result in bank.read_results(72) if result["total"] == 3} == {"one", "three"}
-    assert bank.call("rollback", "bank")["state"] == "rolled_back"
+    assert bank.call("releases", "rollback", "bank")["state"] == "rolled_back"
     assert get_live(bank) == (1, None)
 
     bank.release("--canary", "1h", "--no-wait")
     wait_for_canary(bank)
-    assert bank.call("promote", "bank")["state"] == "released"
+    assert bank.call("releases", "promote", "bank")["state"] == "released"
     bank.write("five")
     assert "had too few events" in sixfold.run_ok("release", str(bank.file), "--canary", "2s", "--allow-untested")
-    assert [bank.call("rollback", "bank")["number"] for _ in range(2)] == [4, 1]
-    assert bank.call("rollback", "bank", "--to", "5")["number"] == 5
+    assert [bank.call("releases", "rollback", "bank")["number"] for _ in range(2)] == [4, 1]
+    assert bank.call("releases", "rollback", "bank", "--to", "5")["number"] == 5
     assert bank.release("--check", "--memory", "200")["state"] == "checked"
     assert get_live(bank) == (5, None)
 
@@ -379,7 +383,7 @@ def test_a_rollback_redrives_only_the_dead_letters_of_the_canary(sixfold: Sixfol
     eventually_sync(
         lambda: sixfold.run_ok("tail", "post-count.dlq", "--json").count("\n") > 1, "the canary has one too"
     )
-    sixfold.run("rollback", "post")  # unless it has rolled back by itself
+    sixfold.run("releases", "rollback", "post")  # unless it has rolled back by itself
     eventually_sync(lambda: post.describe()["releases"][0]["redriven"], "the dead letters are redriven")
     assert sorted(result["total"] for result in post.read_results(48)) == [1] * 24 + [2] * 24
     assert len(sixfold.json("dlq", "list", "post-count")) == 1
@@ -407,17 +411,17 @@ def test_a_cancelled_run_is_undone_and_a_terminated_one_does_not_block_its_appli
     farm.write("one")
     farm.release()
     farm.write("two")
-    sixfold.run_ok("runs", "cancel", "serverless.release", farm.release("--canary", "1h", "--no-wait")["id"])
+    sixfold.run_ok("workflows", "cancel", "serverless.release", farm.release("--canary", "1h", "--no-wait")["id"])
     eventually_sync(lambda: farm.describe()["releases"][0]["finished_at_ms"], "the release ends")
     assert (farm.describe()["releases"][0]["reason"], get_live(farm)) == ("its run was cancelled", (1, None))
 
     started = farm.release("--canary", "1h", "--no-wait")
     wait_for_canary(farm)
-    sixfold.run_ok("runs", "cancel", "--force", "serverless.release", started["id"])
+    sixfold.run_ok("workflows", "cancel", "--force", "serverless.release", started["id"])
     eventually_sync(
-        lambda: sixfold.json("runs", "show", "serverless.release", started["id"])["status"] != "running", "end"
+        lambda: sixfold.json("workflows", "show", "serverless.release", started["id"])["status"] != "running", "end"
     )
-    assert farm.call("rollback", "farm")["state"] == "released"
+    assert farm.call("releases", "rollback", "farm")["state"] == "released"
     assert get_live(farm) == (1, None)
 
 

@@ -75,7 +75,7 @@ def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(
         shop.release("--canary", "1h", "--no-wait")
         crash_in("checking", "canary")
         crash_in("canary")
-        shop.call("promote", "shop", "--no-wait")
+        shop.call("releases", "promote", "shop", "--no-wait")
         crash_in("shifting", "released")
         eventually_sync(lambda: shop.describe()["releases"][0]["state"] == "released", "the release ends")
 

@@ -77,3 +77,36 @@ def check(args: Sequence[str]) -> None:
 def check_line(line: str) -> None:
     """Like `check`, for a complete line."""
     check(shlex.split(line)[1:])
+
+
+def find_mentions(text: str) -> list[str]:
+    """What follows `sixfold` in each code span of `text`, and in each hint such as "start it: sixfold up"."""
+    spans = re.findall(r"`sixfold\s([^`]+)`", text)
+    hints = re.findall(r"(?:: +|· )sixfold ([^`\n;,()·]+)", text)
+    return [re.split(r" \| | && |\. |  | or | sixfold ", " ".join(mention.split()))[0] for mention in (*spans, *hints)]
+
+
+@functools.cache
+def _index() -> dict[tuple[str, ...], Command]:
+    return {command.path: command for command in _walk(root(), ())}
+
+
+def find_unknown(mention: str) -> str:
+    """The first command or option in `mention` that does not exist; empty if all do. Arguments may be missing."""
+    command = _index()[()]
+    words = iter(word.rstrip(".") for word in mention.split())
+    for word in words:
+        option = word.partition("=")[0]
+        if word in ("--app", "--bus", "--data-dir"):
+            next(words, None)
+        elif re.fullmatch(r"--[a-z-]+", option):
+            passes_options_on = command.command.context_settings.get("ignore_unknown_options")
+            if option not in {*command.options, "--help"} and not passes_options_on:
+                return option
+        elif _is_group(command.command):
+            if not re.fullmatch(r"[a-z][a-z-]*", word):
+                break  # a placeholder
+            if (*command.path, word) not in _index():
+                return word
+            command = _index()[(*command.path, word)]
+    return ""

@@ -55,9 +55,9 @@ async def issue_data_key(demo: Demo) -> str:
     policy_file.write_text(json.dumps(PERMISSION_POLICY, indent=2))
 
     demo.log(f"creating the key {alias}, and the role {role} for the team risk")
-    await shell.call("issuer", "create-local", ISSUER)
+    await shell.call("iam", "issuers", "create-local", ISSUER)
     _, _, risk_login, sales_login = await asyncio.gather(
-        shell.call("role", "create", role, "--trust", str(trust_file), "--policy", str(policy_file)),
+        shell.call("iam", "roles", "create", role, "--trust", str(trust_file), "--policy", str(policy_file)),
         shell.call("kms", "create-key", "--alias", alias),
         _create_login(shell, role, "risk", directory),
         _create_login(shell, role, "sales", directory),
@@ -67,11 +67,11 @@ async def issue_data_key(demo: Demo) -> str:
     ciphertext = directory / "key.blob"
     issued = directory / "key"
     decrypted = directory / "key.decrypted"
-    outputs = ("--blob", str(ciphertext), "--out", str(issued))
+    outputs = ("--blob", str(ciphertext), "--output", str(issued))
     await shell.call("kms", "data-key", "--key", alias, *CONTEXT, *risk_login, *outputs)
     decrypt = (*shell.sixfold, "kms", "decrypt", str(ciphertext))
     await asyncio.gather(
-        shell.run(*decrypt, *risk_login, *CONTEXT, "--out", str(decrypted)),
+        shell.run(*decrypt, *risk_login, *CONTEXT, "--output", str(decrypted)),
         _expect_rejection(shell, "another team", *decrypt, *sales_login, *CONTEXT),
         _expect_rejection(shell, "another context", *decrypt, *risk_login, "--context", "topic=orders"),
     )
@@ -88,7 +88,9 @@ async def _create_login(shell: Shell, role: str, team: str, directory: Path) -> 
     """Creates a token for a member of `team`. Returns the options with which a command assumes `role` with it."""
     token_file = str(directory / f"{team}.jwt")
     claims = ("--sub", "alice@example.com", "--claim", f"team={team}")
-    await shell.run(*shell.sixfold, "identity", "token", "--issuer", ISSUER, *claims, "--out", token_file)
+    await shell.run(
+        *shell.sixfold, "iam", "issuers", "create-token", "--issuer", ISSUER, *claims, "--output", token_file
+    )
     return ("--role", role, "--token-file", token_file)
 
 

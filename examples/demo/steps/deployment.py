@@ -78,7 +78,7 @@ async def release(demo: Demo) -> str:
     try:
         await demo.shell.call(
             *("deploy", "create", "--application", "web-service", "--group", "production"),
-            *("--directory", str(directory), "--revision", revision, "--wait"),
+            *("--directory", str(directory), "--revision", revision),
         )
     finally:
         released.set()
@@ -90,15 +90,15 @@ async def release(demo: Demo) -> str:
 
 async def _start_balancer(demo: Demo) -> str:
     """Puts HAProxy in front of the instances. Returns its URL when all of them are healthy."""
-    if not demo.suffix or not await demo.shell.call("deploy", "balancer", "list"):  # Kafka may have an earlier run's
+    if not demo.suffix or not await demo.shell.call("deploy", "balancers", "list"):  # Kafka may have an earlier run's
         await demo.sixfold(
-            *("deploy", "balancer", "create", BALANCER, "--port", "0", "--fleet", "production"),
+            *("deploy", "balancers", "create", BALANCER, "--port", "0", "--fleet", "production"),
             *("--instance-port", "8480", "--health-path", "/health"),
         )
-    await demo.sixfold("deploy", "group", "set", "web-service", "production", "--balancer", BALANCER)
+    await demo.sixfold("deploy", "groups", "create", "web-service", "production", "--balancer", BALANCER)
     async with deadline("all instances to be UP in HAProxy"):
         while True:
-            balancer = await demo.shell.call("deploy", "balancer", "show", BALANCER)
+            balancer = await demo.shell.call("deploy", "balancers", "show", BALANCER)
             statuses = [server["status"] for server in balancer["servers"].values()]
             if statuses == ["UP"] * len(INSTANCES):
                 return str(balancer["url"])

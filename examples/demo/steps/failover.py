@@ -56,7 +56,7 @@ class Writer:
 async def kill_primary(demo: Demo) -> str:
     """Checks that the replica takes over, and that it has every acknowledged row."""
     client = await demo.require_program("mariadb")
-    access = await demo.sixfold("mysql", "up", DATABASE)
+    access = await demo.sixfold("mysql", "create", DATABASE)
     table = f"orders{demo.suffix}".replace("-", "_")
     *_, gtid = (await _query(demo, f"CREATE TABLE {table} (id INT PRIMARY KEY); SELECT @@last_gtid")).split()
     await _wait_for_verified_replica(demo, gtid)

@@ -57,7 +57,7 @@ async def push_broken_version(demo: Demo) -> str:
 
 
 async def _read_last_release(demo: Demo) -> Any:
-    return (await demo.shell.call("versions", APPLICATION))["releases"][0]
+    return (await demo.shell.call("releases", "show", APPLICATION))["releases"][0]
 
 
 async def _publish_arrivals(demo: Demo, until: asyncio.Event) -> Counter[str]:

@@ -12,9 +12,9 @@ ZONE = "c"
 
 async def write_without_zone(demo: Demo) -> str:
     """Stops a zone, appends records, starts the zone, and reads the records from it."""
-    await demo.sixfold("volume", "stop", ZONE)
+    await demo.sixfold("stop", f"volume.storage.{ZONE}")
     appended = await demo.sixfold("volume", "append", "--count", str(RECORDS), "--size", "300")
-    await demo.sixfold("volume", "start", ZONE)
+    await demo.sixfold("start", f"volume.storage.{ZONE}")
     async with deadline(f"all {STORAGE_NODES} nodes to have every record"):
         while True:
             status = await demo.shell.call("volume", "status")

@@ -6,7 +6,7 @@ from sixfold.capability import Capability, Format, Store
 
 capability = Capability(
     name="backup",
-    summary="Continuous backup of the whole system",
+    summary="Back up the whole system continuously, and restore it",
     needs=("volume",),
     extra="services",
     stores=(Store("directory", "backup", "settings, status, and a journal since the last daily full copy"),),
@@ -24,7 +24,6 @@ capability = Capability(
             is_outside=True,
         ),
     ),
-    command_groups={"restore": ("sixfold_functions.backup.cli:restore", "Bring a system back from its backup.")},
     state_files=(
         "sixfold_functions.backup.settings:SETTINGS",
         "sixfold_functions.backup.settings:STATUS",

@@ -1,4 +1,4 @@
-"""`sixfold backup` and `sixfold restore`."""
+"""`sixfold backup …`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from sixfold_functions.shared.root_key.seals.seal import Seal, UnsealSecret
 
 app = typer.Typer(
-    help="Back up the whole system continuously. `sixfold restore` brings it back.",
+    help="Back up the whole system continuously, and restore it.",
     epilog="Example:  sixfold backup start s3://backups/sixfold",
     no_args_is_help=True,
 )
@@ -253,7 +253,7 @@ async def _verify(url: str | None, secrets: _Secrets) -> VerificationReport:
     return report
 
 
-@command()
+@command(app)
 async def restore(
     ctx: typer.Context,
     url: Url,
@@ -269,7 +269,7 @@ async def restore(
 ) -> Result:
     """Bring a system back from its backup, into an empty data directory and bus. It then takes the backup over.
 
-    Example:  sixfold restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
+    Example:  sixfold backup restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
     """
     secrets = _Secrets(base.get_settings(ctx).data_dir, passphrase_file, pin_file)
     restored = await _restore(ctx, url, to, secrets, keeps_topics=keep_topics)

@@ -284,5 +284,5 @@ def shorten(message: str, chars_max: int) -> str:
 
 def format_still_serving(instances: Sequence[str]) -> str:
     """Returns a sentence about new instances that could not be taken out of the traffic; empty if there are none."""
-    advice = "Remove them with `sixfold deploy deregister` when the old instances are healthy"
+    advice = "Remove them with `sixfold deploy instances deregister` when the old instances are healthy"
     return f". These new instances may still get traffic: {join_names(instances)}. {advice}" if instances else ""

@@ -197,7 +197,7 @@ class _Decision:
         advice = (
             "Check that the function deploy.traffic is running"
             if name in model.TRAFFIC
-            else f"Check that its agent is running, or remove a dead instance with `sixfold deploy deregister {instance}`"
+            else f"Check that its agent is running, or remove a dead instance with `sixfold deploy instances deregister {instance}`"
         )
         if not self.running.current_phase.ignore_agent_failures:  # the next command must not be stopped too
             self._stop_agent(instance)

@@ -33,7 +33,7 @@ async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[st
     if outline.balancer and outline.balancer not in deploy_catalog.balancers:
         raise PlanError(
             "ELB_INVALID_INSTANCE",
-            f"there is no load balancer {outline.balancer!r}; create it with `sixfold deploy balancer create`",
+            f"there is no load balancer {outline.balancer!r}; create it with `sixfold deploy balancers create`",
         )
     if reason := await alarms.find_reason_to_stop(
         ctx.process, outline.alarms, ignore_errors=outline.ignore_alarm_errors
@@ -79,7 +79,7 @@ def _select_replacements(
         raise PlanError(
             "NO_INSTANCES",
             f"group {spec.group!r} has no instances; fleets with instances: {', '.join(fleets[:20]) or 'none'}. Add "
-            "an instance with `sixfold deploy register` and start its agent",
+            "an instance with `sixfold deploy instances register` and start its agent",
         )
     if max(count, len(zones)) > plan.INSTANCES_MAX:
         raise PlanError(
@@ -116,5 +116,5 @@ async def terminate(instances: list[str], ctx: Context) -> None:
     try:
         await fleet.terminate(ctx.process, instances)
     except fleet.FleetError as error:
-        advice = "find them with `sixfold deploy fleet list`, and end them with `sixfold deploy fleet delete`"
+        advice = "find them with `sixfold deploy fleets list`, and end them with `sixfold deploy fleets delete`"
         ctx.log.error("instances were not ended", action="deploy.fleet.left", reason=str(error), advice=advice)

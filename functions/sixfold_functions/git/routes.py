@@ -97,7 +97,7 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
         except errors.SixfoldError as error:
             return JSONResponse({"error": str(error)}, status_code=503)
         missing = {
-            "error": "no user has an SSH key, so the SSH server is off; add one: sixfold git ssh-key add USER FILE"
+            "error": "no user has an SSH key, so the SSH server is off; add one: sixfold git ssh-keys add USER FILE"
         }
         return JSONResponse(description or missing, status_code=200 if description else 404)
 

@@ -58,7 +58,8 @@ async def require_profile(process: Process, profile: str) -> InstanceProfileChan
     profile_event = directory.profiles.get(profile)
     if profile_event is None:
         profile_names = (
-            ", ".join(sorted(directory.profiles)) or "none; create one with `sixfold role create NAME --for-instances`"
+            ", ".join(sorted(directory.profiles))
+            or "none; create one with `sixfold iam roles create NAME --for-instances`"
         )
         raise errors.UsageError(f"there is no instance profile {profile!r}; existing profiles: {profile_names}")
     return profile_event

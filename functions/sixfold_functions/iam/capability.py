@@ -28,10 +28,15 @@ capability = Capability(
     in_every_zone=True,
     panels=("sixfold_functions.iam.panels:panel",),
     command_groups={
-        "identity": ("sixfold_functions.iam.cli.issuers:app", "Create web identity tokens for tests."),
-        "issuer": ("sixfold_functions.iam.cli.issuers:issuer_app", "Manage issuers of web identity tokens."),
-        "role": ("sixfold_functions.iam.cli.roles:app", "Manage roles, their trust policies and their permissions."),
-        "user": ("sixfold_functions.iam.cli.users:app", "Manage users, their access keys and their policies."),
+        "iam roles": (
+            "sixfold_functions.iam.cli.roles:app",
+            "Manage roles, their trust policies and their permissions.",
+        ),
+        "iam users": ("sixfold_functions.iam.cli.users:app", "Manage users, their access keys and their policies."),
+        "iam issuers": (
+            "sixfold_functions.iam.cli.issuers:app",
+            "Manage issuers of web identity tokens, and create tokens for tests.",
+        ),
     },
     state_files=(
         "sixfold_functions.iam.development_issuer:KEY_FILE",

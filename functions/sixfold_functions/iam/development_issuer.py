@@ -27,7 +27,7 @@ KEY_FILE = StateFile(
     "identity/issuer-*.json",
     dict[str, Any],
     on_damage="refuse",
-    fix="delete it and the issuer, and run `sixfold issuer create-local`",
+    fix="delete it and the issuer, and run `sixfold iam issuers create-local`",
 )
 
 
@@ -86,7 +86,7 @@ def _load(path: Path) -> ECKey:
         return ECKey.import_key(KEY_FILE.verify(path))
     except FileNotFoundError as error:
         raise LocalIssuerError(
-            f"there is no development issuer at {path}; create it with `sixfold issuer create-local`"
+            f"there is no development issuer at {path}; create it with `sixfold iam issuers create-local`"
         ) from error
     except (OSError, ValueError) as error:
         raise LocalIssuerError(f"{path} is not a valid key file of an issuer: {error}") from error

@@ -57,7 +57,7 @@ class InvalidEntryError(ValueError):
 
 
 class NamedPolicy(NamedTuple):
-    """A parsed policy with the name by which `sixfold policy explain` refers to it."""
+    """A parsed policy with the name by which `sixfold iam policies explain` refers to it."""
 
     label: str
     policy: document.Policy

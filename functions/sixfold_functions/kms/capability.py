@@ -25,7 +25,7 @@ capability = Capability(
     routes="sixfold_functions.kms.routes:routes",
     panels=("sixfold_functions.kms.panels:panel",),
     commands="sixfold_functions.kms.cli.keys:app",
-    command_groups={"policy": ("sixfold_functions.kms.cli.policy:app", "Explain and check policies.")},
+    command_groups={"iam policies": ("sixfold_functions.kms.cli.policy:app", "Explain and check policies.")},
     field_keys="sixfold_functions.kms.field_encryption:open_keys",
     field_topics=("kms.requests", "kms.replies"),
     in_every_zone=True,
@@ -35,7 +35,7 @@ capability = Capability(
 
 audit = Capability(
     name="audit",
-    summary="Audit trail of all KMS, IAM and STS calls, with signed checkpoints",
+    summary="Signed audit trail of all KMS, IAM and STS calls",
     extra="services",
     panels=("sixfold_functions.kms.audit.panels:panel",),
     commands="sixfold_functions.kms.audit.cli:app",

@@ -63,7 +63,7 @@ async def connect(
             problems.append(str(error) or f"no response within {CONNECT_TIMEOUT_S:g} s")
     raise ProtocolError(
         f"expected to reach the primary of {database.name}, but: {'; '.join(problems)}. For other machines, it needs an "
-        f"address beyond loopback: sixfold mysql up {database.name} --host ADDRESS"
+        f"address beyond loopback: sixfold mysql create {database.name} --host ADDRESS"
     )
 
 

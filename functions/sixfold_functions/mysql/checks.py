@@ -76,7 +76,7 @@ def find_server_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
     if len(status.servers) == 1 and not status.external:
         yield Problem(
             f"{status.name} has no replica, so it stops while its only server does",
-            f"sixfold mysql up {status.name} --replicas 1",
+            f"sixfold mysql create {status.name} --replicas 1",
             is_warning=True,
         )
     has_standby = any(server.role == election.REPLICA and not server.disk_problem for server in status.servers)

@@ -90,7 +90,7 @@ _REASONS = {
     "the log and the snapshots that exist were written with its current value": (
         "lower_case_table_names innodb_page_size innodb_default_row_format innodb_force_primary_key"
     ),
-    "`sixfold mysql up` sets it, with --buffer-pool-mb, --host or --port": "innodb_buffer_pool_size bind_address port",
+    "`sixfold mysql create` sets it, with --buffer-pool-mb, --host or --port": "innodb_buffer_pool_size bind_address port",
     "it follows from collation_server. Set that instead": "character_set_server",
 }
 _BUFFER_BYTES_MAX = 256 << 20

@@ -87,7 +87,7 @@ async def load_definition(process: Process, name: str) -> DatabaseDefined:
     if not name and databases:
         raise errors.UsageError(f"there are several databases; name one of {', '.join(databases)}")
     if not name:
-        raise errors.UsageError("there is no database; make one with: sixfold mysql up")
+        raise errors.UsageError("there is no database; make one with: sixfold mysql create")
     if name not in databases:
         raise errors.unknown_name_error("database", name, databases, "`sixfold mysql list` shows all")
     return databases[name]

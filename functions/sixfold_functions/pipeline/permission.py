@@ -54,7 +54,7 @@ async def assume_role(process: Process, work: Work) -> iam.Session | None:
         # The roles of a pipeline of the API need iam:PassRole, which a repository with its name must not bypass.
         trusted_names = [own_name for own_name in own_names if not pipeline_catalog.is_from_api(own_name)]
 
-    advice = f"`sixfold role create NAME --for-pipeline {pipeline} --policy FILE` creates one"
+    advice = f"`sixfold iam roles create NAME --for-pipeline {pipeline} --policy FILE` creates one"
     for trusted_name in trusted_names:
         try:
             session = iam.create_pipeline_session(directory, name, trusted_name, now_s, ref=ref)
@@ -81,7 +81,7 @@ async def open_call(process: Process, work: Work, action: str, resource: str) ->
         caller = "a pull request" if work.origin and work.origin.pull_request else work.actor or "the pusher"
         raise DeniedError(
             f"{caller} is not an operator, and pipeline.yaml has no `role`. Create a role that allows {action} on "
-            f"{resource} with `sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE`, and add "
+            f"{resource} with `sixfold iam roles create NAME --for-pipeline {work.pipeline} --policy FILE`, and add "
             "`role: NAME` to pipeline.yaml"
         )
     operator = Principal("operator", work.actor.removeprefix("operator:"))

@@ -23,7 +23,7 @@ FOLLOWERS_MAX = 100
 """Maximum number of requests that follow a log at the same time."""
 _HISTORY_AGE_S_MAX = 0.5
 _NO_CONNECTIONS = (
-    "Sixfold has no API for connections. Connect the repository with `sixfold pipeline connect`; a source action's "
+    "Sixfold has no API for connections. Connect the repository with `sixfold pipeline connections create`; a source action's "
     "ConnectionArn is not used"
 )
 _ALTERNATIVES = {

@@ -110,7 +110,7 @@ async def _fetch_source(process: Process, work: Work) -> Outcome:
     repositories = await process.resources.get(git.open_repositories)
     repository, branch = triggers.resolve_source(await catalog.read(process), repositories, work.action)
     if not repository:
-        raise ConfigurationError("the repository is not connected; see `sixfold pipeline connect --help`")
+        raise ConfigurationError("the repository is not connected; see `sixfold pipeline connections create --help`")
     # A role can trust a branch. A commit that the caller chose may not be on it, so that commit gets no ref.
     ref = "" if work.revision else f"refs/heads/{branch}"
     if work.origin is None:  # not started by a push; the role may trust only the branch
@@ -286,7 +286,7 @@ async def _check_alarm(process: Process, work: Work) -> Outcome:
     await permission.require(process, work, "cloudwatch:DescribeAlarms", arn)
     state = await deploy.read_alarm_state(process, name)
     if state is None:
-        raise ConfigurationError(f"there is no alarm {name[:255]}; list them with `sixfold deploy alarm list`")
+        raise ConfigurationError(f"there is no alarm {name[:255]}; list them with `sixfold deploy alarms list`")
     if state.failed or state.value in re.findall(r"\w+", configuration.get("AlarmStates", "ALARM")):
         return build_report(work, FAILED, f"alarm {name} is {state.value}: {state.reason}")
     now_s = process.clock.now()

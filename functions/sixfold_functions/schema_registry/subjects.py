@@ -299,7 +299,7 @@ def find_violations(
         (subject_version.version, json.loads(state.schemas[subject_version.schema_id].schema))
         for subject_version in (state.versions(subject) if against is None else against)
     ]
-    # Logical types are ignored, as in all registries with this API. `sixfold schema check` is stricter.
+    # Logical types are ignored, as in all registries with this API. `sixfold schemas check` is stricter.
     return compatibility.find_violations(state.resolve_level(subject), candidate.schema, older, logical=False)
 
 

@@ -257,10 +257,10 @@ def _select_rollback_target(catalog: Catalog, name: str, alias: Alias | None, nu
         number = alias.number  # the canary of a run that was terminated
     elif number is None:
         if alias is None or not alias.previous_numbers:
-            raise errors.UsageError(f"{name} has no earlier version to return to; see `sixfold versions {name}`")
+            raise errors.UsageError(f"{name} has no earlier version to return to; see `sixfold releases show {name}`")
         number = alias.previous_numbers[0]
     elif alias is not None and (alias.number, alias.canary) == (number, None):
-        raise errors.UsageError(f"version {number} of {name} is live already; see `sixfold versions {name}`")
+        raise errors.UsageError(f"version {number} of {name} is live already; see `sixfold releases show {name}`")
     version = catalog.get_version(name, number)
     if version is None:
         numbers = ", ".join(str(version.number) for version in changes.list_versions(catalog, name))
@@ -309,7 +309,9 @@ async def promote(call: iam.ApiCall, name: str) -> Release:
     async with _audit_rejection(call, name), STORE.lock(call.process) as catalog:
         release = plans.find_open_release(catalog, _get_application(catalog, name).name)
         if release is None or release.state is not ReleaseState.CANARY or release.decision == "abort":
-            raise errors.UsageError(f"expected a running canary of {name}, found none; see `sixfold versions {name}`")
+            raise errors.UsageError(
+                f"expected a running canary of {name}, found none; see `sixfold releases show {name}`"
+            )
         await call.record(details={"release": release.id}, resource=format_arn(name))
         release = replace(release, decision="promote")
         await STORE.write(call.process, RELEASES.put(release.id, release))
@@ -484,7 +486,7 @@ def _resolve_name(catalog: Catalog, name: str) -> str:
 
 def _get_application(catalog: Catalog, name: str) -> Application:
     if name not in catalog[APPLICATIONS]:
-        raise errors.unknown_name_error("application", name[:100], (), "`sixfold versions` lists the applications")
+        raise errors.unknown_name_error("application", name[:100], (), "`sixfold releases list` lists the applications")
     return catalog[APPLICATIONS][name]
 
 

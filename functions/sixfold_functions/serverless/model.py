@@ -152,7 +152,7 @@ class Alias(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     """Rises with each change. The workers of a later revision take the partitions from those of an earlier one."""
     previous_numbers: tuple[int, ...] = ()
-    """The versions before this one, newest first. `sixfold rollback` returns to the first."""
+    """The versions before this one, newest first. `sixfold releases rollback` returns to the first."""
     canary: Canary | None = None
     description: str = ""
     secrets: Secrets = Secrets()

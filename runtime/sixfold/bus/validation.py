@@ -48,7 +48,7 @@ def check_topic(spec: TopicSpec) -> None:
 
 def unknown_topic_error(name: str) -> UnknownTopicError:
     """The error for a topic that does not exist."""
-    return UnknownTopicError(f"no topic {name!r}; create it, or check its name with `sixfold topics`")
+    return UnknownTopicError(f"no topic {name!r}; create it, or check its name with `sixfold topics list`")
 
 
 def unknown_partition_error(topic: str, index: int, count: int) -> errors.UsageError:

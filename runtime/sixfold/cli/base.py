@@ -58,6 +58,8 @@ OnlyOption = Annotated[
     ),
 ]
 """The option `--only`. Its callback stores the value in the settings, which `get_catalog` reads."""
+NoWaitOption = Annotated[bool, typer.Option("--no-wait", help="Return as soon as it has started.")]
+"""The option of every command that starts long work and waits for its end."""
 
 
 @dataclass(frozen=True)

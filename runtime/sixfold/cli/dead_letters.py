@@ -26,7 +26,7 @@ MAPPING_TOPIC_PREFIX = "lambda."
 """Prefix of the dead-letter topics of event source mappings, whose functions no app declares."""
 
 app = typer.Typer(
-    help="List, show, redrive and discard dead letters: records that functions could not handle.",
+    help="List, show, redrive and delete dead letters: records that functions could not handle.",
     epilog="Example:  sixfold dlq show pipeline.source 0",
     no_args_is_help=True,
 )
@@ -102,18 +102,18 @@ async def redrive(
         preview = ", ".join(map(str, result.missing[:10]))
         text += (
             f"; {len(result.missing)} cannot be sent ({preview}): they were too large to store with their value, and "
-            f"the original record no longer exists; discard them with `sixfold dlq drop {function}`"
+            f"the original record no longer exists; discard them with `sixfold dlq delete {function}`"
         )
     return Result(data, text)
 
 
 @command(app)
-async def drop(
+async def delete(
     ctx: typer.Context, function: FunctionArgument, numbers: NumbersArgument = None, include_all: AllOption = False
 ) -> Result:
-    """Discard dead letters: they are no longer listed or redriven. Their data stays in the topic.
+    """Delete dead letters: they are no longer listed or redriven. Their data stays in the topic.
 
-    Example:  sixfold dlq drop pipeline.source 3 4
+    Example:  sixfold dlq delete pipeline.source 3 4
     """
     offsets = _select_offsets(function, numbers, include_all=include_all)
     dropped = await _drop(ctx, function, offsets)

@@ -185,7 +185,7 @@ def check_data_directory(data_dir: Path) -> Iterator[Problem]:
         if token.stat().st_mode & 0o077:
             yield Problem(f"the mode of {token} lets other users read it", f"chmod 600 {shlex.quote(str(token))}")
     if (data_dir / system_file.RESTORING_FILE).exists():
-        yield Problem(f"the restore of {data_dir} has not finished", "run `sixfold restore` again")
+        yield Problem(f"the restore of {data_dir} has not finished", "run `sixfold backup restore` again")
 
 
 def check_disk(data_dir: Path) -> Iterator[Problem]:
@@ -334,7 +334,9 @@ class _SystemChecks:
         for name in await functions.list_paused(process, self._topics or ()):
             yield Problem(f"{name} is paused", f"sixfold resume {name}", is_warning=True)
         for name, count in (await workflow_store.count_stuck(self._bus, process.clock)).items():
-            fix = f"`sixfold runs list {name} --status stuck` shows the causes; correct the code, and start it again"
+            fix = (
+                f"`sixfold workflows list {name} --status stuck` shows the causes; correct the code, and start it again"
+            )
             yield Problem(f"{name} has stuck runs: {count:,}", fix)
         for topic in sorted(name for name in self._topics or () if name.endswith(".dlq")):
             is_used = (await self._bus.offsets(bus.TopicPartition(topic, 0))).end

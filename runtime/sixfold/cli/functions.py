@@ -1,4 +1,4 @@
-"""`sixfold functions` lists functions, `sixfold top` monitors the running ones."""
+"""`sixfold functions list` lists functions, `sixfold top` monitors the running ones."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def _colorize(text: str, colours: dict[str, str]) -> str:
 
 
 class RunningFunction(msgspec.Struct, frozen=True):
-    """The status of a running function, with only the fields that `sixfold functions` shows.
+    """The status of a running function, with only the fields that `sixfold functions list` shows.
 
     It is used instead of the complete `FunctionStatus`, which takes longer to import.
     """
@@ -150,8 +150,16 @@ class _FunctionsResponse(msgspec.Struct):
     functions: list[RunningFunction]
 
 
-@command()
-def functions(
+app = typer.Typer(no_args_is_help=True)
+
+
+@app.callback()
+def group() -> None:
+    """List functions. See also `sixfold top`, `pause`, `resume`, `rewind` and `invoke`."""
+
+
+@command(app, "list")
+def list_functions(
     ctx: typer.Context,
     include_all: Annotated[bool, typer.Option("--all", help="Include the functions of Sixfold's services.")] = False,
 ) -> Result:
@@ -160,7 +168,7 @@ def functions(
     Yours are those of --app or of the running system. Each function that runs on the bus has its status and its lag.
     Without --app, those of `sixfold run` have only their name.
 
-    Example:  sixfold functions --json
+    Example:  sixfold functions list --json
     """
     rows = sorted(base.functions(ctx), key=lambda function: not function.is_user_function)
     system = base.find_running_system(ctx)
@@ -324,7 +332,7 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
 def _render_declarations(
     others: Iterable[RunningFunction], rows: Iterable[DeclaredFunction], running: Mapping[str, RunningFunction]
 ) -> Table:
-    """Builds the table that the command `sixfold functions` prints.
+    """Builds the table that the command `sixfold functions list` prints.
 
     It first lists `others`, the running functions whose declaration is unknown, and then `rows`, the declared
     functions. `running` maps a function's name to its status.

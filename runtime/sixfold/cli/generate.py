@@ -1,8 +1,4 @@
-"""Commands that write documents and code from functions and topics.
-
-`sixfold asyncapi` prints or compares the AsyncAPI document, `sixfold kafka-acls` prints Kafka ACLs, `sixfold keda`
-prints a ScaledObject, and `sixfold new` writes a function for an existing topic.
-"""
+"""`sixfold generate …`: writes a function for a topic, and Kafka ACLs, a ScaledObject or AsyncAPI for functions."""
 
 from __future__ import annotations
 
@@ -67,7 +63,7 @@ def acl(
 ) -> Result:
     """Print the minimal Kafka ACLs of functions.
 
-    Example:  sixfold kafka-acls pipeline.source --format json
+    Example:  sixfold generate acls pipeline.source --format json
     """
     catalog = base.get_catalog(ctx)
     selected = [catalog.function(name) for name in functions or ()] or base.select_functions(ctx)
@@ -103,14 +99,14 @@ def scaled_object(
     lag_per_pod: Annotated[
         int, typer.Option("--lag-per-pod", min=1, help="Unhandled events of a function and topic for each pod.")
     ] = 1000,
-    replicas_max: Annotated[int, typer.Option("--max-replicas", min=1, help="Maximum number of pods.")] = 6,
+    replicas_max: Annotated[int, typer.Option("--replicas-max", min=1, help="Maximum number of pods.")] = 6,
     authentication: Annotated[
         str | None, typer.Option("--authentication", help="Name of the TriggerAuthentication for a secured cluster.")
     ] = None,
 ) -> Result:
     """Print the ScaledObject with which KEDA scales your functions by their lag. Does not connect to Kafka.
 
-    Example:  sixfold --app app.py --bus kafka://kafka.kafka.svc:9092 keda shop --max-replicas 12
+    Example:  sixfold --app app.py --bus kafka://kafka.kafka.svc:9092 generate keda shop --replicas-max 12
     """
     functions = base.get_catalog(ctx).user_functions
     bus_url = base.get_settings(ctx).bus_url
@@ -143,7 +139,7 @@ def asyncapi(
 ) -> None:
     """Print the AsyncAPI 3.0 document of the functions of --app, or of all installed functions.
 
-    Example:  sixfold asyncapi --check asyncapi.yaml
+    Example:  sixfold generate asyncapi --check asyncapi.yaml
     """
     catalog = base.get_catalog(ctx)
     functions = base.select_functions(ctx)
@@ -175,12 +171,12 @@ def asyncapi(
 
 
 SAMPLES_MAX = 1_000
-"""Records that `sixfold new` reads."""
+"""Records that `sixfold generate function` reads."""
 
 
-def new(
+def write_function(
     ctx: typer.Context,
-    topic: Annotated[str, typer.Argument(help="Name of a topic; `sixfold topics` lists them.")],
+    topic: Annotated[str, typer.Argument(help="Name of a topic; `sixfold topics list` lists them.")],
     file: Annotated[
         Path | None, typer.Option("--output", "-o", help="Write to this file, which must not exist.")
     ] = None,
@@ -190,7 +186,7 @@ def new(
 
     To create a project, use `sixfold init`.
 
-    Example:  sixfold new orders --output app.py
+    Example:  sixfold generate function orders --output app.py
     """
     if file is not None and file.exists():
         raise UsageError(f"{file} exists already; name a new file")
@@ -210,7 +206,7 @@ async def _generate_source(ctx: typer.Context, topic: str, settings: RegistrySet
     samples: list[tuple[bytes | None, dict[str, Any]]] = []
     async with base.process(ctx) as process:
         event_bus = process.require_bus()
-        advice = f"`new` writes a function for an existing topic; to create a project, use `sixfold init {topic}`"
+        advice = "`sixfold topics list` lists all"
         await topics.list_partitions(event_bus, topic, advice=advice)
         search = TopicSearch(process, (await event_bus.topics([topic]))[topic], Query(), Budget(process.clock))
         await search.plan()

@@ -63,7 +63,7 @@ async def invoke(
 
     Example:  sixfold invoke app.py:check_limit --data '{"customer": "ada", "amount_cents": 40000}'
 
-    Example:  sixfold event sample git.pushed | sixfold invoke pipeline.source --event -
+    Example:  sixfold events sample git.pushed | sixfold invoke pipeline.source --event -
 
     Example:  sixfold invoke pipeline.source --from git.pushed:0:17 --count 3
     """
@@ -122,7 +122,7 @@ def resolve_function(ctx: typer.Context, name: str) -> AnyFunction:
         functions = user_code.load_functions(name)
     if functions and all(isinstance(function, WorkflowFunction) for function in functions):
         raise UsageError(
-            f"{name} is a workflow, expected a function; `sixfold publish` starts a run, `sixfold runs check` replays "
+            f"{name} is a workflow, expected a function; `sixfold publish` starts a run, `sixfold workflows check` replays "
             "the open runs with new code, and Harness tests it"
         )
     if not functions:

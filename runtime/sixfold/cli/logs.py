@@ -48,11 +48,11 @@ def logs(
         ),
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for new lines; stop with Ctrl-C.")] = False,
-    count: Annotated[int, typer.Option("--lines", "-n", min=0, help="Number of last lines to print.")] = 100,
+    count: Annotated[int, typer.Option("--limit", "-n", min=0, help="Number of last lines to print.")] = 100,
     level: Annotated[Level, typer.Option("--level", help="Minimum level.")] = Level.INFO,
     function: Annotated[str, typer.Option("--function", help="Only lines about this function.")] = "",
     since: Annotated[
-        str, typer.Option("--since", help="Only lines after this time (RFC 3339), or since 30s, 10m, 2h, 1d ago.")
+        str, typer.Option("--from", help="Only lines after this time (RFC 3339), or since 30s, 10m, 2h, 1d ago.")
     ] = "",
     as_json: output.JsonOption = False,
 ) -> None:
@@ -119,10 +119,10 @@ def _list_workers(function: str, process_names: Iterable[str]) -> list[str]:
 
 
 def _parse_since(text: str) -> str:
-    """Converts --since to the time format of the logs, which sorts as text."""
+    """Converts --from to the time format of the logs, which sorts as text."""
     if not text:
         return ""
-    moment = times.to_datetime(topics.parse_time_ms(text, "--since"))
+    moment = times.to_datetime(topics.parse_time_ms(text, "--from"))
     return moment.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 

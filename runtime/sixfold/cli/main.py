@@ -7,10 +7,11 @@ import copy
 import gc
 import importlib
 import io
+import itertools
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -29,21 +30,25 @@ class CommandEntry(NamedTuple):
     """An entry of the command line's menu: a command's import path and help summary. The command is imported later."""
 
     reference: str
-    """`module:attribute` of a function, or of a typer.Typer for a command group."""
+    """`module:attribute` of a function, or of a typer.Typer for a command group. Empty if it has `members`."""
     summary: str
+    """In the main help, neighbours with the same summary share a line."""
     panel: str = "Commands"
     extra: str | None = None
     """The extra of Sixfold that the command needs."""
+    members: Mapping[str, CommandEntry] | None = None
+    """The commands of a group that has no module of its own."""
 
 
 class LazyGroup(typer.core.TyperGroup):
-    """A command group that imports a command only when it is called. A subclass lists them in the method `get_entries`."""
+    """A command group that imports a command only when it is called."""
 
+    entries: Mapping[str, CommandEntry]
     _is_summarizing = False
 
-    def get_entries(self) -> dict[str, CommandEntry]:
+    def get_entries(self) -> Mapping[str, CommandEntry]:
         """All commands by name, in the order of the help."""
-        return {}
+        return self.entries
 
     def get_entry(self, name: str) -> CommandEntry | None:
         """The command `name`; None if there is none."""
@@ -57,9 +62,9 @@ class LazyGroup(typer.core.TyperGroup):
         if entry is None:
             return None
         if self._is_summarizing or (ctx.resilient_parsing and not extras.is_installed(entry.extra)):
-            note = "" if extras.is_installed(entry.extra) else f" (needs the extra `{entry.extra}`)"
+            note = _format_missing_extra(entry)
             return typer.core.TyperCommand(name=cmd_name, help=entry.summary + note, rich_help_panel=entry.panel)
-        return _add_global_options(load(cmd_name, entry), self.params)
+        return _add_global_options(load(cmd_name, entry), ctx.find_root().command.params)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         with self._use_summary_mode():
@@ -74,7 +79,7 @@ class LazyGroup(typer.core.TyperGroup):
             if ctx.resilient_parsing and not extras.is_installed(entry.extra):  # a completion must print no error
                 return args[0], self.get_command(ctx, args[0]), args[1:]
             command = load(args[0], entry, args[1:], has_apps=bool(ctx.params.get("app")))
-            return args[0], _add_global_options(command, self.params), args[1:]
+            return args[0], _add_global_options(command, ctx.find_root().command.params), args[1:]
         names: dict[str, Any] = dict.fromkeys(self.get_entries())  # the names are sufficient for "did you mean"
         self.commands = names
         return super().resolve_command(ctx, args)
@@ -145,6 +150,10 @@ def load(name: str, entry: CommandEntry, args: Sequence[str] = (), *, has_apps: 
     subcommand is built. `has_apps` says whether the global option `--app` is set.
     """
     extras.require(entry.extra, f"`sixfold {name}`")
+    if entry.members is not None:
+        group = LazyGroup(name=name, help=entry.summary, no_args_is_help=True, rich_markup_mode="rich")
+        group.entries = entry.members
+        return group
     has_apps = has_apps or any(arg.partition("=")[0] == "--app" for arg in args)
     if name != "run" and not (name == "up" and has_apps):  # users' code may use all of structlog
         _import_structlog()
@@ -182,89 +191,144 @@ def _narrow_group(group: typer.Typer, name: str) -> typer.Typer:
 
 _LONG_RUNNING_COMMANDS = ("up", "run")
 """Commands that keep running. They freeze their objects themselves, after all imports."""
-_SYSTEM = "The system"
-_EVENTS = "Events and functions"
-_CAPABILITIES = "Capabilities"
-_FIRST_STEPS = "First steps"
+_EVERYDAY = "Everyday commands"
+_FUNCTIONS = "Functions and events"
+_SERVICES = "Services"
+_MAINTENANCE = "Maintenance"
+_PANELS = (_EVERYDAY, _FUNCTIONS, _SERVICES, _MAINTENANCE)
+_EVERYDAY_SERVICE_COMMANDS = ("release", "releases")
+_NAMES_COLUMNS = 23
+"""Width of the names in the main help."""
+
+_UP_DOWN = "Start or stop the whole system."
+_STATUS_TOP = "Show the processes; watch the functions' rate and lag."
+_COMPARE = "Compare new code on recorded or live events."
+_PAUSE_RESUME = "Pause or resume a function."
+_REWIND_GROW = "Move a function to other offsets, or more partitions."
+_START_STOP = "Start or stop single processes of the running system."
+_CHECKS = "Check the set-up, or the data before an upgrade."
+_ABOUT = "Show the help of a command, or the version."
+
+_GENERATE_COMMANDS = {
+    "function": CommandEntry("sixfold.cli.generate:write_function", "Write a function for an existing topic."),
+    "acls": CommandEntry("sixfold.cli.generate:acl", "Print the minimal Kafka ACLs of functions."),
+    "keda": CommandEntry("sixfold.cli.generate:scaled_object", "Print a ScaledObject for KEDA."),
+    "asyncapi": CommandEntry("sixfold.cli.generate:asyncapi", "Describe functions and topics as AsyncAPI."),
+}
 
 COMMANDS = {
-    "init": CommandEntry("sixfold.cli.init:init", "Create a project with an application and its tests.", _FIRST_STEPS),
-    "help": CommandEntry("sixfold.cli.about:show_help", "Show the help of a command.", _FIRST_STEPS),
-    "version": CommandEntry("sixfold.cli.about:show_version", "Print the version.", _FIRST_STEPS),
-    "completion": CommandEntry(
-        "sixfold.cli.completion:completion", "Print the completion script of a shell.", _FIRST_STEPS
+    "init": CommandEntry("sixfold.cli.init:init", "Create a project with an application and its tests.", _EVERYDAY),
+    "run": CommandEntry("sixfold.cli.run:run", "Run your functions, or one service.", _EVERYDAY),
+    "up": CommandEntry("sixfold.cli.system:up", _UP_DOWN, _EVERYDAY, extra="gateway"),
+    "down": CommandEntry("sixfold.cli.system:down", _UP_DOWN, _EVERYDAY),
+    "status": CommandEntry("sixfold.cli.system:status", _STATUS_TOP, _EVERYDAY),
+    "top": CommandEntry("sixfold.cli.functions:top", _STATUS_TOP, _EVERYDAY),
+    "logs": CommandEntry("sixfold.cli.logs:logs", "Show what processes and functions logged.", _EVERYDAY),
+    "dashboard": CommandEntry("sixfold.dashboard.cli:dashboard", "Open the dashboard in your browser.", _EVERYDAY),
+    "publish": CommandEntry("sixfold.cli.publish:publish", "Publish events.", _EVERYDAY),
+    "tail": CommandEntry("sixfold.cli.topics:tail", "Print or search the events of a topic.", _EVERYDAY),
+    "dlq": CommandEntry("sixfold.cli.dead_letters:app", "Failed events: list, show why, redrive, delete.", _EVERYDAY),
+    "functions": CommandEntry(
+        "sixfold.cli.functions:app", "List functions with their events, status and lag.", _FUNCTIONS
     ),
-    "up": CommandEntry("sixfold.cli.system:up", "Start the whole system.", _SYSTEM, extra="gateway"),
-    "status": CommandEntry("sixfold.cli.system:status", "Show the processes of the running system.", _SYSTEM),
-    "logs": CommandEntry("sixfold.cli.logs:logs", "Show what processes and functions logged.", _SYSTEM),
-    "top": CommandEntry("sixfold.cli.functions:top", "Watch functions: rate, lag, age, durations, failures.", _SYSTEM),
-    "dashboard": CommandEntry("sixfold.dashboard.cli:dashboard", "Open the dashboard in your browser.", _SYSTEM),
-    "down": CommandEntry("sixfold.cli.system:down", "Stop the running system.", _SYSTEM),
-    "start": CommandEntry("sixfold.cli.system:start", "Start stopped processes of the running system.", _SYSTEM),
-    "stop": CommandEntry("sixfold.cli.system:stop", "Stop some processes of the running system.", _SYSTEM),
-    "run": CommandEntry("sixfold.cli.run:run", "Run functions or a service.", _SYSTEM),
-    "doctor": CommandEntry("sixfold.cli.doctor:doctor", "Find faults of the set-up, and how to fix them.", _SYSTEM),
-    "tls": CommandEntry("sixfold.cli.tls:app", "Print the certificate authority of the gateway.", _SYSTEM),
-    "clock": CommandEntry("sixfold.cli.clock:app", "Confirm that time has passed.", _SYSTEM),
-    "gc": CommandEntry("sixfold.cli.gc:gc", "Delete stored objects that nothing needs.", _SYSTEM),
-    "upgrade": CommandEntry("sixfold.cli.doctor:upgrade", "Check that this version can read the data.", _SYSTEM),
-    "new": CommandEntry("sixfold.cli.generate:new", "Write a function for an existing topic.", _EVENTS),
-    "publish": CommandEntry("sixfold.cli.publish:publish", "Publish events.", _EVENTS),
-    "tail": CommandEntry("sixfold.cli.topics:tail", "Print or search the events of a topic.", _EVENTS),
-    "trace": CommandEntry("sixfold.cli.trace:trace", "Show the causes and effects of an event.", _EVENTS),
+    "workflows": CommandEntry(
+        "sixfold.cli.workflows:app", "List, show, cancel and resume the runs of workflows.", _FUNCTIONS
+    ),
+    "topics": CommandEntry("sixfold.cli.topics:app", "List, show, create and delete topics.", _FUNCTIONS),
+    "events": CommandEntry("sixfold.cli.publish:app", "List the event types, and print samples.", _FUNCTIONS),
+    "schemas": CommandEntry("sixfold.cli.schema:app", "Check, freeze, compare and register schemas.", _FUNCTIONS),
+    "tables": CommandEntry("sixfold.cli.tables:app", "Read the tables and open windows of functions.", _FUNCTIONS),
+    "trace": CommandEntry("sixfold.cli.trace:trace", "Show the causes and effects of an event.", _FUNCTIONS),
     "invoke": CommandEntry(
-        "sixfold.cli.invoke:invoke", "Call a function with an event, without side effects.", _EVENTS
+        "sixfold.cli.invoke:invoke", "Call a function with an event, without side effects.", _FUNCTIONS
     ),
-    "record": CommandEntry("sixfold.cli.replay:record", "Record a function's inputs and outputs to a file.", _EVENTS),
-    "replay": CommandEntry("sixfold.cli.replay:replay", "Run a function on recorded inputs and compare.", _EVENTS),
-    "shadow": CommandEntry(
-        "sixfold.cli.replay:shadow", "Compare a new version of a function on live traffic.", _EVENTS
+    "record": CommandEntry("sixfold.cli.replay:record", _COMPARE, _FUNCTIONS),
+    "replay": CommandEntry("sixfold.cli.replay:replay", _COMPARE, _FUNCTIONS),
+    "shadow": CommandEntry("sixfold.cli.replay:shadow", _COMPARE, _FUNCTIONS),
+    "pause": CommandEntry("sixfold.cli.pause:pause_function", _PAUSE_RESUME, _FUNCTIONS),
+    "resume": CommandEntry("sixfold.cli.pause:resume_function", _PAUSE_RESUME, _FUNCTIONS),
+    "rewind": CommandEntry("sixfold.cli.pause:rewind_function", _REWIND_GROW, _FUNCTIONS),
+    "grow": CommandEntry("sixfold.cli.pause:grow_function", _REWIND_GROW, _FUNCTIONS),
+    "generate": CommandEntry(
+        "", "Write a function, Kafka ACLs, KEDA or AsyncAPI files.", _FUNCTIONS, members=_GENERATE_COMMANDS
     ),
-    "functions": CommandEntry("sixfold.cli.functions:functions", "List functions.", _EVENTS),
-    "pause": CommandEntry("sixfold.cli.pause:pause_function", "Pause a function on all its workers.", _EVENTS),
-    "resume": CommandEntry("sixfold.cli.pause:resume_function", "Resume a paused function.", _EVENTS),
-    "grow": CommandEntry("sixfold.cli.pause:grow_function", "Keep state after partitions were added.", _EVENTS),
-    "rewind": CommandEntry("sixfold.cli.pause:rewind_function", "Move a function to other offsets.", _EVENTS),
-    "topics": CommandEntry("sixfold.cli.topics:app", "List, create, plan and apply topics.", _EVENTS),
-    "event": CommandEntry("sixfold.cli.publish:app", "Event types and samples.", _EVENTS),
-    "schema": CommandEntry("sixfold.cli.schema:app", "Check, freeze, compare and register schemas.", _EVENTS),
-    "kafka-acls": CommandEntry("sixfold.cli.generate:acl", "Print the minimal Kafka ACLs of functions.", _EVENTS),
-    "keda": CommandEntry("sixfold.cli.generate:scaled_object", "Print a ScaledObject for KEDA.", _EVENTS),
-    "asyncapi": CommandEntry("sixfold.cli.generate:asyncapi", "Describe functions and topics as AsyncAPI.", _EVENTS),
-    "table": CommandEntry("sixfold.cli.tables:app", "Read the tables and open windows of functions.", _EVENTS),
-    "runs": CommandEntry("sixfold.cli.runs:app", "List, show, cancel and check the runs of workflows.", _EVENTS),
-    "dlq": CommandEntry("sixfold.cli.dead_letters:app", "List, show, redrive and discard dead letters.", _EVENTS),
+    "start": CommandEntry("sixfold.cli.system:start", _START_STOP, _MAINTENANCE),
+    "stop": CommandEntry("sixfold.cli.system:stop", _START_STOP, _MAINTENANCE),
+    "doctor": CommandEntry("sixfold.cli.doctor:doctor", _CHECKS, _MAINTENANCE),
+    "upgrade": CommandEntry("sixfold.cli.doctor:upgrade", _CHECKS, _MAINTENANCE),
+    "gc": CommandEntry("sixfold.cli.gc:gc", "Delete stored objects that nothing needs.", _MAINTENANCE),
+    "tls": CommandEntry("sixfold.cli.tls:app", "Print the certificate authority of the gateway.", _MAINTENANCE),
+    "clock": CommandEntry("sixfold.cli.clock:app", "Confirm that time has passed.", _MAINTENANCE),
+    "completion": CommandEntry(
+        "sixfold.cli.completion:completion", "Print the completion script of a shell.", _MAINTENANCE
+    ),
+    "help": CommandEntry("sixfold.cli.about:show_help", _ABOUT, _MAINTENANCE),
+    "version": CommandEntry("sixfold.cli.about:show_version", _ABOUT, _MAINTENANCE),
 }
 
 
 class Root(LazyGroup):
     """The top-level group of `sixfold`: the built-in commands, and the command groups of the capabilities."""
 
-    def get_entries(self) -> dict[str, CommandEntry]:
-        from sixfold import capability
-
+    def get_entries(self) -> Mapping[str, CommandEntry]:
         entries = dict(COMMANDS)
-        for installed_capability in capability.discover():
-            if installed_capability.commands and installed_capability.name not in entries:
-                entries[installed_capability.name] = CommandEntry(
-                    installed_capability.commands,
-                    installed_capability.summary,
-                    _CAPABILITIES,
-                    installed_capability.extra,
-                )
-            for name, (reference, summary) in installed_capability.command_groups.items():
-                entries.setdefault(name, CommandEntry(reference, summary, _CAPABILITIES, installed_capability.extra))
-        return entries
+        for name, entry in _find_service_commands().items():
+            entries.setdefault(name, entry)
+        return dict(sorted(entries.items(), key=lambda item: _PANELS.index(item[1].panel)))
 
     def get_entry(self, name: str) -> CommandEntry | None:
         return COMMANDS.get(name) or super().get_entry(name)  # without a look at the capabilities, if possible
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Prints the help, as Typer does, but without its frames, so that it fits on one screen."""
+        typer.echo("Usage: sixfold COMMAND [ARGS]... [--app FILE] [--bus URL] [--data-dir PATH]")
+        typer.echo("`sixfold COMMAND --help` explains a command and these options.")
+        for panel, items in itertools.groupby(self.get_entries().items(), key=lambda item: item[1].panel):
+            typer.secho(f"\n{panel}", bold=True)
+            for line in _format_entries(dict(items)):
+                typer.echo(line)
+
+
+def _find_service_commands() -> dict[str, CommandEntry]:
+    """Returns the commands of the installed capabilities by their first word."""
+    from sixfold import capability
+
+    capabilities = capability.discover()
+    entries: dict[str, CommandEntry] = {}
+    members: dict[str, dict[str, CommandEntry]] = {}
+    for installed in capabilities:
+        for name, (reference, summary) in installed.command_groups.items():
+            group, _, member = name.partition(" ")
+            if member:
+                members.setdefault(group, {})[member] = CommandEntry(reference, summary, extra=installed.extra)
+    for installed in capabilities:
+        if installed.commands or installed.name in members:
+            entries[installed.name] = CommandEntry(
+                installed.commands or "", installed.summary, _SERVICES, installed.extra, members.get(installed.name)
+            )
+        for name, (reference, summary) in installed.command_groups.items():
+            if " " not in name:
+                panel = _EVERYDAY if name in _EVERYDAY_SERVICE_COMMANDS else _SERVICES
+                entries.setdefault(name, CommandEntry(reference, summary, panel, installed.extra))
+    return entries
+
+
+def _format_entries(entries: Mapping[str, CommandEntry]) -> Iterator[str]:
+    """Yields the lines of the main help for `entries`."""
+    for summary, neighbours in itertools.groupby(entries, key=lambda name: entries[name].summary):
+        names = list(neighbours)
+        note = "".join(_format_missing_extra(entries[name]) for name in names)
+        yield f"  {', '.join(names):{_NAMES_COLUMNS}} {summary.removesuffix('.')}{note}"
+
+
+def _format_missing_extra(entry: CommandEntry) -> str:
+    return "" if extras.is_installed(entry.extra) else f" (needs the extra `{entry.extra}`)"
 
 
 app = typer.Typer(
     name="sixfold",
     cls=Root,
     help="An event-driven function framework on Kafka, and a small cloud built on it.",
-    epilog="Create a project with `sixfold init shop`, or start all services with `sixfold up`.",
     rich_markup_mode="rich",
     no_args_is_help=True,
     pretty_exceptions_enable=False,

@@ -71,7 +71,7 @@ async def _check_name(ctx: typer.Context, process: Process, name: str, *, mappin
         return
     names.update(await functions.read_latest_reports(process, include_ended=True))
     if name not in names:
-        advice = base.get_catalog(ctx).advise_app("`sixfold functions --all` lists all")
+        advice = base.get_catalog(ctx).advise_app("`sixfold functions list --all` lists all")
         raise errors.unknown_name_error("function", name, names, advice)
 
 

@@ -1,6 +1,6 @@
 """`sixfold publish`: publishes events from JSON after checking them.
 
-`sixfold event`: event types and samples.
+`sixfold events`: event types and samples.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def publish(
         str | None,
         typer.Argument(
             metavar="[TYPE]",
-            help="An event type, for example git.pushed; see `sixfold event types`.",
+            help="An event type, for example git.pushed; see `sixfold events list`.",
             autocompletion=completion.complete_event_type,
         ),
     ] = None,
@@ -86,16 +86,16 @@ def publish(
 
     Events are checked first, in parts of 50,000 or 64 MiB. If one is invalid, none of its part is stored.
 
-    Example:  sixfold event sample git.pushed | sixfold publish git.pushed --file -
+    Example:  sixfold events sample git.pushed | sixfold publish git.pushed --file -
 
     Example:  sixfold publish --topic orders --key o-1 --data '{"id": "o-1"}'
     """
     if (event_type is None) == (topic is None):
-        raise UsageError("expected an event type or --topic TOPIC; `sixfold event types` lists the types")
+        raise UsageError("expected an event type or --topic TOPIC; `sixfold events list` lists the types")
     if delete and (key is None or data is not None or file is not None):
         raise UsageError("--delete needs --key KEY, and neither --data nor --file")
     if not delete and (data is None) == (file is None):
-        sample = f"; `sixfold event sample {event_type}` prints a sample" if event_type else ""
+        sample = f"; `sixfold events sample {event_type}` prints a sample" if event_type else ""
         raise UsageError(f"expected --data DATA or --file FILE{sample}")
     if key is not None and topic is None and not delete:
         raise UsageError("--key works only with --topic or --delete; an event's key is one of its fields")
@@ -223,7 +223,7 @@ async def _find_class(ctx: typer.Context, name: str) -> type[Event]:
     if len(on_topic) > 1:
         raise UnknownNameError(f"{name!r} is a topic with several event types; choose one of {', '.join(on_topic)}")
     if not on_topic:
-        advice = catalog.advise_app("`sixfold event types` lists all")
+        advice = catalog.advise_app("`sixfold events list` lists all")
         raise unknown_name_error("event type", name, [*catalog.events, *names], advice)
     return released.load_type(applications, on_topic[0])
 
@@ -398,21 +398,21 @@ def _describe_failure(tracker: _PublishTracker, batch: RecordChunk, error: bus.B
     return f"{error}; {tracker.describe_progress()}, {outcome}, later ones were not"
 
 
-# `sixfold event`: lists event types and prints samples.
+# `sixfold events`: lists event types and prints samples.
 
 app = typer.Typer(
     help="Event types and samples.",
-    epilog="Example:  sixfold event sample git.pushed",
+    epilog="Example:  sixfold events sample git.pushed",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
 )
 
 
-@command(app)
-async def types(ctx: typer.Context) -> Result:
+@command(app, "list")
+async def list_types(ctx: typer.Context) -> Result:
     """List all event types with their topics and fields, those of your own and of released functions first.
 
-    Example:  sixfold event types --json
+    Example:  sixfold events list --json
     """
     catalog = base.get_catalog(ctx)
     own_classes = set(catalog.user_events)
@@ -436,7 +436,7 @@ async def show_sample(
 ) -> Result:
     """Print a sample event as JSON, as input for `publish` or `invoke`.
 
-    Example:  sixfold event sample git.pushed > event.json
+    Example:  sixfold events sample git.pushed > event.json
     """
     cls = await _find_class(ctx, event_type)
     data = build_sample(cls)

@@ -47,7 +47,9 @@ def record(
             show_default=False,
         ),
     ] = None,
-    out: Annotated[Path, typer.Option("--out", help="Output file; it must not exist.")] = Path("capture.ndjson"),
+    out: Annotated[Path, typer.Option("--output", "-o", help="Output file; it must not exist.")] = Path(
+        "capture.ndjson"
+    ),
     topic: Annotated[str | None, typer.Option("--topic", help="Record this topic instead of a function.")] = None,
     start: Annotated[
         str,
@@ -63,7 +65,7 @@ def record(
 
     The file contains unmodified events, including secrets. Only you can read it.
 
-    Example:  sixfold record pipeline.source --out pushes.ndjson
+    Example:  sixfold record pipeline.source --output pushes.ndjson
     """
     if (name is None) == (topic is None):
         raise UsageError("nothing to record; name either a function or --topic TOPIC")
@@ -127,7 +129,7 @@ async def _resolve_start_offsets(
         position = topics.parse_position(text)
         tp = bus.TopicPartition(position.topic, position.partition)
         if tp not in ranges:
-            raise UsageError(f"--from {text}: not a partition of the recorded topics; see `sixfold topics`")
+            raise UsageError(f"--from {text}: not a partition of the recorded topics; see `sixfold topics list`")
         return {tp: max(ranges[tp].start, min(position.offset, ranges[tp].end))}
     start = topics.parse_start(text)
     if start.at == "timestamp":
@@ -242,7 +244,7 @@ def shadow(
     new: Annotated[str, typer.Argument(help="The new version: MODULE:FUNCTION or FILE.py:FUNCTION.")],
     against: Annotated[str, typer.Option("--against", help="Name of the running function.")],
     count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after this many compared records.")] = None,
-    seconds: Annotated[float | None, typer.Option("--seconds", min=0.1, help="Stop after this time.")] = None,
+    seconds: Annotated[float | None, typer.Option("--duration-s", min=0.1, help="Stop after this time.")] = None,
     identifier: Annotated[
         str | None,
         typer.Option("--id", help="Suffix of its consumer group NAME.shadow.ID.", show_default="the current time"),
@@ -251,7 +253,7 @@ def shadow(
 ) -> Result:
     """Run a new version of a function on live traffic and report where its outputs would differ.
 
-    It publishes, stores and commits nothing. Runs until --count, --seconds or Ctrl-C. Exit code 1 on a difference.
+    It publishes, stores and commits nothing. Runs until --count, --duration-s or Ctrl-C. Exit code 1 on a difference.
 
     Example:  sixfold shadow examples/01-minimal/orders.py:accept --against accept --count 1000
     """
@@ -289,7 +291,7 @@ async def _run_shadow(
     async with base.process(ctx) as cli_process:
         if against not in catalog.functions and not await cli_process.require_bus().committed(against):
             raise unknown_name_error(
-                "function", against, catalog.functions, "start it first (`sixfold functions --all` lists all)"
+                "function", against, catalog.functions, "start it first (`sixfold functions list --all` lists all)"
             )
         process = Process(name="shadow", data_dir=cli_process.data_dir, registry=registry, bus=cli_process.bus)
         name = identifier or generate_run_id(clocks.SystemClock())

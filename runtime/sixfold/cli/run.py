@@ -210,6 +210,19 @@ def _detach(data_dir: Path) -> Callable[[], None]:
     return on_ready
 
 
+_LAMBDA_PANEL = "AWS Lambda handler"
+_LAMBDA_PARAMETERS = ("topics", "batch_size", "batch_window_s", "attempts_max", "timeout_s", "name", "report_failures")
+
+
+def _reject_lambda_options(ctx: typer.Context) -> None:
+    """Raises UsageError if the command line has an option that only `--lambda` uses."""
+    for parameter in ctx.command.params:
+        if parameter.name in _LAMBDA_PARAMETERS:
+            source = ctx.get_parameter_source(parameter.name)
+            if source is not None and source.name == "COMMANDLINE":
+                raise _usage_error(f"{parameter.opts[0]} is only for --lambda; for other functions, set it in the code")
+
+
 def run(
     ctx: typer.Context,
     names: Annotated[
@@ -222,23 +235,49 @@ def run(
     run_all: Annotated[bool, typer.Option("--all", help="All functions of all capabilities and of --app.")] = False,
     handler: Annotated[
         str | None,
-        typer.Option("--lambda", help="An AWS Lambda handler(event, context), unchanged: path/to/app.py:handler."),
+        typer.Option(
+            "--lambda",
+            help="An AWS Lambda handler(event, context), unchanged: path/to/app.py:handler.",
+            rich_help_panel=_LAMBDA_PANEL,
+        ),
     ] = None,
     topics: Annotated[
-        list[str] | None, typer.Option("--topic", help="Topic that --lambda consumes. Repeatable.")
+        list[str] | None,
+        typer.Option("--topic", help="Topic that --lambda consumes. Repeatable.", rich_help_panel=_LAMBDA_PANEL),
     ] = None,
-    batch_size: Annotated[int, typer.Option("--batch-size", help="Maximum records per call of --lambda.")] = 100,
+    batch_size: Annotated[
+        int, typer.Option("--batch-size", help="Maximum records per call of --lambda.", rich_help_panel=_LAMBDA_PANEL)
+    ] = 100,
     batch_window_s: Annotated[
-        float, typer.Option("--batch-window-s", help="Maximum seconds until a batch of --lambda is complete.")
+        float,
+        typer.Option(
+            "--batch-window-s",
+            help="Maximum seconds until a batch of --lambda is complete.",
+            rich_help_panel=_LAMBDA_PANEL,
+        ),
     ] = 0.5,
-    attempts_max: Annotated[int, typer.Option("--attempts-max", help="Maximum attempts per batch.")] = 10,
-    timeout_s: Annotated[float, typer.Option("--timeout", help="Timeout of a call of --lambda in seconds.")] = 60.0,
+    attempts_max: Annotated[
+        int, typer.Option("--attempts-max", help="Maximum attempts per batch.", rich_help_panel=_LAMBDA_PANEL)
+    ] = 10,
+    timeout_s: Annotated[
+        float,
+        typer.Option("--timeout", help="Timeout of a call of --lambda in seconds.", rich_help_panel=_LAMBDA_PANEL),
+    ] = 60.0,
     name: Annotated[
-        str | None, typer.Option("--name", help="Name and consumer group of --lambda.", show_default="FILE.HANDLER")
+        str | None,
+        typer.Option(
+            "--name",
+            help="Name and consumer group of --lambda.",
+            show_default="FILE.HANDLER",
+            rich_help_panel=_LAMBDA_PANEL,
+        ),
     ] = None,
     report_failures: Annotated[
         bool,
-        typer.Option(help="Whether --lambda reports failed records in its response, as with ReportBatchItemFailures."),
+        typer.Option(
+            help="Whether --lambda reports failed records in its response, as with ReportBatchItemFailures.",
+            rich_help_panel=_LAMBDA_PANEL,
+        ),
     ] = True,
     workers: Annotated[
         int | None,
@@ -290,6 +329,8 @@ def run(
         signal.signal(signal.SIGTERM, lambda signal_number, _: os._exit(128 + signal_number))
     requested_names, options = split_options(names or [])
     _require_extras(requested_names, run_all=run_all)
+    if handler is None:
+        _reject_lambda_options(ctx)
     if detach and (reload or handler):
         raise _usage_error("--detach cannot be combined with --reload or --lambda")
     if handler and (workers or member_prefix or port is not None):
@@ -587,7 +628,7 @@ def _select_functions(
         )
     if not requested_names:
         raise _usage_error(
-            "nothing to run; name functions (`sixfold functions` lists them), a service, or your own file"
+            "nothing to run; name functions (`sixfold functions list` lists them), a service, or your own file"
         )
     functions_by_name: dict[str, AnyFunction] = {}
     for name in requested_names:
@@ -615,7 +656,7 @@ def _get_function(name: str, catalog: Catalog) -> AnyFunction:
         "function or service",
         name,
         [*catalog.functions, *catalog.services, plan.GATEWAY.name],
-        "`sixfold functions --all` lists functions; name your own by their file or module, or add --app",
+        "`sixfold functions list --all` lists functions; name your own by their file or module, or add --app",
     )
 
 

@@ -1,4 +1,4 @@
-"""`sixfold schema`: checks, freezes, compares and registers the schemas of event types."""
+"""`sixfold schemas`: checks, freezes, compares and registers the schemas of event types."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ async def load_record_schema(process: Process, record: bus.Record) -> None:
 
 app = typer.Typer(
     help="Check, freeze, compare and register the schemas of event types.",
-    epilog="Example:  sixfold schema check",
+    epilog="Example:  sixfold schemas check",
     no_args_is_help=True,
 )
 
@@ -140,7 +140,7 @@ def check(ctx: typer.Context, directory: DirectoryOption = None) -> Result:
 
     Exit code 1 if not.
 
-    Example:  sixfold schema check
+    Example:  sixfold schemas check
     """
     schemas_dir, classes = select_classes(ctx, directory)
     problems = compatibility.check(schemas_dir, classes)
@@ -156,14 +156,14 @@ def check(ctx: typer.Context, directory: DirectoryOption = None) -> Result:
 def freeze(ctx: typer.Context, directory: DirectoryOption = None) -> Result:
     """Write the schemas of all versions that are not frozen yet. Existing files are not changed.
 
-    Example:  sixfold schema freeze
+    Example:  sixfold schemas freeze
     """
     schemas_dir, classes = select_classes(ctx, directory)
     written = [str(path) for path in compatibility.freeze(schemas_dir, classes)]
     return Result(written, "\n".join(written) or "nothing new: every version is frozen")
 
 
-# `sixfold schema diff`: changes between two schemas, and the compatibility that they break.
+# `sixfold schemas diff`: changes between two schemas, and the compatibility that they break.
 
 _REGISTRY = "registry:"
 Reference = Annotated[
@@ -201,7 +201,7 @@ async def diff(
 ) -> Result:
     """Show the changes between two schemas and their compatibility. Exit code 1 if it violates --level.
 
-    Example:  sixfold schema diff order.placed@1 order.placed
+    Example:  sixfold schemas diff order.placed@1 order.placed
     """
     before, after = await _resolve_pair(ctx, old, new, directory, registry)
     changes = compatibility.diff(before.schema, after.schema)
@@ -244,14 +244,14 @@ async def _resolve_pair(
 
 
 def _load_previous(cls: type[Event], directory: Path) -> _NamedSchema:
-    """Returns the saved schema to compare the event class `cls` with. `sixfold schema freeze` saves such schemas.
+    """Returns the saved schema to compare the event class `cls` with. `sixfold schemas freeze` saves such schemas.
 
     Takes the newest version in `directory` that is older than the class's version. If there is none, takes the newest.
     """
     declared = cls.__event__
     versions = sorted(int(path.stem[1:]) for path in (directory / declared.type).glob("v*.avsc"))
     if not versions:
-        raise UsageError(f"{declared.type} is not frozen in {directory}; run `sixfold schema freeze` first")
+        raise UsageError(f"{declared.type} is not frozen in {directory}; run `sixfold schemas freeze` first")
     older = [version for version in versions if version < declared.version] or versions
     return _load_frozen(cls, older[-1], directory)
 
@@ -312,7 +312,7 @@ def _render_diff(data: dict[str, Any]) -> RenderableType:
     return Group(*parts)
 
 
-# `sixfold schema register`: registers frozen schemas. Without --apply, it prints the plan.
+# `sixfold schemas register`: registers frozen schemas. Without --apply, it prints the plan.
 
 _COLOURS = {"register": "green", "known": "dim", "incompatible": "red"}
 
@@ -334,7 +334,7 @@ async def register(
 ) -> Result:
     """Register all frozen versions in order. If one is incompatible, nothing is registered; exit code 1.
 
-    Example:  sixfold schema register --registry http://127.0.0.1:8081
+    Example:  sixfold schemas register --registry http://127.0.0.1:8081
     """
     settings = resolve_registry_settings(os.environ, registry)
     steps = await _register(ctx, types or [], settings, strategy or settings.subjects, directory, apply=apply)
@@ -357,11 +357,11 @@ async def _register(
     for name in types:
         if name not in classes_by_type:
             raise errors.unknown_name_error(
-                "event type", name, classes_by_type, base.get_catalog(ctx).advise_app("`sixfold event types` lists all")
+                "event type", name, classes_by_type, base.get_catalog(ctx).advise_app("`sixfold events list` lists all")
             )
     schemas = registration.read_frozen(schemas_dir, [classes_by_type[name] for name in types] if types else classes)
     if not schemas:
-        raise errors.UsageError("no frozen schemas to register; run `sixfold schema freeze` first")
+        raise errors.UsageError("no frozen schemas to register; run `sixfold schemas freeze` first")
     async with opened(ctx, settings) as client:
         subjects = [
             format_subject_name(strategy, frozen_schema.topic, frozen_schema.schema) for frozen_schema in schemas

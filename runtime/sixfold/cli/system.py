@@ -62,7 +62,7 @@ async def status(ctx: typer.Context) -> Result:
     result = await _read_status(ctx)
     stuck_runs = await _count_stuck_runs(base.get_settings(ctx))
     notes = [
-        f"{name} has stuck runs: {count:,}; see `sixfold runs list {name} --status stuck`"
+        f"{name} has stuck runs: {count:,}; see `sixfold workflows list {name} --status stuck`"
         for name, count in (stuck_runs or {}).items()
     ]
     assert isinstance(result.view, list)
@@ -79,7 +79,7 @@ async def _count_stuck_runs(settings: base.Settings) -> dict[str, int] | None:
         async with asyncio.timeout(_BUS_WAIT_S), bus.open_bus(settings.bus_url, data_dir=settings.data_dir) as log:
             return await store.count_stuck(log, clocks.SystemClock())
     except (errors.SixfoldError, TimeoutError) as error:
-        reason = str(error) or "reading takes long; use `sixfold runs list --status stuck`"
+        reason = str(error) or "reading takes long; use `sixfold workflows list --status stuck`"
         output.errors.print(f"stuck runs are not shown: {reason}", markup=False, soft_wrap=True)
         return None
 
@@ -502,7 +502,7 @@ def print_summary(status: SystemStatus, settings: plan.Settings) -> None:
     table.add_row("Data", escape(str(data_dir)))
     table.add_row("Credential", escape(str(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)))
     table.add_row("Logs", escape(str(data_dir / logs.DIRECTORY)))
-    table.add_row("Next", "sixfold status · sixfold functions · sixfold logs · sixfold down")
+    table.add_row("Next", "sixfold status · sixfold functions list · sixfold logs · sixfold down")
     ready = len(status.processes) - len(not_running)
     output.console.print(f"[bold green]Sixfold is up[/bold green]: {ready} of {len(status.processes)} processes ready.")
     output.console.print(table)

@@ -1,4 +1,4 @@
-"""`sixfold table`: reads the tables and open windows of the user's functions."""
+"""`sixfold tables`: reads the tables and open windows of the user's functions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ PartitionOption = Annotated[
 async def list_tables(ctx: typer.Context, process: Process) -> Result:
     """List the tables and windows of your functions: those of --app, and those that have run on this bus.
 
-    Example:  sixfold table list
+    Example:  sixfold tables list
     """
     entries = []
     for infos in (await _find_functions(ctx, process)).values():
@@ -69,7 +69,7 @@ async def get(
 ) -> Result:
     """Print the value of a row, or the open windows of a key. Exits with 1 if there is none.
 
-    Example:  sixfold table get bill customers ada
+    Example:  sixfold tables get bill customers ada
     """
     info = await _find_table(ctx, process, function, name)
     with Wait(f"reading table {name}"):
@@ -82,7 +82,7 @@ async def get(
         row = await ReadOnlyTable[Any](process.require_bus(), process.clock, info, partition).find_row(key)
     if row is None:
         raise errors.SixfoldError(
-            f"table {name} of {function} has no row {key!r}; `sixfold table scan {function} {name}` lists its rows"
+            f"table {name} of {function} has no row {key!r}; `sixfold tables scan {function} {name}` lists its rows"
         )
     value = queries.to_json_value(row.value)
     return Result(row._replace(value=value)._asdict(), Verbatim(f"{_format_value(value)}\n"))
@@ -95,7 +95,7 @@ async def scan(
     function: FunctionArgument,
     name: TableArgument,
     prefix: Annotated[str, typer.Argument(help="Only keys that begin with this text.", show_default=False)] = "",
-    limit: Annotated[int, typer.Option("--limit", min=1, help="Maximum number of rows or windows.")] = 100,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Maximum number of rows or windows.")] = 100,
     text: Annotated[
         str, typer.Option("--text", help="Only rows with this text in key or value.", show_default=False)
     ] = "",
@@ -106,7 +106,7 @@ async def scan(
 
     With --json, the field `is_complete` says whether all of them are listed.
 
-    Example:  sixfold table scan bill customers ad
+    Example:  sixfold tables scan bill customers ad
     """
     info = await _find_table(ctx, process, function, name)
     budget = Budget(process.clock)

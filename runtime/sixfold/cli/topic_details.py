@@ -1,4 +1,4 @@
-"""`sixfold topics describe` shows one topic and who uses it. `sixfold topics delete` reads the same before it deletes."""
+"""`sixfold topics show` shows one topic and who uses it. `sixfold topics delete` reads the same before it deletes."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class GroupLag(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TopicDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """The output of `sixfold topics describe`."""
+    """The output of `sixfold topics show`."""
 
     spec: TopicSpec
     settings: Mapping[str, str]
@@ -72,12 +72,12 @@ class TopicDetails(msgspec.Struct, frozen=True, kw_only=True):
     groups: list[GroupLag]
 
 
-async def describe(ctx: typer.Context, process: Process, name: TopicArgument) -> Result:
+async def show(ctx: typer.Context, process: Process, name: TopicArgument) -> Result:
     """Show a topic's settings, its partitions with their offsets and replicas, who uses it, and the lag of its groups.
 
     The users are the running functions, those of --app, and Sixfold's services.
 
-    Example:  sixfold topics describe order.placed
+    Example:  sixfold topics show order.placed
     """
     details = await _fetch_details(ctx, process, name)
     spec = details.spec
@@ -186,7 +186,7 @@ async def _fetch_details(ctx: typer.Context, process: Process, name: str) -> Top
     bus = process.require_bus()
     description = (await bus.describe_topics([name])).get(name)
     if description is None:
-        raise unknown_name_error("topic", name, await bus.count_partitions(), "`sixfold topics` lists all")
+        raise unknown_name_error("topic", name, await bus.count_partitions(), "`sixfold topics list` lists all")
     available = [
         TopicPartition(name, number)
         for number, partition in enumerate(description.partitions)

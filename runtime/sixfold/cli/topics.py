@@ -54,7 +54,7 @@ def parse_time_ms(text: str, context: str) -> int:
 
 
 async def list_partitions(
-    event_bus: bus.Bus, topic: str, *, advice: str = "`sixfold topics` lists all"
+    event_bus: bus.Bus, topic: str, *, advice: str = "`sixfold topics list` lists all"
 ) -> list[bus.TopicPartition]:
     """The partitions of `topic`. Raises UnknownNameError with similar names and `advice` if it does not exist."""
     topics = await event_bus.topics([topic])
@@ -107,9 +107,9 @@ async def read_from(event_bus: bus.Bus, position: bus.Position, count: int) -> l
 
 
 app = typer.Typer(
-    help="List, describe and delete topics; compare them with their declared settings and apply these.",
+    help="List, show, create and delete topics; compare them with their declared settings and apply these.",
     epilog="Example:  sixfold topics plan",
-    invoke_without_command=True,
+    no_args_is_help=True,
 )
 
 AllowOption = Annotated[
@@ -121,16 +121,6 @@ AllOption = Annotated[
 _COLOURS = {"create": "green", "change": "yellow", "grow": "yellow", "conflict": "red"}
 _CONCURRENT_TOPICS_MAX = 32
 """Topics whose offsets are read together. On the embedded bus, their lags then share one list of all topics."""
-
-
-@app.callback()
-def topics(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
-    """List, describe and delete topics; compare them with their declared settings and apply these.
-
-    Example:  sixfold topics --json
-    """
-    if ctx.invoked_subcommand is None:
-        list_topics(ctx=ctx, as_json=as_json)
 
 
 @command(app, "list")
@@ -223,12 +213,12 @@ async def create(
         spec = msgspec.structs.replace(spec, retention_ms=round(retention_h * 3_600_000))
     async with base.process(ctx) as process:
         if spec.name in await process.require_bus().topics([spec.name]):
-            raise UsageError(f"topic {spec.name!r} exists already; `sixfold topics` shows its settings")
+            raise UsageError(f"topic {spec.name!r} exists already; `sixfold topics list` shows its settings")
         await process.require_bus().create_topics([spec])
     return Result(spec, f"created topic {name} ({partitions} partitions)")
 
 
-command(app, "describe")(topic_details.describe)
+command(app)(topic_details.show)
 command(app, "delete")(topic_details.delete)
 
 
@@ -361,7 +351,8 @@ def tail(
     topic: Annotated[
         str,
         typer.Argument(
-            help="Name of a topic, or of an event type; see `sixfold topics`.", autocompletion=completion.complete_topic
+            help="Name of a topic, or of an event type; see `sixfold topics list`.",
+            autocompletion=completion.complete_topic,
         ),
     ],
     start: Annotated[
@@ -529,7 +520,7 @@ async def _resolve_topic(process: Process, catalog: Catalog, name: str, existing
     own_topics = required.collect_required_topics(
         catalog.user_functions, catalog.topic_settings, existing, catalog.client_events
     )
-    advice = catalog.advise_app("`sixfold topics` lists all")
+    advice = catalog.advise_app("`sixfold topics list` lists all")
     raise unknown_name_error("topic", name, {*existing, *own_topics}, advice)
 
 

@@ -49,7 +49,7 @@ async def trace(
     specs = await process.require_bus().topics(names or None)
     for name in set(names or ()) - specs.keys():
         existing = await process.require_bus().count_partitions()
-        raise unknown_name_error("topic", name, existing, "`sixfold topics` lists all")
+        raise unknown_name_error("topic", name, existing, "`sixfold topics list` lists all")
     infos, gaps = await _list_functions(ctx, process)
     result = await Tracer(process, specs, infos, timeout_s=timeout_s, start_ms=start_ms).trace(subject)
     gaps += result.gaps

@@ -231,10 +231,10 @@ class Function(Generic[P, R]):
     replies: tuple[type[Event], ...] = ()
     """Event types that the handler may return as the reply to a request; see `request_reply.py`."""
     reads: tuple[type[Event], ...] = ()
-    """Event types whose topics the handler reads itself, in addition to its input. `sixfold kafka-acls` grants the
+    """Event types whose topics the handler reads itself, in addition to its input. `sixfold generate acls` grants the
     access."""
     deletes: tuple[type[Event], ...] = ()
-    """Event types from whose topics the handler deletes records. `sixfold kafka-acls` grants that, and access to the
+    """Event types from whose topics the handler deletes records. `sixfold generate acls` grants that, and access to the
     progress of the functions that consume them."""
     topic_patterns: tuple[str, ...] = ()
     """Patterns of topic names, with `*` for any text. If set, the event types are read from all matching topics instead

@@ -19,7 +19,7 @@ NO_BUS_URL = "none:"
 FILE = "system.json"
 GATEWAY_FILE = "gateway.json"
 RESTORING_FILE = "restoring"
-"""Exists until `sixfold restore` has finished. No system starts on such a directory."""
+"""Exists until `sixfold backup restore` has finished. No system starts on such a directory."""
 
 
 class DeclaredFunction(msgspec.Struct, frozen=True, kw_only=True):

@@ -117,7 +117,7 @@ class EventsApi:
         applications = await released.list_applications(self._process, self._catalog)
         names = released.list_type_names(applications)
         if name not in names:
-            raise unknown_name_error("event type", name, [*registry.classes, *names], "`sixfold event types` lists all")
+            raise unknown_name_error("event type", name, [*registry.classes, *names], "`sixfold events list` lists all")
         cls = released.load_type(applications, name)
         return cls, await released.fetch_topic(self._process, cls)
 

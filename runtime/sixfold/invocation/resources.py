@@ -158,7 +158,7 @@ class _Holder:
         except TimeoutError:
             self._error = ResourceError(
                 f"cannot open the resource {self._name}: it is not ready after {timeout_s:g} s; check the address that "
-                "it connects to, or raise SIXFOLD_OPEN_TIMEOUT"
+                "it connects to, or raise SIXFOLD_OPEN_TIMEOUT_S"
             )
             self._task.cancel()
             self._opener_ended.set()

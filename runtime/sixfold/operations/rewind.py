@@ -233,7 +233,7 @@ def _check_workflow_request(function: WorkflowFunction, request: Request) -> Non
     name = function.workflow.name
     if function.is_owner and (request.target, request.tables) != ("committed", "keep"):
         raise errors.UsageError(
-            f"{name} is a workflow: its runs would repeat finished steps, or wait for skipped messages; use `sixfold runs "
+            f"{name} is a workflow: its runs would repeat finished steps, or wait for skipped messages; use `sixfold workflows "
             "cancel`, or run the workflow under another name="
         )
     if not function.is_owner and request.target not in ("committed", "latest") and request.partition is None:
@@ -364,7 +364,7 @@ def _list_replay_warnings(
         "The handler's side effects happen again, and events that fail again become new dead letters.",
         (
             "Waiting dead letters stay. A redrive would repeat those whose events are handled again: discard them with "
-            f"`sixfold dlq drop {function.name}` before the function continues."
+            f"`sixfold dlq delete {function.name}` before the function continues."
         ),
     ]
     if function.tables and request.tables == "keep":

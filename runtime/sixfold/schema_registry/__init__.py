@@ -1,7 +1,7 @@
 """Client of a schema registry, Confluent's or the gateway's own: resolves ids, registers schemas.
 
 `settings.py` has the configuration, `client.py` implements the API. `resolver.py` finds and publishes schemas for a
-process. `registration.py` implements `sixfold schema register`. Without a registry, schemas are stored on the bus
+process. `registration.py` implements `sixfold schemas register`. Without a registry, schemas are stored on the bus
 (`announcements.py`).
 """
 

@@ -1,4 +1,4 @@
-"""Registers the schemas that `sixfold schema freeze` saved: first makes a plan, then executes it.
+"""Registers the schemas that `sixfold schemas freeze` saved: first makes a plan, then executes it.
 
 The plan contains all versions of each subject. So it shows in advance what the registry would reject, even for a
 version that depends on versions that are not registered yet.
@@ -28,7 +28,7 @@ Action = Literal["register", "known", "incompatible"]
 
 
 class FrozenSchema(NamedTuple):
-    """One version of an event type's Avro schema, as `sixfold schema freeze` saved it in a file."""
+    """One version of an event type's Avro schema, as `sixfold schemas freeze` saved it in a file."""
 
     event_type: str
     version: int
@@ -44,7 +44,7 @@ class RemoteSubject(NamedTuple):
 
 
 class RegistrationStep(msgspec.Struct, frozen=True, kw_only=True):
-    """One step of `sixfold schema register`: whether a schema is new, already registered, or incompatible."""
+    """One step of `sixfold schemas register`: whether a schema is new, already registered, or incompatible."""
 
     type: str
     version: int
@@ -58,7 +58,7 @@ class RegistrationStep(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_frozen(directory: Path, classes: Iterable[type[Event]]) -> list[FrozenSchema]:
-    """Reads all schema versions of `classes` that `sixfold schema freeze` saved in `directory`, oldest first.
+    """Reads all schema versions of `classes` that `sixfold schemas freeze` saved in `directory`, oldest first.
 
     Raises UsageError for an unreadable file.
     """

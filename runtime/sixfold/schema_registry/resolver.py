@@ -240,7 +240,7 @@ class SchemaResolver:
             except schema_registry.IncompatibleError as error:
                 raise schema_registry.IncompatibleError(
                     f"cannot write {cls.__event__.type}: {error}. Revert the change, or see the differences "
-                    f"with `sixfold schema diff registry:{subject} {cls.__event__.type}`",
+                    f"with `sixfold schemas diff registry:{subject} {cls.__event__.type}`",
                     status=error.status,
                     code=error.code,
                 ) from error
@@ -249,7 +249,7 @@ class SchemaResolver:
         except schema_registry.NotRegisteredError as error:
             raise schema_registry.NotRegisteredError(
                 f"{cls.__event__.type} is not registered as {subject}, and automatic registration is "
-                "disabled; run `sixfold schema register --apply`, or set SIXFOLD_REGISTRY_AUTO_REGISTER=true",
+                "disabled; run `sixfold schemas register --apply`, or set SIXFOLD_REGISTRY_AUTO_REGISTER=true",
                 status=error.status,
                 code=error.code,
             ) from error

@@ -389,7 +389,7 @@ async def scan_open(spec: Spec | None, table: Table[Any], prefix: str, limit: in
         if spec is None:
             raise errors.UsageError(
                 f"{table.name!r} has sliding windows, whose values only the function's code can compute; use "
-                "`sixfold table` with --app FILE"
+                "`sixfold tables` with --app FILE"
             )
         keys = [row.removeprefix(_VALUES) for row, _ in sliding_rows]
         return [window for key in keys for window in await list_open(spec, table, key)]

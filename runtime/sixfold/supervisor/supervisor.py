@@ -97,7 +97,7 @@ class Supervisor:
         settings = self._settings
         data_dir = settings.data_dir
         if (data_dir / system_file.RESTORING_FILE).exists():
-            raise errors.UsageError(f"the restore of {data_dir} has not finished; run `sixfold restore` again")
+            raise errors.UsageError(f"the restore of {data_dir} has not finished; run `sixfold backup restore` again")
         data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(_hold_supervisor_lock(data_dir, self._clock))

@@ -128,7 +128,7 @@ def find_replica_problems(
         elif any(len(partition.in_sync_replicas) < len(partition.replicas) for partition in partitions):
             behind.append(name)
     add_replicas = "an administrator must add replicas, with kafka-reassign-partitions.sh"
-    check_brokers = "check the brokers; `sixfold topics describe TOPIC` shows which are not in sync"
+    check_brokers = "check the brokers; `sixfold topics show TOPIC` shows which are not in sync"
     for names, text, fix, is_warning in (
         (too_few, "fewer replicas than min.insync.replicas, which Kafka does not enforce then", add_replicas, False),
         (single, "one replica, so the loss of one broker loses records", add_replicas, True),

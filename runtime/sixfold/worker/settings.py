@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from sixfold.declaration.functions import Batch
     from sixfold.worker.start_offsets import StartOffsets
 
-STOP_VARIABLE = "SIXFOLD_STOP_TIMEOUT"
+STOP_VARIABLE = "SIXFOLD_STOP_TIMEOUT_S"
 """Seconds that running handlers may take to finish when a process stops, or when another one takes over their
 partitions; 20 by default, at most 3600."""
 STOP_MAX_S = 3600.0
@@ -26,7 +26,7 @@ STOP_MAX_S = 3600.0
 HANDOVER_MAX_S = 86400.0
 """The longest wait for a call in a handover, whatever its time limit is."""
 
-OPEN_VARIABLE = "SIXFOLD_OPEN_TIMEOUT"
+OPEN_VARIABLE = "SIXFOLD_OPEN_TIMEOUT_S"
 """Seconds that the opener of one resource may take before the start fails; 60 by default, at most 3600."""
 
 CACHED_RUNS_VARIABLE = "SIXFOLD_CACHED_RUNS"

@@ -402,7 +402,7 @@ class RunControl:
             return RunNotFoundError(f"{self._label} has not started; {timeline.format_early_signals(signals)}")
         return RunNotFoundError(
             f"{self._client.name} has no run {self.id[:200]!r}: no worker has started it yet, or it has expired; "
-            f"`sixfold runs list {self._client.name}` lists the runs"
+            f"`sixfold workflows list {self._client.name}` lists the runs"
         )
 
 

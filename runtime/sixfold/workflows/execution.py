@@ -244,7 +244,7 @@ class Execution:
         if start.version > workflow.version:
             raise StuckError(
                 f"the run needs version {start.version}, but this code has version={workflow.version}; deploy the newer "
-                f"code, or let this code continue it with `sixfold runs resume --version {workflow.version}`"
+                f"code, or let this code continue it with `sixfold workflows resume --version {workflow.version}`"
             )
 
     def _fails_compensation(self, entry: Entry) -> bool:
@@ -259,7 +259,7 @@ class Execution:
         operation = _describe_command(self._operations.open[entry.number].command)
         problem = OperatorRequiredError(
             f"a compensation has not finished, because its {operation} has failed "
-            f"({entry.failure or 'it was cancelled'}); fix the cause, and repeat it with `sixfold runs resume`"
+            f"({entry.failure or 'it was cancelled'}); fix the cause, and repeat it with `sixfold workflows resume`"
         )
         if entry.failure is None or entry.failure.declared not in (cls.__name__ for cls in self._workflow.raises):
             raise problem
@@ -398,7 +398,7 @@ class Execution:
             f"after entry {position} ({_describe_entry(entry)}), the history has: {before}; the code now does: "
             f"{now}. Restore the old behavior for this run, which has version {self._run.version}: raise version=, "
             "and put the change under `if run.version >= …`. If the run has the new behavior under the old version, "
-            "use `sixfold runs resume --version N`. If the code is unchanged, it depends on the time, randomness or the "
+            "use `sixfold workflows resume --version N`. If the code is unchanged, it depends on the time, randomness or the "
             "order of a set"
         )
 

@@ -26,12 +26,12 @@ CRASHES_MAX = 3
 _BODY_KILLS_PROCESS = Failure(
     "StuckError",
     f"the process ended {CRASHES_MAX} times while the body was running; look for an endless loop, deploy the fix, and "
-    "then use `sixfold runs resume`",
+    "then use `sixfold workflows resume`",
 )
 _MESSAGE_IS_DEAD_LETTER = Failure(
     "StuckError",
     "a message for the run could not be stored, and is a dead letter of the workflow; fix the cause that it names, "
-    "redrive it, and then use `sixfold runs resume`",
+    "redrive it, and then use `sixfold workflows resume`",
 )
 _FAILURE_BYTES_MAX = 400_000
 _RESULT_FAILURE_BYTES_MAX = 20_000

@@ -109,7 +109,7 @@ class Run:
         timeout, and of the end of the body. Timeouts and task groups inside the block work as usual.
 
         If a step or a child in the block fails with an error that is not in `raises=`, or if a new error leaves the
-        block, the run becomes stuck. `sixfold runs resume` then repeats the step.
+        block, the run becomes stuck. `sixfold workflows resume` then repeats the step.
         """
         self._check_caller()
         return compensation.Compensation(self._operations)
@@ -252,7 +252,7 @@ class Run:
             else:
                 return
         self._loop.fail(
-            f"{problem}. The step has succeeded, so it runs again only after `sixfold runs resume`",
+            f"{problem}. The step has succeeded, so it runs again only after `sixfold workflows resume`",
             OperatorRequiredError,
         )
 

@@ -44,7 +44,7 @@ _ROUND_ATTEMPTS_MAX = 50
 CHECKED_RUNS_MAX = 100
 CHECKED_ENTRIES_MAX = 5_000
 _SCANNED_RUNS_MAX = 2_000
-"""Limits of the check of open runs at the start, for each partition. `sixfold runs check` has none."""
+"""Limits of the check of open runs at the start, for each partition. `sixfold workflows check` has none."""
 
 
 class ProcessSteps:

@@ -738,7 +738,7 @@ class Transition:
                 await self._restart()
         if self._unreceived and not info.may_restart:
             self._log.warning(
-                "the run has ended without receiving signals; they stay with it, and `sixfold runs show` lists them",
+                "the run has ended without receiving signals; they stay with it, and `sixfold workflows show` lists them",
                 action="signal.unreceived",
                 signals=dict(self._unreceived),
             )

@@ -53,7 +53,7 @@ def prometheus(cloud: Cloud, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 
 
 def run_alarm_command(cloud: Cloud, *args: str) -> Any:
-    return Sixfold(cloud.system.data_dir).json("deploy", "alarm", *args)
+    return Sixfold(cloud.system.data_dir).json("deploy", "alarms", *args)
 
 
 def get_stop_reason(cloud: Cloud, *names: str, ignore_errors: bool = False) -> str:
@@ -129,7 +129,7 @@ def test_commands_set_list_and_delete_an_alarm(cloud: Cloud) -> None:
     assert run_alarm_command(cloud, "create", name)["state"] == "off"
     run_alarm_command(cloud, "set", name, "on", "--reason", "the [sale]")
     assert get_stop_reason(cloud, name) == f"alarm {name} is on: the [sale]"
-    assert re.search(rf"{name} .* on .* the \[sale\]", sixfold.run_ok("deploy", "alarm", "list"))
+    assert re.search(rf"{name} .* on .* the \[sale\]", sixfold.run_ok("deploy", "alarms", "list"))
     run_alarm_command(cloud, "delete", name)
     assert get_stop_reason(cloud, name) == ""
     for args, message in (
@@ -139,7 +139,7 @@ def test_commands_set_list_and_delete_an_alarm(cloud: Cloud) -> None:
         (("create", name, "--query", ON, "--prometheus", "http://me:secret@host"), "without password"),
         (("create", name, "--query", ON, "--prometheus", "http://host:port"), "expected Prometheus's URL"),
     ):
-        printed = sixfold.run_failing("deploy", "alarm", *args, code=2)
+        printed = sixfold.run_failing("deploy", "alarms", *args, code=2)
         assert (message in printed, "secret" in printed) == (True, False)
 
 

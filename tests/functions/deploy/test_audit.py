@@ -26,38 +26,38 @@ READING = {
     "list",
     "show",
     "watch",
-    "instances",
-    "group list",
-    "fleet list",
-    "balancer list",
-    "balancer show",
-    "alarm list",
+    "instances list",
+    "groups list",
+    "fleets list",
+    "balancers list",
+    "balancers show",
+    "alarms list",
 }
 CHANGING = [
     # The command, its arguments, the recorded action, and whether the call is accepted. Each row builds on those above.
-    ("register", "a-1 --fleet audited", "RegisterAgent", True),
-    ("associate-profile", "audited a-1", "AssociateIamInstanceProfile", True),
-    ("disassociate-profile", "a-1", "DisassociateIamInstanceProfile", True),
-    ("alarm create", "freeze", "PutAlarmQuery", True),
-    ("alarm create", "down --query up --prometheus http://me:secret@host", "PutAlarmQuery", False),
-    ("alarm set", "freeze on", "SetAlarmState", True),
-    ("alarm delete", "freeze", "DeleteAlarms", True),
-    ("group set", "web audited", "PutDeploymentGroup", True),
-    ("create", "--application web --group audited --directory {revision}", "RequestDeployment", True),
+    ("instances register", "a-1 --fleet audited", "RegisterAgent", True),
+    ("instances associate-profile", "audited a-1", "AssociateIamInstanceProfile", True),
+    ("instances disassociate-profile", "a-1", "DisassociateIamInstanceProfile", True),
+    ("alarms create", "freeze", "PutAlarmQuery", True),
+    ("alarms create", "down --query up --prometheus http://me:secret@host", "PutAlarmQuery", False),
+    ("alarms set", "freeze on", "SetAlarmState", True),
+    ("alarms delete", "freeze", "DeleteAlarms", True),
+    ("groups create", "web audited", "PutDeploymentGroup", True),
+    ("create", "--application web --group audited --directory {revision} --no-wait", "RequestDeployment", True),
     ("pause", "{deployment}", "PauseDeployment", True),
-    ("continue", "{ended}", "ResumeDeployment", False),
+    ("resume", "{ended}", "ResumeDeployment", False),
     ("stop", "{deployment}", "StopDeployment", True),
     ("rollback", "{ended}", "RollBackDeployment", False),
-    ("group delete", "web audited", "DeleteDeploymentGroup", True),
-    ("deregister", "a-1", "RemoveInstance", True),
+    ("groups delete", "web audited", "DeleteDeploymentGroup", True),
+    ("instances deregister", "a-1", "RemoveInstance", True),
     ("github-token", "acme", "PutGitHubAccountToken", True),
     ("github-token", "acme --delete", "DeleteGitHubAccountToken", True),
-    ("fleet create", "empty --size 0 --start 'start secret' --stop 'stop secret'", "CreateFleet", True),
-    ("fleet scale", "empty --size 0", "ScaleFleet", True),
-    ("fleet delete", "empty", "DeleteFleet", True),
-    ("balancer create", "web --instance-port 80 --fleet none", "CreateLoadBalancer", False),
-    ("balancer reload", "web", "ReloadLoadBalancer", False),
-    ("balancer delete", "web", "DeleteLoadBalancer", False),
+    ("fleets create", "empty --size 0 --start 'start secret' --stop 'stop secret'", "CreateFleet", True),
+    ("fleets scale", "empty --size 0", "ScaleFleet", True),
+    ("fleets delete", "empty", "DeleteFleet", True),
+    ("balancers create", "web --instance-port 80 --fleet none", "CreateLoadBalancer", False),
+    ("balancers reload", "web", "ReloadLoadBalancer", False),
+    ("balancers delete", "web", "DeleteLoadBalancer", False),
 ]
 
 
@@ -86,7 +86,7 @@ async def test_every_command_is_classified() -> None:
 async def test_every_changing_command_leaves_one_audit_record_without_secrets(system: System, tmp_path: Path) -> None:
     sixfold = Sixfold(system.data_dir)
     system_file.write(system.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url))
-    await asyncio.to_thread(sixfold.run_ok, "role", "create", "audited", "--for-instances")
+    await asyncio.to_thread(sixfold.run_ok, "iam", "roles", "create", "audited", "--for-instances")
     await system.deploy("ended", hooks(AfterInstall="true"), group="without-instances")
     revision = write_files(tmp_path / "web", hooks(AfterInstall="true"))
     for command, arguments, action, is_accepted in CHANGING:
@@ -105,10 +105,10 @@ async def test_every_changing_command_leaves_one_audit_record_without_secrets(sy
     [([f"k{number}=v" for number in range(12)], "TagLimitExceededException"), (["aws:x=v"], "InvalidTagException")],
 )
 async def test_register_rejects_the_tags_that_the_api_rejects(system: System, tags: list[str], code: str) -> None:
-    arguments = ("deploy", "register", "i-9", *(f"--tag={tag}" for tag in tags))
+    arguments = ("deploy", "instances", "register", "i-9", *(f"--tag={tag}" for tag in tags))
     assert code in await asyncio.to_thread(lambda: Sixfold(system.data_dir).run_failing(*arguments, code=2))
     assert "i-9" not in (await catalog.read(system.process)).instances
 
 
 async def test_a_change_is_recorded_before_the_system_has_ever_run(tmp_path: Path) -> None:
-    await asyncio.to_thread(Sixfold(tmp_path / "data").run_ok, "deploy", "register", "i-9")
+    await asyncio.to_thread(Sixfold(tmp_path / "data").run_ok, "deploy", "instances", "register", "i-9")

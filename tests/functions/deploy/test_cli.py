@@ -55,9 +55,7 @@ async def test_a_directory_is_deployed_and_its_deployment_listed_and_shown(
     await system.start_agent("i-1")
     run = Sixfold(system.data_dir).run
     directory = str(write_files(tmp_path / "web", hooks(AfterInstall="echo installed")))
-    completed = await asyncio.to_thread(
-        run, "deploy", *CREATE, directory, "--revision", "abc", "--config=AllAtOnce", "--wait"
-    )
+    completed = await asyncio.to_thread(run, "deploy", *CREATE, directory, "--revision", "abc", "--config=AllAtOnce")
     assert completed.returncode == 0
     assert "succeeded" in completed.stdout
     assert "i-1  AfterInstall  Succeeded" in completed.stderr
@@ -71,7 +69,7 @@ async def test_a_directory_is_deployed_and_its_deployment_listed_and_shown(
     assert "[stdout]installed" in target["steps"]["AfterInstall"]["log_tail"]
 
     directory = str(write_files(tmp_path / "broken", hooks(AfterInstall="echo 'no disk' >&2; exit 3")))
-    completed = await asyncio.to_thread(run, "deploy", *CREATE, directory, "--wait")
+    completed = await asyncio.to_thread(run, "deploy", *CREATE, directory)
     assert completed.returncode == 1
     reason = "failed: i-1: AfterInstall failed: script AfterInstall.sh failed with exit code 3: no disk"
     assert reason in " ".join(completed.stdout.split())
@@ -95,21 +93,21 @@ async def test_a_directory_is_deployed_and_its_deployment_listed_and_shown(
     ("command_line", "message"),
     [
         ("show d-none", "list them with `sixfold deploy list`"),
-        ("deregister i-9", "there is no instance 'i-9'; registered instances: "),
+        ("instances deregister i-9", "there is no instance 'i-9'; registered instances: "),
         (f"{' '.join(CREATE)} gone", "is not a directory"),
         (f"{' '.join(CREATE[:-1])} --s3 s3://a/b.zip --config some", "expected OneAtATime, HalfAtATime, AllAtOnce, "),
         (f"{' '.join(CREATE)} . --s3 s3://a/b.zip", "expected exactly one of"),
         (f"{' '.join(CREATE[:-1])} --s3 s3://a/b.rar", "expected s3://BUCKET/KEY that ends with .zip"),
         (f"{' '.join(CREATE[:-1])} --github a/b --commit main", "needs a commit id"),
         (f"{' '.join(CREATE[:-1])} --repository none", "none"),
-        ("register i-1 --fleet a/b", "expected 1 to 100 letters"),
-        ("register i-1 --tag Address=here", "expected an IP address"),
-        ("group set web g --blue-green", "needs a load balancer"),
-        ("group set web g --balancer web", "create it with `sixfold deploy balancer create`"),
-        ("group set web g --steps 10", "add --blue-green"),
-        ("group set web g --tag a=1 --tag b=1 --tag c=1 --tag d=1", "expected at most 3 --tag"),
-        ("alarm delete none", "list the alarms with `sixfold deploy alarm list`"),
-        ("group delete web g", "has no group 'g'"),
+        ("instances register i-1 --fleet a/b", "expected 1 to 100 letters"),
+        ("instances register i-1 --tag Address=here", "expected an IP address"),
+        ("groups create web g --blue-green", "needs a load balancer"),
+        ("groups create web g --balancer web", "create it with `sixfold deploy balancers create`"),
+        ("groups create web g --steps 10", "add --blue-green"),
+        ("groups create web g --tag a=1 --tag b=1 --tag c=1 --tag d=1", "expected at most 3 --tag"),
+        ("alarms delete none", "list the alarms with `sixfold deploy alarms list`"),
+        ("groups delete web g", "has no group 'g'"),
     ],
 )
 async def test_wrong_use_ends_with_2_and_says_what_to_do(system: System, command_line: str, message: str) -> None:
@@ -120,10 +118,10 @@ async def test_a_deregistered_instance_gets_no_deployments(system: System) -> No
     await system.start_agent("f-1", "forgetful")
     await system.start_agent("f-2", "forgetful")
     await system.kill_agent("f-1")
-    assert await run_json(system, "deregister", "f-1") == {"instance": "f-1", "deregistered": True}
+    assert await run_json(system, "instances", "deregister", "f-1") == {"instance": "f-1", "deregistered": True}
     finished = await system.deploy("forgotten", hooks(AfterInstall="true"), group="forgetful")
     assert finished.status == "Succeeded"
-    remaining = [row["instance"] for row in await run_json(system, "instances") if row["fleet"] == "forgetful"]
+    remaining = [row["instance"] for row in await run_json(system, "instances", "list") if row["fleet"] == "forgetful"]
     assert remaining == ["f-2"]
 
 
@@ -131,7 +129,10 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     for name in ("p-1", "p-2", "p-3"):
         await system.start_agent(name, "paused")
         await registration.register(system.process, name, tags={"tier": "web" if name != "p-3" else "db"})
-    assert (await run_json(system, "group", "set", "web", "tagged", "--tag", "tier=web"))["instances"] == ["p-1", "p-2"]
+    assert (await run_json(system, "groups", "create", "web", "tagged", "--tag", "tier=web"))["instances"] == [
+        "p-1",
+        "p-2",
+    ]
     wait = f"echo $BUNDLE_COMMIT > $INSTANCE_ROOT/has; until [ -f {tmp_path}/$BUNDLE_COMMIT ]; do sleep 0.05; done"
     (tmp_path / "first").touch()
     first = await system.deploy("first", hooks(AfterInstall=wait), group="tagged", revision="first")
@@ -142,20 +143,20 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     commit = await checkout.commit("Second")
     await checkout.git("push", "--quiet", str(await GitRepositories(system.data_dir).create("web")), "main")
     create = ("create", "--group", "tagged", "--application", "web", "--repository", "web", "--commit", commit[:8])
-    name = (await run_json(system, *create))["deployment_id"]
+    name = (await run_json(system, *create, "--no-wait"))["deployment_id"]
     await system.wait_for_state(name, lambda deployment: deployment.status == "InProgress")
     await run_ok(system, "pause", name)
     await system.wait_for_state(name, lambda deployment: deployment.paused)
     (tmp_path / commit).touch()
     await system.wait_for_state(name, lambda deployment: deployment.targets == {"Succeeded": 1, "Pending": 1})
-    await run_ok(system, "continue", name)
+    await run_ok(system, "resume", name)
     changes = [json.loads(line) for line in (await run_ok(system, "watch", name, "--json")).splitlines()]
     assert (changes[-1]["revision"], changes[-1]["targets"]) == (commit, {"Succeeded": 2})
 
-    assert (await run_json(system, "rollback", name, "--wait"))["revision"] == "first"
+    assert (await run_json(system, "rollback", name))["revision"] == "first"
     assert [(system.directory(instance) / "root" / "has").read_text() for instance in ("p-1", "p-2")] == ["first\n"] * 2
-    await run_ok(system, "group", "delete", "web", "tagged")
-    assert "tagged" not in await run_ok(system, "group", "list")
+    await run_ok(system, "groups", "delete", "web", "tagged")
+    assert "tagged" not in await run_ok(system, "groups", "list")
 
 
 async def test_a_commit_at_github_is_deployed_again_by_the_id_that_the_list_shows(
@@ -164,7 +165,7 @@ async def test_a_commit_at_github_is_deployed_again_by_the_id_that_the_list_show
     monkeypatch.setenv(sources.GITHUB_API, "http://127.0.0.1:1")
     commit = "8d1e4c6a" * 5
     await system.start_agent("h-1", "hub")
-    create = ("create", "--group", "hub", "--application", "web", "--github", "a/b", "--commit")
+    create = ("create", "--group", "hub", "--application", "web", "--no-wait", "--github", "a/b", "--commit")
     assert [(await run_json(system, *create, digits))["revision"] for digits in (commit, commit[:8])] == [commit] * 2
 
 
@@ -183,15 +184,13 @@ async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(syst
     assert "has already ended: Stopped" in await run_failing(system, "pause", started["deployment_id"])
 
     directory = str(write_files(tmp_path / "next", hooks(AfterInstall="true")))
-    completed = await asyncio.to_thread(run, "deploy", *group, directory, "--wait")
+    completed = await asyncio.to_thread(run, "deploy", *group, directory)
     assert (completed.returncode, "\n  [stderr]stuck\n" in completed.stderr) == (1, True), (
         "the old revision cannot stop"
     )
     advice = f"from deployment {started['deployment_id']}. To replace it, deploy once with --ignore-application-stop-"
     assert advice in " ".join(completed.stdout.split())
-    completed = await asyncio.to_thread(
-        run, "deploy", *group, directory, "--wait", "--ignore-application-stop-failures"
-    )
+    completed = await asyncio.to_thread(run, "deploy", *group, directory, "--ignore-application-stop-failures")
     assert completed.returncode == 0, completed.stdout
     await system.start_agent("h-2", "hanging")
     joined = await system.wait_for_events(
@@ -202,7 +201,7 @@ async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(syst
 
 async def test_create_says_for_which_deployment_it_waits(system: System, tmp_path: Path) -> None:
     await issue_command(system, "w-1", "waiting", "ahead")
-    create = ("deploy", "create", "--group", "waiting", "--application", "web", "--wait", "--directory")
+    create = ("deploy", "create", "--group", "waiting", "--application", "web", "--directory")
 
     def wait_for_notice() -> None:
         with running(Sixfold(system.data_dir), *create, str(tmp_path), ready="waits until ahead ends"):
@@ -210,7 +209,7 @@ async def test_create_says_for_which_deployment_it_waits(system: System, tmp_pat
 
     (tmp_path / "appspec.yml").write_text("version: 0.0\nos: linux\n")
     await asyncio.to_thread(wait_for_notice)
-    await run_ok(system, "deregister", "w-1")
+    await run_ok(system, "instances", "deregister", "w-1")
 
 
 async def test_create_says_at_once_that_an_agent_has_never_connected(system: System, tmp_path: Path) -> None:
@@ -218,7 +217,7 @@ async def test_create_says_at_once_that_an_agent_has_never_connected(system: Sys
     async with system.client("n-1", "new") as client:
         await client.get("/deploy/agents/n-1/commands")
     await registration.register(system.process, "n-2", fleet="new")
-    create = ("deploy", "create", "--group", "new", "--application", "web", "--wait", "--directory", str(tmp_path))
+    create = ("deploy", "create", "--group", "new", "--application", "web", "--directory", str(tmp_path))
 
     def wait_for_notice() -> None:
         with running(Sixfold(system.data_dir), *create, ready="n-2  its agent has never connected; start it"):
@@ -226,7 +225,7 @@ async def test_create_says_at_once_that_an_agent_has_never_connected(system: Sys
 
     (tmp_path / "appspec.yml").write_text("version: 0.0\nos: linux\n")
     await asyncio.to_thread(wait_for_notice)
-    await run_ok(system, "group", "delete", "web", "new")
+    await run_ok(system, "groups", "delete", "web", "new")
 
 
 async def test_what_an_instance_reports_is_text_and_nothing_else_at_the_operators_terminal(system: System) -> None:
@@ -241,9 +240,9 @@ async def test_what_an_instance_reports_is_text_and_nothing_else_at_the_operator
 
 
 async def test_an_operator_registers_an_instance_and_moves_it_to_another_fleet(system: System) -> None:
-    summary = await run_json(system, "register", "m-1", "--fleet", "staging", "--tag", "Zone=a")
+    summary = await run_json(system, "instances", "register", "m-1", "--fleet", "staging", "--tag", "Zone=a")
     token = credentials.read_token(Path(summary["credential"]))
-    text = " ".join((await run_ok(system, "register", "m-1", "--fleet", "payroll")).split())
+    text = " ".join((await run_ok(system, "instances", "register", "m-1", "--fleet", "payroll")).split())
     assert "is in fleet payroll" in text
     assert "--credential agent-m-1.token --public-key signing.pub" in text
     assert credentials.read_token(registration.ensure_local_credential(system.data_dir, "m-1")) == token

@@ -108,8 +108,8 @@ async def test_the_environment_of_a_hook_has_the_role_and_the_region_and_outlive
     await sixfold(
         system,
         "kms create-key --alias alias/east --region us-east-1",
-        f"role create east --for-instances --policy {tmp_path}/policy.json",
-        "deploy register i-1 --profile east",
+        f"iam roles create east --for-instances --policy {tmp_path}/policy.json",
+        "deploy instances register i-1 --profile east",
     )
     finished = await system.deploy("d-role", hooks(AfterInstall=HOOK))
     assert finished.status == "Succeeded", finished.reason
@@ -134,7 +134,7 @@ async def test_the_environment_of_a_hook_has_the_role_and_the_region_and_outlive
         rejected = await request_credentials(environment, token)
         assert (rejected.status_code, rejected.json()["code"]) == (401, "AccessDenied")
 
-    await sixfold(system, "role create next --for-instances", "deploy associate-profile next i-1")
+    await sixfold(system, "iam roles create next --for-instances", "deploy instances associate-profile next i-1")
     script = """python3 -c 'import boto3; assert "/next/" in boto3.client("sts").get_caller_identity()["Arn"]'"""
     assert (await system.deploy("d-next", hooks(AfterInstall=script))).status == "Succeeded"
 
@@ -145,7 +145,7 @@ async def test_an_instance_has_its_role_without_a_deployment(system: System) -> 
     rejected = await request_credentials(environment)
     assert rejected.status_code == 403
     assert "i-2 has no instance profile" in rejected.json()["message"]
-    await sixfold(system, "role create idle --for-instances", "deploy associate-profile idle i-2")
+    await sixfold(system, "iam roles create idle --for-instances", "deploy instances associate-profile idle i-2")
     command = [sys.executable, "-c", "import boto3; print(boto3.client('sts').get_caller_identity()['Arn'])"]
     arn = await asyncio.to_thread(subprocess.check_output, command, env={"HOME": os.devnull, **environment}, text=True)
     assert arn.endswith(":assumed-role/idle/i-2\n")
@@ -168,14 +168,16 @@ async def test_a_program_that_takes_the_port_gets_no_valid_token(system: System)
 
 async def test_registering_with_an_unknown_profile_changes_nothing(system: System) -> None:
     command = Sixfold(system.data_dir)
-    error = await asyncio.to_thread(command.run_failing, "deploy", "register", "i-4", "--profile", "typo", code=2)
+    error = await asyncio.to_thread(
+        command.run_failing, "deploy", "instances", "register", "i-4", "--profile", "typo", code=2
+    )
     assert "there is no instance profile 'typo'" in error
     assert "i-4" not in await asyncio.to_thread(command.run_ok, "deploy", "instances")
 
 
 async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_removed(system: System) -> None:
     await registration.register(system.process, "i-7")
-    await sixfold(system, "role create removed --for-instances", "deploy associate-profile removed i-7")
+    await sixfold(system, "iam roles create removed --for-instances", "deploy instances associate-profile removed i-7")
 
     async def request_credentials(instance: str) -> httpx.Response:
         async with system.client(instance) as http:
@@ -185,7 +187,7 @@ async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_re
     other = await request_credentials("i-8")
     assert (other.status_code, other.json()["code"]) == (404, "NoSuchEntity")
     assert other.json()["detail"] == "The instance i-8 has no instance profile"
-    await sixfold(system, "deploy deregister i-7")
+    await sixfold(system, "deploy instances deregister i-7")
     assert (await request_credentials("i-7")).json()["detail"] == "The instance i-7 has no instance profile"
     assert (await wait_for_audit_record(system, "AssumeRole", "ec2.amazonaws.com", "NoSuchEntity"))["errorMessage"]
     operator = tokens.read_token(system.data_dir / tokens.DIRECTORY / tokens.BOOTSTRAP)
@@ -207,7 +209,7 @@ async def test_only_named_users_have_the_role(system: System, open_directory: Pa
         missing("scripts run as another user only where the agent is root")
     directory = open_directory / "agent"
     await system.start_agent("i-5", "users", options=(f"--directory={directory}", "--role-user=nobody"))
-    await sixfold(system, "role create users --for-instances", "deploy associate-profile users i-5")
+    await sixfold(system, "iam roles create users --for-instances", "deploy instances associate-profile users i-5")
 
     async def read_token_as(user: str) -> str:
         files = hooks(AfterInstall='cat "$AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE" >/dev/null')

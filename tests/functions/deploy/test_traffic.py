@@ -91,16 +91,16 @@ class Site:
     async def set_up(self, *, fleet: str = "", balancer: str = "") -> list[str]:
         """Releases `v1` to two new instances behind a new load balancer. Returns their names."""
         self.name = f"web{next(NUMBERS)}"
-        description = await self.sixfold(f"fleet create NAME --size 2 {fleet}")
-        line = f"balancer create NAME --port 0 --instance-port {PORT} --health-path /health {balancer}"
+        description = await self.sixfold(f"fleets create NAME --size 2 {fleet}")
+        line = f"balancers create NAME --port 0 --instance-port {PORT} --health-path /health {balancer}"
         self.url = (await self.sixfold(line))["url"]
-        await self.sixfold("group set NAME NAME --balancer NAME")
+        await self.sixfold("groups create NAME NAME --balancer NAME")
         await self.wait_for_status(await self.release("v1"), "Succeeded")
         return sorted(description["instances"])
 
     async def release(self, revision: str) -> str:
         directory = self.tree.data_dir.parent / "revision"
-        line = f"create --application NAME --group NAME --directory {directory} --revision {revision}"
+        line = f"create --application NAME --group NAME --directory {directory} --revision {revision} --no-wait"
         return str((await self.sixfold(line))["deployment_id"])
 
     async def wait_for_status(self, deployment_id: str, status: str) -> DeploymentChanged:
@@ -218,7 +218,7 @@ async def test_no_request_fails_in_a_reload_or_when_the_service_of_an_instance_d
         await eventually(has_arrived, "a long request has arrived")
         async with site.load():
             for _ in range(2):
-                await site.sixfold("balancer reload NAME")
+                await site.sixfold("balancers reload NAME")
         writer.write(b".")
         assert (await reader.read()).startswith(b"HTTP/1.1 200")
     pid = int((site.tree.data_dir / "deploy" / "instances" / dying / "root" / "pid").read_text())
@@ -229,11 +229,11 @@ async def test_no_request_fails_in_a_reload_or_when_the_service_of_an_instance_d
 
 @pytest.mark.long
 async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rolled_back(site: Site) -> None:
-    instances = await site.set_up(balancer=f"--health-seconds {6 * TIMEOUT_FACTOR}")
+    instances = await site.set_up(balancer=f"--health-s {6 * TIMEOUT_FACTOR}")
     async with site.load() as revisions:
         failed = await site.wait_for_status(await site.release("sick"), "Failed")
         await site.wait_for_status(failed.rollback_id, "Succeeded")
-        await site.sixfold("group set NAME NAME --blue-green")
+        await site.sixfold("groups create NAME NAME --blue-green")
         replacing = await site.wait_for_status(await site.release("sick"), "Failed")
         await site.wait_for_status(replacing.rollback_id, "Succeeded")
         await site.wait_for_termination(sorted(set(await site.launched()) - set(instances)))
@@ -276,36 +276,36 @@ async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site
         os.kill(pids["functions"], signal.SIGKILL)
         await site.wait_for_status(second, "Succeeded")
     assert await site.count_responses() == {"v2": 20}
-    await site.sixfold("balancer delete NAME")
+    await site.sixfold("balancers delete NAME")
     assert not leftovers.find_processes(site.tree.data_dir / "deploy" / "balancers" / site.name)
-    assert site.name not in [row["name"] for row in await site.sixfold("balancer list")]
+    assert site.name not in [row["name"] for row in await site.sixfold("balancers list")]
 
 
 async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_request(site: Site) -> None:
     instances = await site.set_up()
     async with site.load() as revisions:
-        [new] = set((await site.sixfold("fleet scale NAME --size 3"))["instances"]) - set(instances)
+        [new] = set((await site.sixfold("fleets scale NAME --size 3"))["instances"]) - set(instances)
         await site.wait_for_servers({new: ("UP", 100)})
         assert new in await site.count_responses(60, header="Instance")
-        assert sorted((await site.sixfold("fleet scale NAME --size 2"))["instances"]) == instances
+        assert sorted((await site.sixfold("fleets scale NAME --size 2"))["instances"]) == instances
         await site.wait_for_termination([new])
     assert set(revisions) == {"v1"}
     await site.wait_for_status(await site.release("stubborn"), "Succeeded")
-    await site.sixfold(f"register {instances[0]} --fleet elsewhere")
+    await site.sixfold(f"instances register {instances[0]} --fleet elsewhere")
 
     async def left_the_balancer() -> bool:
         return instances[0] not in (await site.read()).servers
 
     await eventually(left_the_balancer, "an instance that left the group has left its load balancer")
-    await site.sixfold(f"deregister {instances[0]}")
-    await site.sixfold("fleet delete NAME")
+    await site.sixfold(f"instances deregister {instances[0]}")
+    await site.sixfold("fleets delete NAME")
     await site.wait_for_termination(instances)
-    assert "did not start and does not end" in await site.sixfold("fleet delete production", code=2)
+    assert "did not start and does not end" in await site.sixfold("fleets delete production", code=2)
 
 
 async def test_blue_green_replaces_the_fleet_in_steps_and_a_bad_revision_gets_no_request(site: Site) -> None:
     blue = await site.set_up()
-    await site.sixfold("group set NAME NAME --blue-green --steps 10,50 --step-seconds 0.2")
+    await site.sixfold("groups create NAME NAME --blue-green --steps 10,50 --step-s 0.2")
     async with site.load() as revisions:
         assert "had no traffic" in (await site.wait_for_status(await site.release("invalid"), "Failed")).reason
         await site.wait_for_termination(sorted(set(await site.launched()) - set(blue)))
@@ -313,7 +313,7 @@ async def test_blue_green_replaces_the_fleet_in_steps_and_a_bad_revision_gets_no
         await site.wait_for_termination(blue)
     assert set(revisions) == {"v1", "v2"}
     await site.wait_for_servers(dict.fromkeys(await site.members(), ("UP", 100)))
-    assert len([row for row in await site.sixfold("fleet list") if row["copy_of"] == site.name]) == 1
+    assert len([row for row in await site.sixfold("fleets list") if row["copy_of"] == site.name]) == 1
 
 
 async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_keeps_a_way_back(site: Site) -> None:
@@ -330,14 +330,14 @@ async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_ke
         f"cd {home}; kill -9 $(cat $INSTANCE_ID.pid $INSTANCE_ID/root/pid); echo $INSTANCE_ADDRESS > $INSTANCE_ID.ended\n"
     )
     blue = await site.set_up(fleet=f"--start 'sh {home}/start' --stop 'sh {home}/stop'")
-    await site.sixfold("group set NAME NAME --blue-green --manual-switch --keep-old-minutes 60")
+    await site.sixfold("groups create NAME NAME --blue-green --manual-switch --keep-old-minutes 60")
     async with site.load():
         second = await site.release("v2")
         await site.wait_for_status(second, "Ready")
         assert await site.count_responses() == {"v1": 20}
         green = sorted(set(await site.launched()) - set(blue))
         assert (await fleet.copy(site.process, site.name, second, size=2))[1] in (green, green[::-1])
-        await site.sixfold(f"continue {second}")
+        await site.sixfold(f"resume {second}")
         await site.wait_for_status(second, "Baking")
         assert await site.count_responses() == {"v2": 20}
         await site.sixfold(f"stop {second}")
@@ -362,7 +362,7 @@ async def test_a_start_that_fails_says_why_and_leaves_nothing(
 ) -> None:
     site.name = f"web{next(NUMBERS)}"
     timeout = 2 * TIMEOUT_FACTOR if "within" in reason else 60
-    line = f"fleet create NAME --size 1 --timeout {timeout} --start '{start}' --stop ': > {tmp_path}/$INSTANCE_ID'"
+    line = f"fleets create NAME --size 1 --timeout {timeout} --start '{start}' --stop ': > {tmp_path}/$INSTANCE_ID'"
     assert reason in await site.sixfold(line, code=1)
     assert len(os.listdir(tmp_path)) == 1
     assert await site.launched() == []

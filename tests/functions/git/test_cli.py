@@ -53,12 +53,12 @@ def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch:
         ("git archive notes", "ArchiveRepository", {"repositoryName": "notes"}),
         ("git unarchive notes", "UnarchiveRepository", {"repositoryName": "notes"}),
         ("git delete notes", "DeleteRepository", {"repositoryName": "notes"}),
-        (f"git protect {name} main", "PutProtection", {"pattern": "refs/heads/main"}),
-        (f"git unprotect {name} main", "DeleteProtection", {"pattern": "refs/heads/main"}),
+        (f"git protections create {name} main", "PutProtection", {"pattern": "refs/heads/main"}),
+        (f"git protections delete {name} main", "DeleteProtection", {"pattern": "refs/heads/main"}),
         (f"git status {name} {commit} --set success", "PostCommitStatus", {"commitId": commit}),
-        (f"pr create --repo {name} --from topic", "CreatePullRequest", {"pullRequestId": number}),
-        (f"pr comment {number} --repo {name} -m why", "PostCommentForPullRequest", {"pullRequestId": number}),
-        (f"pr merge {number} --repo {name}", "MergePullRequestByThreeWay", {"pullRequestId": number}),
+        (f"pr create --repository {name} --from topic", "CreatePullRequest", {"pullRequestId": number}),
+        (f"pr comment {number} --repository {name} -m why", "PostCommentForPullRequest", {"pullRequestId": number}),
+        (f"pr merge {number} --repository {name}", "MergePullRequestByThreeWay", {"pullRequestId": number}),
         (f"git default-branch {name} topic", "UpdateDefaultBranch", {"defaultBranchName": "topic"}),
     ]
     for line, action, parameters in cases:
@@ -112,13 +112,13 @@ def test_a_pull_request_is_shown_with_its_text_escaped(cloud: Cloud, monkeypatch
     name = cloud.create_repository({"README.md": "text"})
     cloud.commit(name, "topic", {"new.md": "added\n"}, start=cloud.tip(name))
     with structlog.testing.capture_logs():
-        pull = sixfold.json("pr", "create", "--repo", name, "--from", "topic", "--title", "[/x]")
-        selector = (pull["pullRequestId"], "--repo", name)
+        pull = sixfold.json("pr", "create", "--repository", name, "--from", "topic", "--title", "[/x]")
+        selector = (pull["pullRequestId"], "--repository", name)
         sixfold.run_ok("pr", "comment", *selector, "-m", "[/y]", "--file", "new.md", "--line", "1")
-        sixfold.run_ok("git", "protect", name, "main", "--check", "ci")
+        sixfold.run_ok("git", "protections", "create", name, "main", "--check", "ci")
         details = sixfold.run_ok("pr", "show", *selector)
         assert all(text in details for text in ("[/x] (topic into main)", "new.md:1", "[/y]", "check ci", "missing"))
-        assert "[/x]" in sixfold.run_ok("pr", "list", "--repo", name)
+        assert "[/x]" in sixfold.run_ok("pr", "list", "--repository", name)
         assert "+added\n" in sixfold.json("pr", "diff", *selector)["patch"]
         assert sixfold.run("pr", "checks", *selector).returncode == 1
         assert sixfold.run_ok("pr", "close", *selector) == f"Closed #{selector[0]} [/x] (topic into main)\n"

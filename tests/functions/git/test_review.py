@@ -232,8 +232,8 @@ def test_a_protected_ref_moves_in_no_other_way_without_the_bypass_action(
     cloud.loop.call(git, "-C", str(directory), "push", "origin", f"{tip}:refs/tags/v1")
     assert "is protected" in rejection(releaser.api.put_file, repositoryName=name, **calls["put_file"])[1]
 
-    assert team[0].run_command("git", "unprotect", name, "main")[0] == 1
-    assert operator.run_command("git", "unprotect", name, "main")[0] == 0
+    assert team[0].run_command("git", "protections", "delete", name, "main")[0] == 1
+    assert operator.run_command("git", "protections", "delete", name, "main")[0] == 0
     cloud.git("push", "origin", f"{tip}:main", cwd=directory)
     assert pull.wait_for_changes(2)[-1].merged_commit == tip
     assert pull.get()["mergeMetadata"]["isMerged"]
@@ -515,23 +515,23 @@ def test_commands_explain_their_rejections(
         (ann, f"pr comment {number} -m [red]\x1b[2J", 0, "Added comment"),
         (ann, f"pr show {number}", 0, "Conflicts in: a"),
         (ann, f"pr show {number}", 0, "[red]\\u001b[2J"),
-        (operator, f"git protect {name} main --approvals 1 --check ci", 0, "refs/heads/main"),
+        (operator, f"git protections create {name} main --approvals 1 --check ci", 0, "refs/heads/main"),
         (ann, f"pr merge {number}", 1, "(0 of 1, without the author and the last pusher)\n  check ci: missing"),
         (ann, f"pr checks {number} --json", 1, '"name":"check ci","state":"missing"'),
         (ann, f"pr approve {number}", 1, "cannot approve a pull request that you created"),
         (ben, f"pr approve {number} --commit {pull.tip}", 1, f"read `sixfold pr diff {number}`"),
         (ben, f"pr approve {number} --commit {pull.tip[:7]}", 2, "at least 12 digits"),
-        (ann, f"pr close {number} --repo other", 2, f"is in repository {name}"),
-        (ann, "pr list", 2, "add --repo NAME"),
+        (ann, f"pr close {number} --repository other", 2, f"is in repository {name}"),
+        (ann, "pr list", 2, "add --repository NAME"),
         (ann, "pr show", 2, "no branch is checked out"),
-        (ann, f"pr create --repo {name} --from none", 1, "has no branch none; push it first"),
-        (ann, f"pr create --repo {name} --from main", 2, "cannot be merged into itself"),
+        (ann, f"pr create --repository {name} --from none", 1, "has no branch none; push it first"),
+        (ann, f"pr create --repository {name} --from main", 2, "cannot be merged into itself"),
         (ann, f"git status {name} main --set success", 2, "needs the commit that was checked"),
         (ann, f"git status {name} topic --json", 0, '"state":"pending"'),
-        (ann, "pr list --repo r --url localhost", 2, "expected a working copy or --url"),
+        (ann, "pr list --repository r --url localhost", 2, "expected a working copy or --url"),
         (unknown_user, f"pr show {number}", 1, "from AWS_ACCESS_KEY_ID"),
         (ann, f"pr close {number}", 0, f"Closed #{number}"),
-        (ann, f"pr list --repo {name} --state closed", 0, "closed"),
+        (ann, f"pr list --repository {name} --state closed", 0, "closed"),
     ]
     for caller, line, code, expected_text in table:
         outcome = caller.run_command(*line.split())

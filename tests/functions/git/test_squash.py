@@ -30,7 +30,7 @@ def test_a_squash_merge_keeps_the_authors_and_their_messages(cloud: Cloud, *, ha
     target = {"repositoryName": name, "sourceReference": "topic"}
     number = ann.api.create_pull_request(title="Feature", targets=[target])["pullRequest"]["pullRequestId"]
     options = ["--message", "Mine"] if has_own_message else []
-    code, output = merger.run_command("pr", "merge", number, "--squash", "--repo", name, *options)
+    code, output = merger.run_command("pr", "merge", number, "--squash", "--repository", name, *options)
     assert code == 0, output
     commit = cloud.api.get_commit(repositoryName=name, commitId=cloud.tip(name))["commit"]
     assert (commit["author"]["name"], commit["author"]["email"]) == ("Ann Lee", f"{ann.name}@example.org")

@@ -87,7 +87,7 @@ class Team:
         key_file.touch(mode=0o600)
         key.write_private_key(key_file)
         key.write_public_key(git.home / "id.pub")
-        added = await self.run_command("ssh-key", "add", name, str(git.home / "id.pub"))
+        added = await self.run_command("ssh-keys", "add", name, str(git.home / "id.pub"))
         self.ssh_url = added["url"]
         (git.home / "known_hosts").write_text(f"[127.0.0.1]:{self.port} {added['host_key']}\n")
         ssh = f"ssh -F none -i {key_file} -oIdentitiesOnly=yes -oBatchMode=yes -oUserKnownHostsFile={git.home}/known_hosts"
@@ -318,12 +318,12 @@ async def test_a_revoked_key_is_rejected_immediately(team: Team, how: str) -> No
         with mock.patch.object(team.system.clock, "ahead_s", ssh_access.TOKEN_TTL_S + 1):
             assert await get_status(object_url) == 401
         if how == "removed":
-            await team.run_command("ssh-key", "remove", ben.name, ben.key_id)
+            await team.run_command("ssh-keys", "remove", ben.name, ben.key_id)
         elif how == "inactive":
             key = {"UserName": ben.name, "SSHPublicKeyId": ben.key_id}
             await principals.call(team.iam.update_ssh_public_key, **key, Status="Inactive")
         else:
-            await asyncio.to_thread(Sixfold(team.system.data_dir).run_ok, "user", "delete", ben.name, "--force")
+            await asyncio.to_thread(Sixfold(team.system.data_dir).run_ok, "iam", "users", "delete", ben.name, "--force")
         assert "no longer accepted" in (await connection.run(f"git-upload-pack {name}")).stderr
         assert await get_status(object_url) == 401
     with pytest.raises(GitFailedError, match="Permission denied"):
@@ -349,7 +349,7 @@ async def test_iam_takes_a_strong_public_key_once(team: Team) -> None:
     key_id = uploaded["SSHPublicKey"]["SSHPublicKeyId"]
     response = await principals.call(team.iam.get_ssh_public_key, **user, SSHPublicKeyId=key_id, Encoding="PEM")
     assert response["SSHPublicKey"]["SSHPublicKeyBody"] == pem
-    (row,) = await team.run_command("ssh-key", "list", team.ann.name)
+    (row,) = await team.run_command("ssh-keys", "list", team.ann.name)
     assert row["fingerprint"] == asyncssh.read_private_key(team.ann.key_file).get_fingerprint()
     assert row["comment"] == "laptop"
 

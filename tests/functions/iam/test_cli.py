@@ -1,4 +1,4 @@
-"""`sixfold user`, `role`, `issuer` and `policy explain` as they are typed, at a running gateway."""
+"""`sixfold iam users`, `role`, `issuer` and `iam policies explain` as they are typed, at a running gateway."""
 
 from __future__ import annotations
 
@@ -56,12 +56,12 @@ async def read_decision(system: System, *args: str) -> str:
 
 
 async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) -> None:
-    assert (await run_json(system, "user", "create", "alice"))["Arn"].endswith(":user/alice")
+    assert (await run_json(system, "iam", "users", "create", "alice"))["Arn"].endswith(":user/alice")
     path = tmp_path / "credentials"
     policy = tmp_path / "policy.json"
     policy.write_text(principals.document(ALLOW_ALL))
-    assert (await run_command(system, "user", "create-key", "alice", "--out", str(tmp_path))).exit_code != 0
-    access_key = await run_json(system, "user", "create-key", "alice", "--out", str(path))
+    assert (await run_command(system, "iam", "users", "create-key", "alice", "--output", str(tmp_path))).exit_code != 0
+    access_key = await run_json(system, "iam", "users", "create-key", "alice", "--output", str(path))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert "SecretAccessKey" not in access_key
     config = configparser.ConfigParser()
@@ -69,22 +69,24 @@ async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) 
     key = {"AccessKeyId": access_key["AccessKeyId"], "SecretAccessKey": config["default"]["aws_secret_access_key"]}
     sts = principals.client(system, "sts", key)
     assert (await call(sts.get_caller_identity))["Arn"].endswith(":user/alice")
-    await run_json(system, "user", "put-policy", "alice", "all", str(policy))
-    assert (await run_json(system, "user", "policies", "alice")) == [{"PolicyName": "all", "Kind": "inline"}]
-    assert (await run_json(system, "user", "show-policy", "alice", "all"))["Statement"] == [ALLOW_ALL]
-    user = await run_json(system, "user", "show", "alice")
+    await run_json(system, "iam", "users", "put-policy", "alice", "all", str(policy))
+    assert (await run_json(system, "iam", "users", "list-policies", "alice")) == [
+        {"PolicyName": "all", "Kind": "inline"}
+    ]
+    assert (await run_json(system, "iam", "users", "show-policy", "alice", "all"))["Statement"] == [ALLOW_ALL]
+    user = await run_json(system, "iam", "users", "show", "alice")
     assert (user["Policies"], len(user["AccessKeys"])) == (["all"], 1)
-    assert (await run_json(system, "user", "keys", "alice"))[0]["LastService"] == "sts"
-    await run_json(system, "user", "disable-key", "alice", key["AccessKeyId"])
+    assert (await run_json(system, "iam", "users", "list-keys", "alice"))[0]["LastService"] == "sts"
+    await run_json(system, "iam", "users", "disable-key", "alice", key["AccessKeyId"])
     assert (await rejected(sts.get_caller_identity))[1] == 403
-    await run_json(system, "user", "enable-key", "alice", key["AccessKeyId"])
-    conflict = await run_command(system, "user", "delete", "alice")
+    await run_json(system, "iam", "users", "enable-key", "alice", key["AccessKeyId"])
+    conflict = await run_command(system, "iam", "users", "delete", "alice")
     assert (conflict.exit_code, "DeleteConflict: " in conflict.output) == (1, True)
     iam = await principals.operator(system)
     await call(iam.create_group, GroupName="team")
     await call(iam.add_user_to_group, GroupName="team", UserName="alice")
-    await run_json(system, "user", "delete", "alice", "--force")
-    assert await run_json(system, "user", "list") == []
+    await run_json(system, "iam", "users", "delete", "alice", "--force")
+    assert await run_json(system, "iam", "users", "list") == []
 
 
 async def test_role_is_created_its_trust_replaced_and_its_sessions_revoked(system: System, tmp_path: Path) -> None:
@@ -92,55 +94,57 @@ async def test_role_is_created_its_trust_replaced_and_its_sessions_revoked(syste
     trust = tmp_path / "trust.json"
     policy = tmp_path / "policy.json"
     trust.write_text(principals.trust("*"))
-    wildcard_result = await run_command(system, "role", "create", "reader", "--trust", str(trust))
+    wildcard_result = await run_command(system, "iam", "roles", "create", "reader", "--trust", str(trust))
     assert (wildcard_result.exit_code, "trusts everyone" in " ".join(wildcard_result.output.split())) == (1, True)
     trust.write_text(principals.trust(f"{principals.ACCOUNT}:user/bob"))
     policy.write_text(principals.document(ALLOW_ALL))
-    await run_json(system, "user", "create", "bob")
-    role = await run_json(system, "role", "create", "reader", "--trust", str(trust), "--policy", str(policy))
-    [row] = await run_json(system, "role", "list")
+    await run_json(system, "iam", "users", "create", "bob")
+    role = await run_json(system, "iam", "roles", "create", "reader", "--trust", str(trust), "--policy", str(policy))
+    [row] = await run_json(system, "iam", "roles", "list")
     assert (row["Arn"], row["Trusts"]) == (role["Arn"], [f"{principals.ACCOUNT}:user/bob"])
-    await run_json(system, "user", "delete", "bob")
-    assert (await run_json(system, "role", "list"))[0]["Trusts"][0].startswith("AIDA")
-    assert (await run_json(system, "role", "show-policy", "reader", "own"))["Statement"] == [ALLOW_ALL]
+    await run_json(system, "iam", "users", "delete", "bob")
+    assert (await run_json(system, "iam", "roles", "list"))[0]["Trusts"][0].startswith("AIDA")
+    assert (await run_json(system, "iam", "roles", "show-policy", "reader", "own"))["Statement"] == [ALLOW_ALL]
     assume_role = principals.client(system, "sts", key).assume_role
     names = {"RoleArn": role["Arn"], "RoleSessionName": "batch"}
     assert (await rejected(assume_role, **names))[0] == "AccessDenied"
     trust.write_text(principals.trust(f"{principals.ACCOUNT}:user/alice"))
-    await run_json(system, "role", "trust", "reader", "--trust", str(trust))
+    await run_json(system, "iam", "roles", "trust", "reader", "--trust", str(trust))
     kms = principals.client(system, "kms", (await call(assume_role, **names))["Credentials"])
     assert await call(kms.list_keys)
-    await run_json(system, "role", "revoke-sessions", "reader")
+    await run_json(system, "iam", "roles", "revoke-sessions", "reader")
     system.clock.ahead_s += 2
     assert (await rejected(kms.list_keys))[0] == "AccessDeniedException"
     assert await call(principals.client(system, "kms", (await call(assume_role, **names))["Credentials"]).list_keys)
-    assert (await run_json(system, "role", "show", "reader"))["Policies"] == ["AWSRevokeOlderSessions", "own"]
-    await run_json(system, "role", "delete", "reader", "--force")
-    assert await run_json(system, "role", "list") == []
+    assert (await run_json(system, "iam", "roles", "show", "reader"))["Policies"] == ["AWSRevokeOlderSessions", "own"]
+    await run_json(system, "iam", "roles", "delete", "reader", "--force")
+    assert await run_json(system, "iam", "roles", "list") == []
 
 
 async def test_a_role_for_instances_comes_and_goes_with_its_profile(system: System) -> None:
-    assert (await run_command(system, "role", "create", "web")).exit_code == 2
-    await run_json(system, "role", "create", "web", "--for-instances")
+    assert (await run_command(system, "iam", "roles", "create", "web")).exit_code == 2
+    await run_json(system, "iam", "roles", "create", "web", "--for-instances")
     iam = await principals.operator(system)
     profile = (await call(iam.get_instance_profile, InstanceProfileName="web"))["InstanceProfile"]
     assert [role["RoleName"] for role in profile["Roles"]] == ["web"]
-    assert (await run_command(system, "role", "delete", "web")).exit_code == 1
-    await run_json(system, "role", "delete", "web", "--force")
+    assert (await run_command(system, "iam", "roles", "delete", "web")).exit_code == 1
+    await run_json(system, "iam", "roles", "delete", "web", "--force")
     assert (await call(iam.list_instance_profiles))["InstanceProfiles"] == []
 
 
 async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp_path: Path) -> None:
     assert (
-        await run_command(system, "role", "create", "ship", "--for-instances", "--for-pipeline", "web")
+        await run_command(system, "iam", "roles", "create", "ship", "--for-instances", "--for-pipeline", "web")
     ).exit_code == 2
-    assert (await run_command(system, "role", "create", "ship", "--for-pipeline", "web*")).exit_code == 2
+    assert (await run_command(system, "iam", "roles", "create", "ship", "--for-pipeline", "web*")).exit_code == 2
     policy = tmp_path / "policy.json"
     policy.write_text(principals.document({"Effect": "Allow", "Action": "CreateDeployment", "Resource": "*"}))
-    wrong = await run_command(system, "role", "create", "ship", "--for-pipeline", "web", "--policy", str(policy))
+    wrong = await run_command(
+        system, "iam", "roles", "create", "ship", "--for-pipeline", "web", "--policy", str(policy)
+    )
     assert "expected * or SERVICE:OPERATION" in wrong.stderr
-    assert await run_json(system, "role", "list") == []
-    await run_json(system, "role", "create", "ship", "--for-pipeline", "web")
+    assert await run_json(system, "iam", "roles", "list") == []
+    await run_json(system, "iam", "roles", "create", "ship", "--for-pipeline", "web")
     directory = await read_directory(system.process)
     assert iam.create_pipeline_session(directory, "ship", "web", system.clock.now()).role == "ship"
     with pytest.raises(AwsError):
@@ -149,20 +153,20 @@ async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp
 
 async def test_an_issuer_is_registered_by_its_url(system: System, tmp_path: Path) -> None:
     url = "https://login.example.com"
-    await run_json(system, "issuer", "create", url, "--audience", "sixfold")
-    await run_json(system, "issuer", "add-audience", url, "batch")
-    await run_json(system, "issuer", "remove-audience", url, "sixfold")
-    assert (await run_json(system, "issuer", "show", url))["ClientIDList"] == ["batch"]
+    await run_json(system, "iam", "issuers", "create", url, "--audience", "sixfold")
+    await run_json(system, "iam", "issuers", "add-audience", url, "batch")
+    await run_json(system, "iam", "issuers", "remove-audience", url, "sixfold")
+    assert (await run_json(system, "iam", "issuers", "show", url))["ClientIDList"] == ["batch"]
     keys = tmp_path / "jwks.json"
     keys.write_text(development_issuer.create(tmp_path, "elsewhere"))
-    await run_json(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
-    await run_json(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys))
+    await run_json(system, "iam", "issuers", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
+    await run_json(system, "iam", "issuers", "create", url, "--audience", "sixfold", "--jwks", str(keys))
     directory = await read_directory(system.process)  # the list may lag behind --jwks
-    [row] = [issuer for issuer in await run_json(system, "issuer", "list") if issuer["Url"] == url]
+    [row] = [issuer for issuer in await run_json(system, "iam", "issuers", "list") if issuer["Url"] == url]
     assert (row["ClientIDList"], len(directory.issuers[url].keys.keys)) == (["sixfold"], 1)
-    assert (await run_json(system, "issuer", "show", url))["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]
-    await run_json(system, "issuer", "delete", url)
-    assert (await run_command(system, "issuer", "show", url)).exit_code == 1
+    assert (await run_json(system, "iam", "issuers", "show", url))["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]
+    await run_json(system, "iam", "issuers", "delete", url)
+    assert (await run_command(system, "iam", "issuers", "show", url)).exit_code == 1
 
 
 async def test_a_decision_about_a_key_is_explained(system: System) -> None:
@@ -172,7 +176,7 @@ async def test_a_decision_about_a_key_is_explained(system: System) -> None:
     condition = {"StringEquals": {"aws:PrincipalTag/team": "risk"}}
     decrypt = {"Sid": "Risk", "Effect": "Allow", "Action": "kms:Decrypt", "Resource": "*", "Condition": condition}
     arn = await principals.create_role(system, "reader", principals.trust("000000000000"), decrypt)
-    args = ("policy", "explain", "role/reader", "kms:Decrypt", "alias/payments", "--region", principals.REGION)
+    args = ("iam", "policies", "explain", "role/reader", "kms:Decrypt", "alias/payments", "--region", principals.REGION)
     denied = await run_json(system, *args)
     assert denied["decision"] == "denied"
     assert denied["missing_context"] == ["aws:PrincipalTag/team"]
@@ -188,7 +192,7 @@ async def test_a_decision_about_a_key_is_explained(system: System) -> None:
     assert (by_grant["decision"], by_grant["because"]) == ("allowed", f"the grant {grant['GrantId']} allows it")
     text = (await run_command(system, *args, "--tag", "team=other")).stdout
     assert "expects risk, but the request has other" in " ".join(text.split())
-    unknown = await run_command(system, "policy", "explain", "role/nobody", "kms:Decrypt")
+    unknown = await run_command(system, "iam", "policies", "explain", "role/nobody", "kms:Decrypt")
     assert unknown.exit_code == 2
 
 
@@ -204,7 +208,7 @@ async def test_an_explanation_rests_on_what_the_call_would_be(system: System) ->
     await principals.create_role(system, "mover", principals.trust("000000000000"), decrypt, move, keep)
 
     async def get_decision(action: str, resource: str, *more: str) -> str:
-        args = ("policy", "explain", "role/mover", action, resource, "--region", principals.REGION, *more)
+        args = ("iam", "policies", "explain", "role/mover", action, resource, "--region", principals.REGION, *more)
         return await read_decision(system, *args)
 
     assert await get_decision("kms:Decrypt", key) == "denied"
@@ -223,7 +227,9 @@ async def test_an_explanation_of_assume_role_knows_the_roles_tags(system: System
     await principals.create_user(system, "alice", {**ALLOW_ALL, "Condition": tagged})
     trusted = principals.trust("000000000000", tagged)
     arn = await principals.create_role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])
-    assert (await run_json(system, "policy", "explain", "user/alice", "sts:AssumeRole", arn))["decision"] == "allowed"
+    assert (await run_json(system, "iam", "policies", "explain", "user/alice", "sts:AssumeRole", arn))[
+        "decision"
+    ] == "allowed"
 
 
 WEB = "arn:aws:codecommit:local:000000000000:web"
@@ -234,7 +240,7 @@ async def test_an_explanation_does_not_guess(system: System) -> None:
     values = {"aws:ResourceTag/Status": "secret", "aws:SecureTransport": "true", "aws:SourceIp": "10.0.0.1"}
     denies = [{**DENY_PULL, "Condition": {"StringEquals": {key: value}}} for key, value in values.items()]
     await principals.create_user(system, "al", ALLOW_ALL, *denies)
-    args = ("policy", "explain", "user/al", "codecommit:GitPull")
+    args = ("iam", "policies", "explain", "user/al", "codecommit:GitPull")
     absent = [f"--condition={key}=" for key in values]
     for index, (key, value) in enumerate(values.items()):
         assert await read_decision(system, *args, WEB, *absent[:index], *absent[index + 1 :]) == "undecided"
@@ -253,12 +259,12 @@ async def test_a_deny_that_never_applies_is_named(system: System, tmp_path: Path
     ]
     effective = [DENY_PULL, {**DENY_PULL, "Action": "kms:Re*", "Resource": "arn:aws:kms:*"}]
     await principals.create_user(system, "al", *effective)
-    assert await run_json(system, "policy", "check") == []
+    assert await run_json(system, "iam", "policies", "check") == []
     path = tmp_path / "policy.json"
     path.write_text(json.dumps({"Version": "2012-10-17", "Statement": [DENY_PULL | part for part in parts]}))
-    stored = await run_command(system, "user", "put-policy", "al", "typos", str(path))
+    stored = await run_command(system, "iam", "users", "put-policy", "al", "typos", str(path))
     assert (stored.exit_code, stored.stderr.count("warning: the Deny")) == (0, len(parts))
-    checked = await run_command(system, "policy", "check", "--json")
+    checked = await run_command(system, "iam", "policies", "check", "--json")
     assert (checked.exit_code, checked.stdout.count("never applies")) == (1, len(parts))
 
 

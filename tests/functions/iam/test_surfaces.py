@@ -233,7 +233,7 @@ def list_command_surfaces(user: User, arn: str) -> Iterator[Surface]:
         options += ["--condition=aws:TagKeys=", "--condition=aws:RequestTag/tier=", "--condition=iam:ResourceTag/tier="]
         with structlog.testing.capture_logs():
             explanation = Sixfold(user.cloud.system.data_dir).json(
-                "policy", "explain", f"user/{user.name}", "codecommit:GitPull", arn, *options
+                "iam", "policies", "explain", f"user/{user.name}", "codecommit:GitPull", arn, *options
             )
         return bool(explanation["decision"] == "allowed")
 

@@ -311,7 +311,7 @@ async def test_the_system_archives_without_configuration_and_commands_read_the_a
         return result.stdout
 
     await audited.add_calls(rng, 9)
-    saved.write_text(await run("checkpoints"))
+    saved.write_text(await run("list-checkpoints"))
     await audited.add_calls(rng, 45, padding_chars=200_000)
     await audited.add_calls(rng, archiver.RECENT_RECORDS)
     await audited.publish(ScheduleFired(function="kms.archive", at_ms=0))  # the clock does not matter
@@ -322,7 +322,7 @@ async def test_the_system_archives_without_configuration_and_commands_read_the_a
     await eventually(is_archived, "two segments")
     lines = (await run("tail", "-n", 1_000_000, "--json")).split("\n")[:-1]
     assert [msgspec.json.decode(line, type=AuditRecordAppended) for line in lines] == audited.expected
-    assert [row["segment"] for row in json.loads(await run("segments", "--json"))] == [1, 2]
+    assert [row["segment"] for row in json.loads(await run("list-segments", "--json"))] == [1, 2]
     for event_id in (["call-0"], []):
         proof.write_text(await run("prove", *event_id, "--from-checkpoint", saved))
         await run("verify", "--proof", proof, "--from-checkpoint", saved)

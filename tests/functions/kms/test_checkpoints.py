@@ -193,8 +193,8 @@ async def test_every_call_is_covered_by_a_checkpoint_also_after_a_restart(tmp_pa
             data_key = await client.generate_data_key("alias/payments", {})
         first = await wait_for_checkpoints(system, "GenerateDataKey")
         verifier = await get_verifier(system)
-        key.write_text(await sixfold("key"))
-        saved.write_text(await sixfold("checkpoints"))
+        key.write_text(await sixfold("show-key"))
+        saved.write_text(await sixfold("list-checkpoints"))
         assert checkpoints.parse_verifier(key.read_text()) == verifier
     args = ("--key", str(key), "--from-checkpoint", str(saved))
     async with run_kms(place) as system:

@@ -67,11 +67,11 @@ async def test_data_key_is_written_only_to_the_requested_file(sixfold: Sixfold, 
         await system.create_issuer()
         await system.put_role("payments", [{"Effect": "Allow", "Action": "kms:GenerateDataKey", "Resource": "*"}])
         local_key = await run_json("kms", "create-key", "--alias", "alias/a")
-        assert [row["arn"] for row in await run_json("kms", "keys")] == [local_key["arn"]]
+        assert [row["arn"] for row in await run_json("kms", "list-keys")] == [local_key["arn"]]
         regional_key = await run_json("kms", "create-key", "--alias", "alias/a", "--region", "eu-north-1")
         regional_data_key = await run_json("kms", "data-key", "--key", "alias/a", "--region", "eu-north-1")
         assert (regional_data_key["key_id"], regional_key["arn"].split(":")[3]) == (regional_key["arn"], "eu-north-1")
-        explained = await run_json("policy", "explain", "role/payments", "kms:Encrypt", regional_key["arn"])
+        explained = await run_json("iam", "policies", "explain", "role/payments", "kms:Encrypt", regional_key["arn"])
         assert explained["resource"] == regional_key["arn"]
         token, first, second, blob = (
             write_secret(tmp_path, "token", system.token()),
@@ -80,10 +80,10 @@ async def test_data_key_is_written_only_to_the_requested_file(sixfold: Sixfold, 
         role = ("--role", "payments", "--token-file", token)
         context = ("--context", "topic=payments")
         data_key = await run_json(
-            "kms", "data-key", "--key", "alias/a", *role, *context, "--out", str(first), "--blob", str(blob)
+            "kms", "data-key", "--key", "alias/a", *role, *context, "--output", str(first), "--blob", str(blob)
         )
         assert (data_key["key_id"], "plaintext" in data_key) == (local_key["arn"], False)
-        await run_json("kms", "decrypt", str(blob), *context, "--out", str(second))
+        await run_json("kms", "decrypt", str(blob), *context, "--output", str(second))
         assert first.read_bytes() == second.read_bytes()
         assert {stat.S_IMODE(path.stat().st_mode) for path in (first, second)} == {0o600}
         assert (await run_json("kms", "decrypt", data_key["ciphertext_blob"], *context, "--show"))["bytes"] == 32
@@ -100,15 +100,27 @@ async def test_data_key_is_written_only_to_the_requested_file(sixfold: Sixfold, 
 def test_invalid_input_is_reported_and_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
     """No system, no token, no keys in a JWKS: exit code and what to do."""
     for args, message in (
-        (["role", "create", "r", "--for-instances"], "sixfold up"),
-        (["role", "create", "r", "--trust", str(tmp_path / "none")], "cannot read"),
-        (["issuer", "create", "https://i", "--jwks", write_secret(tmp_path, "jwks", "{}"), "--audience", "a"], "keys"),
-        (["identity", "token", "--sub", "a"], "create-local"),
+        (["iam", "roles", "create", "r", "--for-instances"], "sixfold up"),
+        (["iam", "roles", "create", "r", "--trust", str(tmp_path / "none")], "cannot read"),
+        (
+            [
+                "iam",
+                "issuers",
+                "create",
+                "https://i",
+                "--jwks",
+                write_secret(tmp_path, "jwks", "{}"),
+                "--audience",
+                "a",
+            ],
+            "keys",
+        ),
+        (["iam", "issuers", "create-token", "--sub", "a"], "create-local"),
         (["kms", "create-key"], "sixfold up"),
         (["kms", "create-key", "--alias", "payments"], "expected alias/payments"),
         (["kms", "data-key", "--key", "alias/a", "--role", "r"], "--token-file"),
         (["audit", "verify", "--checkpoints", "x"], "can only be used with --file"),
-        (["role", "list"], "sixfold up"),
+        (["iam", "roles", "list"], "sixfold up"),
         (["kms", "decrypt", "a" * 700 + "%"], "neither a file nor base64"),
         (["kms", "decrypt", "\u00e4"], "neither a file nor base64"),
         (["kms", "decrypt", "A" * 700], "sixfold up"),

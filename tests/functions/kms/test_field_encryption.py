@@ -240,7 +240,7 @@ async def test_every_publisher_encrypts_and_a_replay_gives_the_same_output(tmp_p
             assert CARD_PREFIX.encode() not in await read_stored_bytes(system, topic), topic
 
         recording = tmp_path / "recording.ndjson"
-        await run_command("record", "take-payment", "--out", str(recording))
+        await run_command("record", "take-payment", "--output", str(recording))
         assert "5 records replayed, 5 compared: no difference" in await run_command(
             "replay", str(recording), "take-payment"
         )

@@ -147,7 +147,7 @@ class Database:
 def up(sixfold: commands.Sixfold, name: str, *args: str) -> Database:
     """Makes a database. It is patient with its primary, because the machine may be overloaded."""
     small = ("--buffer-pool-mb", "32", "--failover-ms", "5000", "--port", free_port())
-    return Database(sixfold, sixfold.json("mysql", "up", name, *small, *args))
+    return Database(sixfold, sixfold.json("mysql", "create", name, *small, *args))
 
 
 @contextlib.contextmanager

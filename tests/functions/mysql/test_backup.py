@@ -53,7 +53,7 @@ def take_snapshot(database: Database) -> dict[str, Any]:
     eventually_sync(
         lambda: database.sixfold.json("mysql", "snapshot", database.name)["check"]["gtid"] == last, "checked"
     )
-    newest: dict[str, Any] = database.sixfold.json("mysql", "backups", database.name)["snapshots"][-1]
+    newest: dict[str, Any] = database.sixfold.json("mysql", "list-backups", database.name)["snapshots"][-1]
     assert newest["gtid"] == last
     return newest
 
@@ -120,7 +120,9 @@ def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_fi
         assert insert_order(shop)[:-1] == rows
         assert len(rows := insert_order(twin)) == 1
         at_ms = clock.now_ms(clock.SystemClock())
-        eventually_sync(lambda: sixfold.json("mysql", "backups", "twin")["latest_ms"] > at_ms, "the backup has the row")
+        eventually_sync(
+            lambda: sixfold.json("mysql", "list-backups", "twin")["latest_ms"] > at_ms, "the backup has the row"
+        )
         names = [process["name"] for process in sixfold.json("status")["processes"] if ".twin" in process["name"]]
         sixfold.run_ok("stop", *names)
         for directory in ("mysql/twin", "volume/mysql-twin"):
@@ -134,7 +136,7 @@ def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_fi
         assert again.run(ROWS) == rows
         # Its copies have no log before the snapshot, as after a trim. A new replica must start with the store.
         assert sixfold.run("volume", "read", "--volume", "mysql-again", "--from", "1", "--count", "1").returncode
-        sixfold.run_ok("mysql", "up", "again", "--replicas", "1")
+        sixfold.run_ok("mysql", "create", "again", "--replicas", "1")
         assert again.run(ROWS, port=again.wait_until_synced()["b"]["port"]) == rows
 
 
@@ -166,7 +168,7 @@ def test_the_service_takes_snapshots_and_thins_them(sixfold: Sixfold, shop: Data
         shop.wait_until_synced()
         last: str = shop.run("SELECT @@gtid_binlog_pos")[0][0]
         eventually_sync(
-            lambda: (sixfold.json("mysql", "backups", "shop")["check"] or {}).get("gtid") == last, "a check"
+            lambda: (sixfold.json("mysql", "list-backups", "shop")["check"] or {}).get("gtid") == last, "a check"
         )
         return last
 
@@ -175,7 +177,7 @@ def test_the_service_takes_snapshots_and_thins_them(sixfold: Sixfold, shop: Data
     for _ in range(3):  # the first one of an hour stays
         gtids.append(wait_for_check())
         retained = {
-            stored_snapshot["gtid"] for stored_snapshot in sixfold.json("mysql", "backups", "shop")["snapshots"]
+            stored_snapshot["gtid"] for stored_snapshot in sixfold.json("mysql", "list-backups", "shop")["snapshots"]
         }
         if set(gtids) - retained:
             break
@@ -230,10 +232,10 @@ def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debi
 
         eventually_sync(has_all, "the backup has the last commit")
     shutil.rmtree(lost.data_dir)
-    lost.run_ok("restore", store, "--passphrase-file", str(passphrase))
+    lost.run_ok("backup", "restore", store, "--passphrase-file", str(passphrase))
     try:
         start_detached(lost, *databases.UP_OPTIONS, "--only", "mysql,backup")
-        shop = Database(lost, lost.json("mysql", "up", "shop"))
+        shop = Database(lost, lost.json("mysql", "create", "shop"))
         assert shop.run(ROWS) == expected
         assert len(insert_order(shop)) == len(expected) + 1
     finally:

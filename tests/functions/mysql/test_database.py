@@ -324,14 +324,14 @@ def test_a_server_does_not_trust_its_files_after_a_crash_of_its_machine(shop: Da
 def test_replicas_can_be_added_and_removed_and_a_name_can_be_used_again(sixfold: Sixfold) -> None:
     spare = databases.up(sixfold, "spare", "--replicas", "0")
     spare.run("CREATE TABLE kept (id INT)")
-    sixfold.run_ok("mysql", "up", "spare", "--replicas", "1")
+    sixfold.run_ok("mysql", "create", "spare", "--replicas", "1")
     assert spare.run("SHOW TABLES", port=spare.wait_until_synced()["b"]["port"]) == [("kept",)]
     sixfold.run_ok("mysql", "promote", "spare", "--server", "b")
-    sixfold.run_ok("mysql", "up", "spare", "--replicas", "0", "--buffer-pool-mb", "64")
+    sixfold.run_ok("mysql", "create", "spare", "--replicas", "0", "--buffer-pool-mb", "64")
     assert (list(spare.wait_until_synced()), spare.run("SELECT @@innodb_buffer_pool_size >> 20")) == (["a"], [(64,)])
     assert "expected a server to be a running replica" in sixfold.run_failing("mysql", "promote", "spare", code=1)
     assert "three free ports" in sixfold.run_failing(
-        "mysql", "up", "other", "--port", str(spare.access["port"]), code=2
+        "mysql", "create", "other", "--port", str(spare.access["port"]), code=2
     )
     sixfold.run_ok("mysql", "delete", "spare", "--yes")
     assert "spare" not in sixfold.run_ok("status") + sixfold.run_ok("mysql", "list")

@@ -158,11 +158,11 @@ def test_a_replica_and_the_backup_get_past_a_rejected_transaction(sixfold: Sixfo
     with databases.writing(shop.connect, "orders", acknowledged, pause_s=0.02):
         open_gap(shop, row_id=2)  # the next automatic id may be one that a writer is about to insert
         inside = mark_time()
-        eventually_sync(lambda: len(sixfold.json("mysql", "backups", "shop")["restorable"]) == 2, "the gap closes")
+        eventually_sync(lambda: len(sixfold.json("mysql", "list-backups", "shop")["restorable"]) == 2, "the gap closes")
     servers = shop.wait_until_synced().values()
     assert len({tuple(shop.run(ROWS, port=server["port"])) for server in servers}) == 1
 
-    status = sixfold.json("mysql", "backups", "shop")
+    status = sixfold.json("mysql", "list-backups", "shop")
     last_good, next_good = (
         times.format_time(period[end]) for period, end in zip(status["restorable"], ("to_ms", "from_ms"), strict=True)
     )
@@ -221,16 +221,18 @@ def test_after_a_power_failure_the_files_of_the_primary_lead_past_the_gap(sixfol
 
     # First the files are unusable: the command says so and names the way out, and they stay.
     (system_tablespace := directory / "data/ibdata1").rename(directory / "ibdata1")
-    message = " ".join(sixfold.run_failing("mysql", "up", "lone", code=1).split())
+    message = " ".join(sixfold.run_failing("mysql", "create", "lone", code=1).split())
     assert "sixfold mysql restore NEW --from lone --to" in message
-    good_ms = sixfold.json("mysql", "backups", "lone")["open_gap"]["good_ms"]
-    eventually_sync(lambda: sixfold.json("mysql", "backups", "lone")["latest_ms"] > good_ms, "the backup has the gap")
-    assert sixfold.json("mysql", "backups", "lone")["restorable"][-1]["to_ms"] == good_ms
+    good_ms = sixfold.json("mysql", "list-backups", "lone")["open_gap"]["good_ms"]
+    eventually_sync(
+        lambda: sixfold.json("mysql", "list-backups", "lone")["latest_ms"] > good_ms, "the backup has the gap"
+    )
+    assert sixfold.json("mysql", "list-backups", "lone")["restorable"][-1]["to_ms"] == good_ms
     sixfold.run_ok("stop", process)
     (directory / "running").write_text("the id of another boot")
     (directory / "ibdata1").rename(directory / "former-primary" / system_tablespace.name)
 
-    sixfold.run_ok("mysql", "up", "lone")
+    sixfold.run_ok("mysql", "create", "lone")
     assert lone.run(ROWS) == rows
     assert lone.run("SELECT n FROM keyless UNION ALL SELECT n FROM last") == [(1,), (2,), (3,)]
     sixfold.run_ok("mysql", "delete", "lone", "--yes")
@@ -244,5 +246,5 @@ def test_a_command_fails_if_every_promotion_fails(sixfold: Sixfold) -> None:
     with broken.connect_as_operator("a") as operator:
         operator.cursor().execute("ALTER TABLE sixfold.promotions ADD UNIQUE (server(1))")
     sixfold.run_ok("stop", "mysql.server.broken.a")
-    assert "it has failed" in " ".join(sixfold.run_failing("mysql", "up", "broken", code=1).split())
+    assert "it has failed" in " ".join(sixfold.run_failing("mysql", "create", "broken", code=1).split())
     sixfold.run_ok("mysql", "delete", "broken", "--yes")

@@ -158,7 +158,7 @@ def test_a_new_setting_restarts_the_replica_first_and_changes_the_primary_once(s
     count = "SELECT COUNT(*) FROM sixfold.promotions"
     with shop.connect_as_operator(former["server"]) as operator:
         ((promotions,),) = query(operator, count)
-    shop.sixfold.run_ok("mysql", "up", "shop", "--buffer-pool-mb", "64", "--proxy-networks", "10.0.1.0/24")
+    shop.sixfold.run_ok("mysql", "create", "shop", "--buffer-pool-mb", "64", "--proxy-networks", "10.0.1.0/24")
     assert shop.primary()["server"] != former["server"]
     for name in shop.wait_until_synced():
         with shop.connect_as_operator(name) as operator:

@@ -103,7 +103,7 @@ def test_a_database_and_its_backups_survive_an_upgrade_and_reject_a_downgrade(
         (servers / "b/running").write_text("the boot id before a power failure")
         files = list_files()
         installed.unlink()
-        message = " ".join(sixfold.run_failing("mysql", "up", "shop", code=1).split())
+        message = " ".join(sixfold.run_failing("mysql", "create", "shop", code=1).split())
         assert "expected MariaDB 11.8 or newer" in message
         eventually_sync(
             lambda: all("install 11.8" in server["message"] for server in shop.servers().values()), "both say so"
@@ -112,7 +112,7 @@ def test_a_database_and_its_backups_survive_an_upgrade_and_reject_a_downgrade(
         assert "install 11.8" in " ".join(sixfold.run("mysql", "snapshot", "shop").stderr.split())
 
         installed.symlink_to(newer)
-        sixfold.run_ok("mysql", "up", "shop")
+        sixfold.run_ok("mysql", "create", "shop")
         assert read_all_servers() == {"11.8": rows}
 
         # Only 11.8 has vector indexes. The log lacks the variables that give their options.

@@ -88,7 +88,7 @@ def test_a_failed_execution_shows_its_tests_and_logs_and_is_retried(sixfold: Six
     assert all(text in tree for text in ("exit code 7", "adds 1 is not 2", "the reason"))
     lines = sixfold.run_ok("pipeline", "logs", "shop", "--action", "say-2", "--json").splitlines()
     assert {"stage": "build", "action": "say-2", "text": "number 2"} in map(json.loads, lines)
-    retried: Any = sixfold.run("pipeline", "retry", "shop", "--follow", "--json")
+    retried: Any = sixfold.run("pipeline", "retry", "shop", "--json")
     attempts = [action["attempts"] for action in json.loads(retried.stdout)["stages"][1]["actions"]]
     assert (retried.returncode, attempts) == (1, [1, 1, 2])
     assert read_audited_actions(sixfold, "shop") == ["RetryStageExecution"]
@@ -130,18 +130,18 @@ def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold
         ),
         "the skipped push is shown",
     )
-    first = sixfold.json("pipeline", "run", "site")
+    first = sixfold.json("pipeline", "run", "site", "--no-wait")
     eventually_sync(
         lambda: (
             "`sixfold pipeline approve`. Release main?" in normalize_spaces(sixfold.run_ok("pipeline", "show", "site"))
         ),
         "the approval is requested",
     )
-    assert sixfold.json("pipeline", "approve", "site", "--follow")["status"] == "Succeeded"
+    assert sixfold.json("pipeline", "approve", "site")["status"] == "Succeeded"
 
     assert "printable" in sixfold.run_failing("pipeline", "pause", "site", "release", "-m", "a\x1b", code=2)
     sixfold.run_ok("pipeline", "pause", "site", "release", "-m", "Freeze: see #12, [/x]")
-    sixfold.run_ok("pipeline", "run", "site", "--ref", "main", "--variable", "CODE=00")
+    sixfold.run_ok("pipeline", "run", "site", "--ref", "main", "--variable", "CODE=00", "--no-wait")
     eventually_sync(
         lambda: sixfold.json("pipeline", "show", "site")["reason"].endswith("has paused: Freeze: see #12, [/x]"),
         "the execution is paused",
@@ -149,11 +149,13 @@ def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold
     assert "[/x]" in sixfold.run_ok("pipeline", "show", "site")
     sixfold.run_ok("pipeline", "resume", "site", "release")
     assert "'00' EQ '0' is false" in normalize_spaces(sixfold.run("pipeline", "show", "site", "--follow").stdout)
-    sixfold.run_ok("pipeline", "override", "site")
-    assert sixfold.json("pipeline", "approve", "site", "--reject", "-m", "no")["reason"] == "release/gate: no"
+    sixfold.run_ok("pipeline", "override", "site", "--no-wait")
+    assert (
+        sixfold.json("pipeline", "approve", "site", "--reject", "-m", "no", "--no-wait")["reason"] == "release/gate: no"
+    )
 
-    assert sixfold.json("pipeline", "rollback", "site", "release")["rollback_to"] == first["execution"]
-    assert sixfold.json("pipeline", "stop", "site", "--wait")["status"] == "Stopping"
+    assert sixfold.json("pipeline", "rollback", "site", "release", "--no-wait")["rollback_to"] == first["execution"]
+    assert sixfold.json("pipeline", "stop", "site", "--drain")["status"] == "Stopping"
     assert sixfold.json("pipeline", "stop", "site")["status"] == "Stopped"
     assert read_audited_actions(sixfold, "site") == [
         *("StartPipelineExecution", "PutApprovalResult"),
@@ -187,7 +189,9 @@ def test_the_start_of_an_executions_id_selects_it_unless_a_pipeline_has_that_nam
 def test_a_deployment_says_that_it_waits_for_a_system_with_deploy(sixfold: Sixfold, tmp_path: Path) -> None:
     deploy = "{name: web, category: Deploy, application: web, group: production}"
     push(sixfold, tmp_path, "lonely", f"version: 1\nstages: [{{name: deploy, actions: [{deploy}]}}]\n", "-o", "ci.skip")
-    eventually_sync(lambda: sixfold.run("pipeline", "run", "lonely").returncode == 0, "the pipeline starts")
+    eventually_sync(
+        lambda: sixfold.run("pipeline", "run", "lonely", "--no-wait").returncode == 0, "the pipeline starts"
+    )
     eventually_sync(
         lambda: "deployments do not run" in sixfold.run_ok("pipeline", "show", "lonely"), "the reason is shown"
     )

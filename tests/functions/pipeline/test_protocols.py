@@ -59,4 +59,6 @@ def test_results_and_errors_are_the_same_in_each_protocol(cloud: Cloud) -> None:
 @pytest.mark.usefixtures("protocol")
 def test_calls_of_codebuild_and_connections_say_what_to_do(cloud: Cloud) -> None:
     assert "it runs the buildspec.yml of its input" in rejection(create_client(cloud, "codebuild").list_projects)[1]
-    assert "sixfold pipeline connect" in rejection(create_client(cloud, "codeconnections").list_connections)[1]
+    assert (
+        "sixfold pipeline connections create" in rejection(create_client(cloud, "codeconnections").list_connections)[1]
+    )

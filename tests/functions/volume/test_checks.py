@@ -44,7 +44,7 @@ async def test_a_volume_without_a_write_quorum_is_a_fault_only_in_a_running_syst
     report_process(monkeypatch, control.ProcessStatus(name="volume.storage.a1", state="stopped"))
     (problem,) = await list_problems(volume)
     assert not problem.is_warning
-    assert "sixfold volume start all" in problem.fix
+    assert "sixfold start volume.storage" in problem.fix
 
 
 @pytest.mark.parametrize("damaged", [("a1", "a2", "b1"), ("a1", "a2", "b1", "b2")], ids=["three", "four"])
@@ -72,4 +72,4 @@ async def test_the_advice_for_damaged_nodes_is_true(
     (problem,) = await list_problems(volume)
     for text in (problem.fix, render_status(await volume.status())):
         assert "from its backup" in text
-        assert "volume start" not in text
+        assert "start volume.storage" not in text

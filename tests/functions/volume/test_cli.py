@@ -109,13 +109,12 @@ def _wrong_input_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
         (("--data", "x", "--skip", "9"), "--skip 9 skips all 1 records"),
     ):
         assert message in sixfold.run_failing("volume", "append", *args, code=2)
-    assert "'d' is neither a zone nor a node" in sixfold.run_failing("volume", "stop", "d", code=2)
     assert sixfold.json("volume", "status")["durable_lsn"] == 3003
 
 
 def _a_zone_stops(sixfold: Sixfold) -> None:
     """It is drawn as down, and appends continue."""
-    assert sixfold.json("volume", "stop", "a") == {"volume.storage.a1": "stopped", "volume.storage.a2": "stopped"}
+    assert sixfold.json("stop", "volume.storage.a") == {"volume.storage.a1": "stopped", "volume.storage.a2": "stopped"}
     assert sixfold.json("volume", "append", "--data", "without zone a", "--timeout", "60")["last_lsn"] == 3004
     status = sixfold.json("volume", "status")
     assert (status["responding_nodes"], status["writable"], status["durable_lsn"]) == (4, True, 3004)
@@ -126,20 +125,22 @@ def _a_zone_stops(sixfold: Sixfold) -> None:
 
 def _the_quorum_is_lost(sixfold: Sixfold, tmp_path: Path) -> None:
     """Nothing is called unchanged that may be there: exit code 1, which nodes respond, where to continue; as JSON too."""
-    assert sixfold.run_ok("volume", "stop", "b1", "c").split("\n")[0] == "volume.storage.b1: stopped"
+    assert (
+        sixfold.run_ok("stop", "volume.storage.b1", "volume.storage.c").split("\n")[0] == "volume.storage.b1: stopped"
+    )
     failed = sixfold.run("volume", "append", "--count", "900", "--timeout", "1", "--json")
     assert failed.returncode == 1
     report = json.loads(failed.stdout)
     assert (report["records"], report["acknowledged"], report["skip"]) == (0, [], 0)
     assert report["unknown"][0] == {"first_record": 1, "last_record": 200}
-    assert "sixfold volume start a b1 c" in report["error"]
+    assert "sixfold start volume.storage.a volume.storage.b1 volume.storage.c" in report["error"]
     assert "--skip 0" in failed.stderr
     assert sixfold.json("volume", "read", "--from", "3003", "--count", "1")["node"] == "b2"
 
 
 def _all_start_again(sixfold: Sixfold) -> None:
     """They catch up by themselves, and a run behind what was acknowledged continues."""
-    started = sixfold.json("volume", "start", "all")
+    started = sixfold.json("start", "volume.storage")
     assert started == {f"volume.storage.{node}": "running" for node in placement.NODES}
     report = sixfold.json("volume", "append", "--file", "-", "--skip", "1", "--timeout", "60", text="one\ntwo\nthree\n")
     assert (report["records"], report["acknowledged"][0]["first_record"], report["skip"]) == (2, 2, 3)
@@ -157,7 +158,7 @@ def _backups_are_restored(sixfold: Sixfold, tmp_path: Path) -> None:
     eventually_sync(lambda: get_backed_up_lsn(sixfold) >= last_lsn, "the backup has the newest record")
     cloned = sixfold.json("volume", "clone", "experiment")
     assert (cloned["last_lsn"], cloned["shared"]) == (last_lsn, True)
-    (listed,) = sixfold.json("volume", "backups")
+    (listed,) = sixfold.json("volume", "list-backups")
     assert (listed["volume"], listed["gap"], listed["clones"]) == ("default", False, ["experiment"])
     created = sixfold.json("volume", "restore", "yesterday", "--to", listed["earliest"])
     assert (created["last_lsn"], created["at"], len(created["directories"])) == (
@@ -171,7 +172,7 @@ def _backups_are_restored(sixfold: Sixfold, tmp_path: Path) -> None:
         (("restore", "x", "--to", "noon"), "'noon' is not a time; expected for example 2026-11-25T12:00:03Z"),
         (("restore", "x", "--to", "2026-11-25T12:00:03"), "end it with Z or an offset"),
         (("clone", "default"), "choose another name for the new one"),
-        (("backups", "--from", "ftp://x/y"), "expected a directory or a URL"),
+        (("list-backups", "--from", "ftp://x/y"), "expected a directory or a URL"),
         (("serve", "default"), "sixfold up"),
     ]
     for args, message in wrong:
@@ -271,12 +272,12 @@ def test_a_volume_that_lost_four_directories_is_deleted_and_comes_back_from_its_
 
 def test_without_a_running_system_the_commands_say_so(tmp_path: Path) -> None:
     cli = Sixfold(tmp_path / "data")
-    assert "no node responds; start it: sixfold volume start all" in cli.run_failing("volume", "read", code=1)
-    assert "sixfold up" in cli.run_failing("volume", "stop", "a", code=2)
+    assert "no node responds; start it: sixfold start volume.storage" in cli.run_failing("volume", "read", code=1)
+    assert "sixfold up" in cli.run_failing("stop", "volume.storage.a", code=2)
 
 
 def get_backed_up_lsn(sixfold: Sixfold) -> int:
     """The last LSN in the backup."""
-    completed = sixfold.run("volume", "backups", "--json")
+    completed = sixfold.run("volume", "list-backups", "--json")
     summaries = json.loads(completed.stdout) if completed.returncode == 0 else []
     return int(summaries[0]["last_lsn"]) if summaries else 0

@@ -414,7 +414,7 @@ def test_no_file_of_bus_nodes_or_backup_has_a_record_of_an_encrypted_volume(tmp_
         eventually_sync(lambda: try_json(sixfold, "kms", "create-key", "--alias", KMS_KEY), "the key is made")
         fill(sixfold, "default", SECRET)
         rotated = sixfold.json("volume", "rotate-key")
-        assert [(key["current"], key == rotated) for key in sixfold.json("volume", "keys")] == [
+        assert [(key["current"], key == rotated) for key in sixfold.json("volume", "list-keys")] == [
             (False, False),
             (True, True),
         ]
@@ -442,7 +442,7 @@ def test_the_commands_of_the_page_encrypt_a_volume_whose_last_record_is_restored
     environment = {**sixfold.environment, "PATH": path, "SIXFOLD_DATA_DIR": str(sixfold.data_dir)}
     try:
         subprocess.run(["bash", "-ec", script], env=environment, cwd=tmp_path, check=True)
-        [key] = sixfold.json("volume", "keys")
+        [key] = sixfold.json("volume", "list-keys")
         sixfold.run_ok("volume", "append", "--data", SECRET.decode(), "--timeout", "120")
     finally:
         sixfold.run("down")

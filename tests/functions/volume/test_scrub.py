@@ -110,7 +110,7 @@ async def test_damage_is_shown_until_it_can_be_repaired(volume: InProcessVolume,
     rot(volume.directory("a2") / "00000003.seg")
     results = await run_scrub(volume, "a2")
     assert (results["a2"].state, results["a2"].damaged, results["a2"].repaired) == ("damaged", 1, 0)
-    assert "start the other nodes: sixfold volume start all" in results["a2"].error
+    assert "start the other nodes: sixfold start volume.storage" in results["a2"].error
     assert await get_node_health(volume, "a2") == ("damaged", 1)
     assert "damaged" in in_process_cluster.render_status(await volume.status())
     await volume.start(*others)
@@ -154,7 +154,7 @@ async def test_a_scrub_in_the_background_finds_damage(volume: InProcessVolume, m
 
 def test_a_node_that_is_down_does_not_respond() -> None:
     assert nodes.build_scrub_result("a1", None).state == "no response"
-    assert "sixfold volume start a1" in nodes.build_scrub_result("a1", None).error
+    assert "sixfold start volume.storage.a1" in nodes.build_scrub_result("a1", None).error
 
 
 def test_the_pace_is_given_in_megabytes_per_second() -> None:
@@ -214,7 +214,9 @@ async def test_a_damaged_directory_stays_if_too_few_others_count_or_it_was_damag
     rot(path)
     before = path.read_bytes()
     monkeypatch.setattr("sixfold_functions.volume.services.quarantine.ROUNDS", 1)
-    with pytest.raises(QuarantineError, match=r"3 of the other nodes respond and count .* sixfold volume start all"):
+    with pytest.raises(
+        QuarantineError, match=r"3 of the other nodes respond and count .* sixfold start volume.storage"
+    ):
         await volume.start("b2")
     await volume.start("c1", "c2")
     earlier = volume.directory("b2").with_name("b2.damaged-1")

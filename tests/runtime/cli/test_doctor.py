@@ -133,9 +133,9 @@ def failing_backup(sixfold: Sixfold) -> None:
 
 CASES = [
     (open_token, "data-directory", "fault", "lets other users read it", "chmod 600"),
-    (unfinished_restore, "data-directory", "fault", "has not finished", "sixfold restore"),
+    (unfinished_restore, "data-directory", "fault", "has not finished", "sixfold backup restore"),
     (newer_version, "formats", "fault", "Sixfold 9.0 has used tables in format 7", "use that version"),
-    (damaged_log, "bus", "fault", "is damaged", "sixfold restore"),
+    (damaged_log, "bus", "fault", "is damaged", "sixfold backup restore"),
     (topic_without_compaction, "topics", "fault", "cleanup is delete, expected compact", "topics apply"),
     (topic_with_other_partitions, "topics", "fault", "partitions is 7, expected 6", "cannot be removed"),
     (join_of_unequal_topics, "topics", "fault", "order.paid has 4, order.placed has 6", "the same number"),
@@ -224,5 +224,5 @@ def test_a_halted_function_and_dead_letters_are_found_beside_sixfold_run(sixfold
         assert "warning: dead letters wait in accept.dlq" in sixfold.run("doctor").stdout
         assert sixfold.json("dlq", "redrive", "accept", "--all")["redriven"] == [0], "as recommended, without --app"
         eventually_sync(lambda: sixfold.json("dlq", "list"), "it has failed again")
-        sixfold.run_ok(*app, "dlq", "drop", "accept", "--all")
+        sixfold.run_ok(*app, "dlq", "delete", "accept", "--all")
         assert "dead letters" not in str(run_doctor(sixfold)["functions"])

@@ -29,7 +29,7 @@ from sixfold.worker import dead_letters
 
 @pytest.fixture
 def sample(sixfold: Sixfold) -> dict[str, Any]:
-    sample_event: dict[str, Any] = json.loads(sixfold.run_ok("event", "sample", "git.pushed"))
+    sample_event: dict[str, Any] = json.loads(sixfold.run_ok("events", "sample", "git.pushed"))
     return sample_event
 
 
@@ -85,10 +85,10 @@ def test_json_that_is_nested_too_deeply_is_reported_with_its_line(sixfold: Sixfo
 
 
 def test_a_topic_and_its_event_type_can_be_named_in_each_others_place(sixfold: Sixfold) -> None:
-    sample = sixfold.run_ok("event", "sample", "kms.audit.checkpoints")
+    sample = sixfold.run_ok("events", "sample", "kms.audit.checkpoints")
     sixfold.run_ok("publish", "kms.audit.checkpoints", "--data", sample)
     assert "audit.checkpointed" in sixfold.run_ok("tail", "audit.checkpointed")
-    assert "access.key.used" in sixfold.run_failing("event", "sample", "iam.directory", code=2)
+    assert "access.key.used" in sixfold.run_failing("events", "sample", "iam.directory", code=2)
 
 
 def test_tail_starts_and_stops_at_the_given_positions(sixfold: Sixfold, sample: dict[str, Any]) -> None:
@@ -141,15 +141,15 @@ def test_any_topic_can_be_created_written_and_read(sixfold: Sixfold) -> None:
 
 
 def test_lists_and_samples_of_an_application_are_available_as_json(sixfold: Sixfold, app: list[str]) -> None:
-    functions = {row["name"]: row for row in sixfold.json(*app, "functions")}
+    functions = {row["name"]: row for row in sixfold.json(*app, "functions", "list")}
     assert functions["accept"]["on"] == ["order.placed"]
     assert functions["accept"]["emits"] == ["order.accepted"]
-    types = {row["type"]: row for row in sixfold.json(*app, "event", "types")}
+    types = {row["type"]: row for row in sixfold.json(*app, "events", "list")}
     assert types["order.placed"]["fields"] == ["order_id", "amount_cents", "note"]
     sixfold.run_ok(*app, "publish", "order.placed", "--count", "3", "--data", '{"order_id": "o-1", "amount_cents": 1}')
-    topics = {row["name"]: row for row in sixfold.json(*app, "topics")}
+    topics = {row["name"]: row for row in sixfold.json(*app, "topics", "list")}
     assert (topics["order.placed"]["records"], topics["order.placed"]["lag"]) == (3, {"accept": 3})
-    sample_event = json.loads(sixfold.run_ok("event", "sample", "order.placed", *app))
+    sample_event = json.loads(sixfold.run_ok("events", "sample", "order.placed", *app))
     assert sample_event == {"order_id": "a order_id", "amount_cents": 1, "note": ""}
 
 
@@ -164,21 +164,21 @@ def test_schemas_of_avro_and_json_events_are_frozen_and_checked(sixfold: Sixfold
         'OrderPlaced(Event, key="order_id"', 'OrderPlaced(Event, key="order_id", format="json"'
     )
     sixfold.rewrite(text)
-    assert "freeze" in sixfold.run(*app, "schema", "check").stdout
-    written = sorted(path.rpartition("/schemas/")[2] for path in sixfold.json(*app, "schema", "freeze"))
+    assert "freeze" in sixfold.run(*app, "schemas", "check").stdout
+    written = sorted(path.rpartition("/schemas/")[2] for path in sixfold.json(*app, "schemas", "freeze"))
     assert written == ["order.accepted/v1.avsc", "order.placed/v1.avsc"]
-    assert sixfold.json(*app, "schema", "check") == []
+    assert sixfold.json(*app, "schemas", "check") == []
     second = text.replace('format="json"', 'format="json", version=2')
     for fields, code in (("note: str = ''\n    shop: str = ''", 0), ("note: str = ''\n    shop: str", 1), ("", 0)):
         sixfold.rewrite(second.replace('note: str = ""', fields))
         write_frozen_schema(sixfold, 2).unlink()
-        sixfold.run(*app, "schema", "freeze")
-        result = sixfold.run(*app, "schema", "check")
+        sixfold.run(*app, "schemas", "freeze")
+        result = sixfold.run(*app, "schemas", "check")
         assert result.returncode == code, result.stdout + result.stderr
         assert ("shop has no default" in " ".join(result.stdout.split())) == bool(code)
-        assert sixfold.run(*app, "schema", "diff", "order.placed").returncode == code
+        assert sixfold.run(*app, "schemas", "diff", "order.placed").returncode == code
     sixfold.rewrite("from typing import Any\n" + text.replace("amount_cents: int", "amount_cents: Any"))
-    assert "order.placed is not checked: OrderPlaced.amount_cents" in sixfold.run(*app, "schema", "check").stderr
+    assert "order.placed is not checked: OrderPlaced.amount_cents" in sixfold.run(*app, "schemas", "check").stderr
 
 
 def write_frozen_schema(sixfold: Sixfold, version: int, *more: dict[str, Any]) -> Path:
@@ -192,22 +192,22 @@ def write_frozen_schema(sixfold: Sixfold, version: int, *more: dict[str, Any]) -
 
 def test_schema_diff_shows_changes_and_what_they_break(sixfold: Sixfold, app: list[str]) -> None:
     path = write_frozen_schema(sixfold, 1)
-    report = sixfold.json(*app, "schema", "diff", str(path), "order.placed")
+    report = sixfold.json(*app, "schemas", "diff", str(path), "order.placed")
     assert report["changes"] == [
         {"place": "", "what": "doc", "before": "", "after": '"An order."'},
         {"place": "note", "what": "added", "before": "", "after": 'string, default ""'},
     ]
     assert (report["compatible"], report["level"], report["breaks"]) == (True, "FULL", {"BACKWARD": [], "FORWARD": []})
-    assert sixfold.json(*app, "schema", "diff", "order.placed")["old"] == "order.placed@1"
+    assert sixfold.json(*app, "schemas", "diff", "order.placed")["old"] == "order.placed@1"
     needed = write_frozen_schema(sixfold, 2, {"name": "shop", "type": "string"})
-    report = json.loads(sixfold.run(*app, "schema", "diff", "order.placed@1", "--json").stdout)
+    report = json.loads(sixfold.run(*app, "schemas", "diff", "order.placed@1", "--json").stdout)
     assert (report["old"], report["new"]) == ("order.placed@1", "order.placed")
-    broken = sixfold.run(*app, "schema", "diff", "order.placed@1", str(needed), "--json")
+    broken = sixfold.run(*app, "schemas", "diff", "order.placed@1", str(needed), "--json")
     assert broken.returncode == 1
     report = json.loads(broken.stdout)
     assert report["breaks"] == {"BACKWARD": ["shop has no default, but is missing in the data"], "FORWARD": []}
     for level, code in (("forward", 0), ("none", 0), ("backward", 1)):
-        assert sixfold.run(*app, "schema", "diff", "order.placed@1", str(needed), "--level", level).returncode == code
+        assert sixfold.run(*app, "schemas", "diff", "order.placed@1", str(needed), "--level", level).returncode == code
 
 
 async def test_schema_register_does_what_it_planned(
@@ -219,7 +219,7 @@ async def test_schema_register_does_what_it_planned(
     async with local_server.serve_registry(buses.BusLocation("embedded:", sixfold.data_dir)) as served:
         url = served.url.removesuffix("/registry")
         system_file.write(sixfold.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=url))
-        command = (*app, "schema", "register", "--registry", "embedded:")
+        command = (*app, "schemas", "register", "--registry", "embedded:")
 
         async def register(*more: str) -> list[tuple[int, str, bool]]:
             steps = await asyncio.to_thread(sixfold.json, *command, *more)
@@ -234,11 +234,11 @@ async def test_schema_register_does_what_it_planned(
         assert await register("--apply", "order.placed") == [(1, "known", True), (2, "known", True)]
 
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", f"http://me:{served.token}@{served.url.removeprefix('http://')}")
-        diff = (*app, "schema", "diff", f"registry:{subject}@1", f"registry:{subject}", "--json")
+        diff = (*app, "schemas", "diff", f"registry:{subject}@1", f"registry:{subject}", "--json")
         report = json.loads(await asyncio.to_thread(sixfold.run_ok, *diff))
         assert (report["old"], report["new"]) == (f"registry:{subject}@1", f"registry:{subject}@2")
         assert [change["place"] for change in report["changes"]] == ["note"]
-        topic = await asyncio.to_thread(sixfold.json, *app, "schema", "register", "--subjects", "topic")
+        topic = await asyncio.to_thread(sixfold.json, *app, "schemas", "register", "--subjects", "topic")
         assert {step["subject"] for step in topic} == {"order.placed-value"}
 
 
@@ -250,16 +250,16 @@ async def test_an_incompatible_schema_prevents_all_registrations(
     async with local_server.serve_registry(buses.BusLocation("embedded:", sixfold.data_dir)) as served:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", served.url)
         monkeypatch.setenv("SIXFOLD_REGISTRY_TOKEN", served.token)
-        result = await asyncio.to_thread(sixfold.run, *app, "schema", "register", "--json")
+        result = await asyncio.to_thread(sixfold.run, *app, "schemas", "register", "--json")
         assert result.returncode == 1
         first, second = json.loads(result.stdout)
         assert (first["action"], second["action"]) == ("register", "incompatible")
         [reason] = second["reasons"]
         assert reason == "the new schema cannot read version 1: shop has no default, but is missing in the data"
-        applied = await asyncio.to_thread(sixfold.run, *app, "schema", "register", "--apply")
+        applied = await asyncio.to_thread(sixfold.run, *app, "schemas", "register", "--apply")
         assert (applied.returncode, "nothing was registered" in applied.stdout) == (1, True)
         assert await served.request("GET", "/subjects") == []
-        unknown = await asyncio.to_thread(sixfold.run_failing, *app, "schema", "register", "order.plaecd", code=2)
+        unknown = await asyncio.to_thread(sixfold.run_failing, *app, "schemas", "register", "order.plaecd", code=2)
         assert "order.placed" in unknown
 
 
@@ -281,7 +281,7 @@ def test_old_and_new_versions_of_an_application_read_each_others_events(
     assert event["data"] == {**order, **({"shop": None} if reader == "new" else {})}
     position_text = f"order.placed:{position['partition']}:{position['offset']}"
     assert sixfold.json(*app, "invoke", "accept", "--from", position_text)["verdict"] == "ack"
-    sixfold.run_ok(*app, "record", "--topic", "order.placed", "--out", capture)
+    sixfold.run_ok(*app, "record", "--topic", "order.placed", "--output", capture)
     outcome = sixfold.run(*app, "replay", capture, "accept", "--expect", f"{capture}.json", "--update")
     assert outcome.returncode == 0, outcome.stderr
 

@@ -137,7 +137,7 @@ def test_system_functions_may_read_the_topics_that_they_follow(declared: AnyFunc
 
 
 def test_the_archiver_may_delete_the_records_that_were_signed(sixfold: Sixfold) -> None:
-    grants = sixfold.json("kafka-acls", "kms.archive")
+    grants = sixfold.json("generate", "acls", "kms.archive")
     operations = {(grant["resource"], grant["name"]): grant["operations"] for grant in grants}
     deletable = {name for (_, name), allowed in operations.items() if "Delete" in allowed}
     assert deletable == {"kms.audit", "kms.audit.checkpoints"}
@@ -160,7 +160,7 @@ def test_topic_patterns_become_prefixes_or_known_topics() -> None:
 
 
 def test_the_output_is_commands_of_kafka_acls(sixfold: Sixfold, app: list[str]) -> None:
-    lines = sixfold.run_ok(*app, "kafka-acls", "accept").splitlines()
+    lines = sixfold.run_ok(*app, "generate", "acls", "accept").splitlines()
     commands = [shlex.split(line) for line in lines]
     assert all(args[:3] == ["kafka-acls.sh", "--bootstrap-server", "$KAFKA"] for args in commands)
     [placed] = [args for args in commands if "order.placed" in args]
@@ -170,7 +170,7 @@ def test_the_output_is_commands_of_kafka_acls(sixfold: Sixfold, app: list[str]) 
     )
     [line, *_] = sixfold.run_ok(
         *app,
-        *("--bus", "kafka://a:9092,b:9092", "kafka-acls"),
+        *("--bus", "kafka://a:9092,b:9092", "generate", "acls"),
         *("--principal-template", "User:CN={function},O=My Shop", "--command-config", "admin.properties"),
     ).splitlines()
     assert line.startswith("kafka-acls.sh --bootstrap-server a:9092,b:9092 --command-config admin.properties --add")
@@ -178,11 +178,11 @@ def test_the_output_is_commands_of_kafka_acls(sixfold: Sixfold, app: list[str]) 
 
 
 def test_json_and_strimzi_formats_agree(sixfold: Sixfold, app: list[str]) -> None:
-    grants = json.loads(sixfold.run_ok(*app, "kafka-acls", "--format", "json"))
-    assert sixfold.json(*app, "kafka-acls") == grants
+    grants = json.loads(sixfold.run_ok(*app, "generate", "acls", "--format", "json"))
+    assert sixfold.json(*app, "generate", "acls") == grants
     assert {grant["function"] for grant in grants} == {"accept"}
-    assert {"kms.serve", "volume.tracker"} <= {grant["function"] for grant in sixfold.json("kafka-acls")}
-    [user] = yaml.safe_load_all(sixfold.run_ok(*app, "kafka-acls", "--format", "strimzi", "--cluster", "mine"))
+    assert {"kms.serve", "volume.tracker"} <= {grant["function"] for grant in sixfold.json("generate", "acls")}
+    [user] = yaml.safe_load_all(sixfold.run_ok(*app, "generate", "acls", "--format", "strimzi", "--cluster", "mine"))
     assert user["kind"] == "KafkaUser"
     assert user["metadata"] == {"name": "accept", "labels": {"strimzi.io/cluster": "mine"}}
     kinds = {"topic": "topic", "group": "group", "transactional-id": "transactionalId"}
@@ -227,7 +227,7 @@ def validate(document: Any) -> None:
 
 @pytest.mark.slow
 def test_the_asyncapi_document_of_all_installed_functions_is_valid(sixfold: Sixfold) -> None:
-    document = sixfold.json("asyncapi")
+    document = sixfold.json("generate", "asyncapi")
     assert len(references(document)) > 50
     validate(document)
 
@@ -258,7 +258,7 @@ def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_function
 
 
 def test_the_asyncapi_document_contains_the_declarations(sixfold: Sixfold, app: list[str]) -> None:
-    document = sixfold.json(*app, "asyncapi", "--title", "Orders", "--version", "2.1")
+    document = sixfold.json(*app, "generate", "asyncapi", "--title", "Orders", "--version", "2.1")
     assert document["info"] == {"title": "Orders", "version": "2.1"}
     assert list(document["channels"]) == ["order.accepted", "order.placed"]
     binding = document["channels"]["order.placed"]["bindings"]["kafka"]
@@ -281,10 +281,12 @@ def test_the_asyncapi_document_contains_the_declarations(sixfold: Sixfold, app: 
 
 def test_asyncapi_check_compares_a_file(sixfold: Sixfold, app: list[str]) -> None:
     path = sixfold.app.parent / "asyncapi.yaml"
-    path.write_text(sixfold.run_ok(*app, "asyncapi"))
-    assert sixfold.run_ok(*app, "asyncapi", "--check", str(path)) == ""
-    path.write_text(sixfold.run_ok(*app, "asyncapi", "--json").replace('"partitions": 6', '"partitions": 12', 1))
-    result = sixfold.run(*app, "asyncapi", "--check", str(path))
+    path.write_text(sixfold.run_ok(*app, "generate", "asyncapi"))
+    assert sixfold.run_ok(*app, "generate", "asyncapi", "--check", str(path)) == ""
+    path.write_text(
+        sixfold.run_ok(*app, "generate", "asyncapi", "--json").replace('"partitions": 6', '"partitions": 12', 1)
+    )
+    result = sixfold.run(*app, "generate", "asyncapi", "--check", str(path))
     assert result.returncode == 1
     assert "-        partitions: 12" in result.stdout.splitlines()
     assert "+        partitions: 6" in result.stdout.splitlines()

@@ -57,7 +57,7 @@ def test_a_stored_record_is_selected_by_its_position(sixfold: Sixfold, app: list
     assert [invocation["position"] for invocation in invocations] == [f"{prefix}:1", f"{prefix}:2"]
     assert "offsets 0 to 2" in sixfold.run_failing(*app, "invoke", "accept", "--from", f"{prefix}:9", code=2)
     assert "partitions 0 to 5" in sixfold.run_failing(*app, "invoke", "accept", "--from", "order.placed:17:0", code=2)
-    assert "order.accepted" not in {row["name"] for row in sixfold.json(*app, "topics")}
+    assert "order.accepted" not in {row["name"] for row in sixfold.json(*app, "topics", "list")}
 
 
 @pytest.mark.slow
@@ -68,11 +68,11 @@ def test_a_recording_is_replayed_and_shows_changed_outputs(sixfold: Sixfold, app
     with running(sixfold, "run", str(sixfold.app), ready="action=dead_letter.stored"):
         pass
     capture = tmp_path / "capture.ndjson"
-    summary = sixfold.json(*app, "record", "accept", "--out", str(capture))
+    summary = sixfold.json(*app, "record", "accept", "--output", str(capture))
     assert (summary["records"], summary["outputs"], summary["dead_letters"]) == (2, 1, 1)
     assert stat.S_IMODE(capture.stat().st_mode) == 0o600
-    assert "never overwritten" in sixfold.run_failing(*app, "record", "accept", "--out", str(capture), code=2)
-    args = ["record", "--topic", "order.placed", "--count", "1", "--out", str(tmp_path / "topic.ndjson")]
+    assert "never overwritten" in sixfold.run_failing(*app, "record", "accept", "--output", str(capture), code=2)
+    args = ["record", "--topic", "order.placed", "--count", "1", "--output", str(tmp_path / "topic.ndjson")]
     assert sixfold.json(*app, *args)["records"] == 1
 
     other = sixfold.run_failing("replay", str(capture), "pipeline.source", code=2)
@@ -129,7 +129,7 @@ def test_topics_apply_does_what_topics_plan_shows(sixfold: Sixfold, app: list[st
     }
     assert plan["unknown"] == ["mine"]
     assert "retention_ms none → 31536000000" in sixfold.run_ok(*plan_args)
-    assert [row["name"] for row in sixfold.json("topics")] == [*OWNED, "mine", "pipeline.events"]
+    assert [row["name"] for row in sixfold.json("topics", "list")] == [*OWNED, "mine", "pipeline.events"]
     assert sixfold.json(*app, "topics", "apply", "--all") == plan
     after = sixfold.json(*plan_args)
     assert (after["steps"], after["unknown"]) == ([], ["mine"])
@@ -156,15 +156,15 @@ def test_adding_partitions_needs_an_option(sixfold: Sixfold, app: list[str]) -> 
     assert (conflict["topic"], conflict["changes"]) == ("pipeline.events", {"partitions": {"before": 2, "after": 6}})
     assert "--allow-partitions" in conflict["reason"]
     assert "balance (balances)" in conflict["reason"]
-    rows = {row["name"]: row for row in sixfold.json("topics")}
+    rows = {row["name"]: row for row in sixfold.json("topics", "list")}
     assert (rows["pipeline.events"]["partitions"], rows["pipeline.events"]["retention_ms"]) == (2, 31_536_000_000)
     output = sixfold.run_ok(*app, "topics", "apply", "--allow-partitions")
     assert "restart the publishers to pipeline.events" in " ".join(output.split())
-    assert {row["name"]: row for row in sixfold.json("topics")}["pipeline.events"]["partitions"] == 6
+    assert {row["name"]: row for row in sixfold.json("topics", "list")}["pipeline.events"]["partitions"] == 6
 
 
 def test_a_recording_starts_at_a_position_in_a_topic_with_a_capital_t(sixfold: Sixfold, tmp_path: Path) -> None:
     records = [bus.NewRecord(topic="Tickets", value=b"{}")] * 3
     sixfold.create_topics(bus.TopicSpec(name="Tickets", partitions=1), records=records)
-    args = ["record", "--topic", "Tickets", "--from", "Tickets:0:1", "--out", str(tmp_path / "capture.ndjson")]
+    args = ["record", "--topic", "Tickets", "--from", "Tickets:0:1", "--output", str(tmp_path / "capture.ndjson")]
     assert sixfold.json(*args)["records"] == 2

@@ -177,11 +177,11 @@ def test_lines_can_be_filtered(sixfold: Sixfold, directory: Path) -> None:
     assert list_events("--function", "orders.accept") == ["assigned", "rejected"]
     assert list_events("--level", "warning") == ["rejected", "slow"]
     assert list_events("--level", "error") == ["rejected"]
-    assert list_events("--since", "2026-01-01T00:00:04Z") == ["slow"]
-    assert list_events("--since", "2026-01-01T00:00:04.001Z") == []
-    assert list_events("--since", "1s") == []
-    assert list_events("--lines", "1") == ["slow"]
-    assert list_events("--lines", "0") == []
+    assert list_events("--from", "2026-01-01T00:00:04Z") == ["slow"]
+    assert list_events("--from", "2026-01-01T00:00:04.001Z") == []
+    assert list_events("--from", "1s") == []
+    assert list_events("--limit", "1") == ["slow"]
+    assert list_events("--limit", "0") == []
 
 
 def test_control_characters_in_log_lines_are_escaped(sixfold: Sixfold, directory: Path) -> None:
@@ -195,8 +195,8 @@ def test_an_unknown_process_or_time_is_reported(sixfold: Sixfold, directory: Pat
     output = sixfold.run_failing("logs", "nobody", code=2)
     assert "process 'nobody' does not exist; expected one of: functions, gateway" in output
     for text in ("9" * 40, "yesterday"):
-        assert f"--since: '{text}' is not a time; expected for example" in sixfold.run_failing(
-            "logs", "--since", text, code=2
+        assert f"--from: '{text}' is not a time; expected for example" in sixfold.run_failing(
+            "logs", "--from", text, code=2
         )
 
 
@@ -231,7 +231,7 @@ def test_follow_continues_across_log_rotations(tmp_path: Path) -> None:
 
 
 def test_follow_shows_new_lines_and_new_processes(sixfold: Sixfold, directory: Path) -> None:
-    with running(sixfold, "logs", "--follow", "--lines", "1", ready="gateway warning slow") as process:
+    with running(sixfold, "logs", "--follow", "--limit", "1", ready="gateway warning slow") as process:
         with (directory / "gateway.log").open("a") as file:
             file.write(f"{format_line(5, 'goes on')}\n")
         read_until(process, "gateway goes on")

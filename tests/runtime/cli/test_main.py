@@ -51,7 +51,7 @@ SLOW = {
         ("--help", {"pygments"}),
         ("up --help", {"pygments"}),
         ("topics list", set()),
-        ("functions", set()),
+        ("functions list", set()),
         ("deploy list", {"fastavro"}),
         ("kms status", {"fastavro", "cryptography"}),
     ],
@@ -76,7 +76,7 @@ def test_functions_of_a_killed_system_are_not_listed(sixfold: Sixfold) -> None:
     old = msgspec.structs.replace(load_catalog().declared[0], name="of-yesterday")
     recorded = system_file.System(pid=ended.pid, bus_url="embedded:", gateway_url="", functions=(old,))
     system_file.write(sixfold.data_dir, recorded)
-    names = {row["name"] for row in sixfold.json("functions")}
+    names = {row["name"] for row in sixfold.json("functions", "list")}
     assert "of-yesterday" not in names
     assert "pipeline.source" in names
 
@@ -84,7 +84,7 @@ def test_functions_of_a_killed_system_are_not_listed(sixfold: Sixfold) -> None:
 WRONG = [
     ("statsu", "status"),
     ("status --nope", "No such option"),
-    ("--bus http://x topics", "kafka://HOST:PORT"),
+    ("--bus http://x topics list", "kafka://HOST:PORT"),
     ("status", "sixfold up"),
     ("down", "sixfold up"),
     ("start x", "sixfold up"),
@@ -96,7 +96,7 @@ WRONG = [
     ("run gateway --port x", "'x' is not a valid"),
     ("run --host 0.0.0.0 pipeline.source", "need --port"),
     ("run --port 0 --lambda a.py:b --topic a", "--lambda runs one process"),
-    ("keda shop", "expected --bus kafka://"),
+    ("generate keda shop", "expected --bus kafka://"),
     ("run --all pipeline.source", "omit the names"),
     ("run /no/such.py", "does not exist"),
     ("run volume.storage --zone a", "--node"),
@@ -110,10 +110,10 @@ WRONG = [
     ("run --lambda APP:accept", "needs --topic"),
     ("run --lambda APP --topic orders", "MODULE:HANDLER"),
     ("run --lambda APP:accept --workers 2", "start the command several times"),
-    ("dlq drop accept", "or --all"),
+    ("dlq delete accept", "or --all"),
     ("publish", "expected an event type or --topic"),
     ("publish git.pushd --data {}", "git.pushed"),
-    ("publish git.pushed", "event sample git.pushed"),
+    ("publish git.pushed", "events sample git.pushed"),
     ("publish git.pushed --data {", "--data: not valid JSON"),
     ("publish git.pushed --data {} --file -", "--data"),
     ("publish git.pushed --file - --count 2", "--count"),
@@ -123,7 +123,7 @@ WRONG = [
     ("publish --topic orders", "expected --data DATA or --file FILE"),
     ("publish --topic orders --delete", "--delete needs --key"),
     ("publish --topic orders --data x --header tenant", "expected NAME=VALUE"),
-    ("event sample git.pushd", "git.pushed"),
+    ("events sample git.pushd", "git.pushed"),
     ("invoke pipeline.sorce --event -", "pipeline.source"),
     ("invoke accept", "--event"),
     ("invoke accept --event -", "not valid JSON"),
@@ -133,32 +133,33 @@ WRONG = [
     ("invoke accept --event - --data {}", "found 2"),
     ("invoke accept --data {", "not valid JSON"),
     ("help statsu", "status"),
-    ("new myproject", "sixfold init myproject"),
+    ("generate function nothing", "sixfold topics list"),
+    ("run pipeline.source --timeout 5", "--timeout is only for --lambda"),
     ("run no.such.module", "their file or module"),
     ("tail order.placed", "--follow"),
     ("tail order.placd --follow", "did you mean order.placed"),
     ("invoke accept --from order.placed", "TOPIC:PARTITION:OFFSET"),
-    ("record --out /no/such", "either a function or --topic"),
-    ("record accept --out /no/such", "none of the function's topics exists"),
+    ("record --output /no/such", "either a function or --topic"),
+    ("record accept --output /no/such", "none of the function's topics exists"),
     ("replay /no/such accept", "cannot read"),
     ("replay /dev/null accept", "not a capture of version 1"),
     ("replay /dev/null accept --update", "--update needs --expect"),
     ("shadow accept --against accept", "is not a new version"),
     ("shadow APP:accept --against accept --id 'a b'", "expected up to 64 letters"),
-    ("shadow APP:accept --against accept --seconds 5", "start it first"),
-    ("schema register --registry http://127.0.0.1:9", "schema freeze"),
-    ("schema diff order.plaecd", "order.placed"),
-    ("schema diff order.placed", "not frozen"),
-    ("schema diff order.placed@9 order.placed", "cannot read"),
-    ("schema diff order.placed@new order.placed", "order.placed@1"),
-    ("schema diff APP order.placed", "not JSON"),
-    ("schema diff registry:x order.placed", "SIXFOLD_REGISTRY_URL"),
-    ("kafka-acls pipeline.sorce", "did you mean"),
-    ("kafka-acls --principal-template {function}", "User:"),
+    ("shadow APP:accept --against accept --duration-s 5", "start it first"),
+    ("schemas register --registry http://127.0.0.1:9", "schemas freeze"),
+    ("schemas diff order.plaecd", "order.placed"),
+    ("schemas diff order.placed", "not frozen"),
+    ("schemas diff order.placed@9 order.placed", "cannot read"),
+    ("schemas diff order.placed@new order.placed", "order.placed@1"),
+    ("schemas diff APP order.placed", "not JSON"),
+    ("schemas diff registry:x order.placed", "SIXFOLD_REGISTRY_URL"),
+    ("generate acls pipeline.sorce", "did you mean"),
+    ("generate acls --principal-template {function}", "User:"),
     ("upgrade", "--check"),
     ("upgrade --check", "--data-dir"),
-    ("asyncapi --check /no/such", "cannot read"),
-    ("asyncapi --check APP", "neither YAML nor JSON"),
+    ("generate asyncapi --check /no/such", "cannot read"),
+    ("generate asyncapi --check APP", "neither YAML nor JSON"),
 ]
 
 
@@ -170,7 +171,9 @@ def test_a_usage_error_reports_the_reason_and_the_fix(sixfold: Sixfold, line: st
 
 
 def test_the_help_lists_the_commands_and_the_version_is_shown(sixfold: Sixfold) -> None:
-    assert {*main.COMMANDS, "volume", "git", "pipeline", "deploy", "kms"} <= {*sixfold.run_ok("--help").split()}
+    assert {*main.COMMANDS, "volume", "git", "pipeline", "deploy", "kms"} <= {
+        *sixfold.run_ok("--help").replace(",", "").split()
+    }
     assert sixfold.run_ok("--version").startswith("sixfold 0.")
 
 
@@ -207,7 +210,7 @@ def test_a_global_option_has_the_same_effect_in_every_position(
 def test_apps_before_and_after_the_command_add_up(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:
     other = tmp_path / "refunds.py"
     other.write_text(ORDERS.replace("accept(", "refund(").replace("Order", "Refund"))
-    assert [row["name"] for row in sixfold.json(*app, "functions", "--app", str(other))] == ["accept", "refund"]
+    assert [row["name"] for row in sixfold.json(*app, "functions", "list", "--app", str(other))] == ["accept", "refund"]
 
 
 def test_the_value_of_an_option_is_not_taken_for_a_global_option(sixfold: Sixfold) -> None:
@@ -220,11 +223,11 @@ def test_the_value_of_an_option_is_not_taken_for_a_global_option(sixfold: Sixfol
     "line",
     [
         "publish order.placed --data {}",
-        "event sample order.placed",
+        "events sample order.placed",
         "tail order.placed --follow",
         "invoke accept --data {}",
         "dlq list accept",
-        "kafka-acls accept",
+        "generate acls accept",
         "run accept",
     ],
 )
@@ -237,11 +240,11 @@ def test_an_unknown_name_without_an_app_mentions_the_option(sixfold: Sixfold, li
 def test_functions_lists_sixfolds_own_only_on_request_or_if_there_are_no_others(
     sixfold: Sixfold, app: list[str]
 ) -> None:
-    installed = [row["name"] for row in sixfold.json("functions")]
+    installed = [row["name"] for row in sixfold.json("functions", "list")]
     assert "pipeline.source" in installed
-    assert [row["name"] for row in sixfold.json(*app, "functions")] == ["accept"]
-    assert f"--all also lists the {len(installed)} functions" in sixfold.run_ok(*app, "functions")
-    assert [row["name"] for row in sixfold.json(*app, "functions", "--all")] == ["accept", *installed]
+    assert [row["name"] for row in sixfold.json(*app, "functions", "list")] == ["accept"]
+    assert f"--all also lists the {len(installed)} functions" in sixfold.run_ok(*app, "functions", "list")
+    assert [row["name"] for row in sixfold.json(*app, "functions", "list", "--all")] == ["accept", *installed]
 
 
 def test_invoke_takes_a_module_and_data(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -276,7 +279,7 @@ def test_the_traceback_of_an_internal_error_is_in_a_file(sixfold: Sixfold, monke
 
     monkeypatch.setattr(base, "resolve_settings", broken)
     with pytest.raises(SystemExit) as end:
-        main.main(["topics", "--json", "--data-dir", str(sixfold.data_dir)])
+        main.main(["topics", "list", "--json", "--data-dir", str(sixfold.data_dir)])
     assert end.value.code == 1
     text = (sixfold.data_dir / "logs" / "command-line.log").read_text()
     assert "ZeroDivisionError: oops" in text
@@ -284,7 +287,7 @@ def test_the_traceback_of_an_internal_error_is_in_a_file(sixfold: Sixfold, monke
 
 
 def test_an_interrupt_has_exit_code_130(sixfold: Sixfold) -> None:
-    sixfold.run_ok("publish", "git.pushed", "--data", sixfold.run_ok("event", "sample", "git.pushed"))
+    sixfold.run_ok("publish", "git.pushed", "--data", sixfold.run_ok("events", "sample", "git.pushed"))
     with sixfold.start("tail", "git.pushed", "--follow") as tail:
         read_until(tail, "git.pushed")
         tail.send_signal(signal.SIGINT)
@@ -296,7 +299,7 @@ def test_an_interrupt_has_exit_code_130(sixfold: Sixfold) -> None:
 @pytest.mark.slow
 def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None:
     sixfold.run_ok(
-        "publish", "git.pushed", "--count", "2000", "--data", sixfold.run_ok("event", "sample", "git.pushed")
+        "publish", "git.pushed", "--count", "2000", "--data", sixfold.run_ok("events", "sample", "git.pushed")
     )
     for form in ([], ["--json"]):
         command = [*sixfold.command, "tail", "git.pushed", *form]
@@ -314,7 +317,7 @@ def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None
 def test_a_result_that_meets_a_closed_pipe_ends_with_141(sixfold: Sixfold, options: list[str]) -> None:
     read_fd, write_fd = os.pipe()
     os.close(read_fd)
-    command = [*sixfold.command, "event", "sample", "git.pushed", *options]
+    command = [*sixfold.command, "events", "sample", "git.pushed", *options]
     with os.fdopen(write_fd, "wb") as pipe:
         result = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, env=sixfold.environment, check=False)
     messages = [line for line in result.stderr.splitlines() if b"is still running" not in line]  # on a busy machine
@@ -324,10 +327,10 @@ def test_a_result_that_meets_a_closed_pipe_ends_with_141(sixfold: Sixfold, optio
 def test_an_option_has_priority_over_its_variable(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     other = sixfold.data_dir.with_name("from-environment")
     monkeypatch.setenv("SIXFOLD_DATA_DIR", str(other))
-    sixfold.run_ok("topics")
+    sixfold.run_ok("topics", "list")
     assert ((sixfold.data_dir / "bus").is_dir(), other.exists()) == (True, False)
     with pytest.raises(SystemExit):
-        main.main(["topics"])
+        main.main(["topics", "list"])
     assert (other / "bus").is_dir()
 
 
@@ -424,7 +427,7 @@ def test_a_partly_written_text_is_completed(monkeypatch: pytest.MonkeyPatch) -> 
     assert raw.received == b"all of this arrives, at the end of its line\n"
 
 
-VERBS = ["topics", "run pipeline.source", "up --port 0 --detach"]
+VERBS = ["topics list", "run pipeline.source", "up --port 0 --detach"]
 
 
 @pytest.mark.parametrize("verb", VERBS)
@@ -453,7 +456,7 @@ def test_a_full_disk_is_one_error_line(sixfold: Sixfold, tmp_path: Path, verb: s
 @pytest.mark.slow
 @pytest.mark.parametrize(("form", "unbuffered"), [([], "1"), (["--json"], "")])
 def test_a_failed_write_to_standard_output_is_reported(sixfold: Sixfold, form: list[str], unbuffered: str) -> None:
-    command = [*sixfold.command, "functions", *form]
+    command = [*sixfold.command, "functions", "list", *form]
     environ = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
     with Path("/dev/full").open("wb") as full:
         result = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, env=environ, check=False)

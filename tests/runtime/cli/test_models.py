@@ -46,7 +46,7 @@ def options(sixfold: Sixfold) -> list[str]:
 
 
 def test_a_model_is_published_shown_and_invoked(sixfold: Sixfold, options: list[str]) -> None:
-    sample = sixfold.run_ok(*options, "event", "sample", "order.placed")
+    sample = sixfold.run_ok(*options, "events", "sample", "order.placed")
     sixfold.run_ok(*options, "publish", "order.placed", "--data", sample)
     invalid = json.dumps({**SAMPLE, "items": [{"count": 1}]})
     assert "items[0].count" in sixfold.run_failing(*options, "publish", "order.placed", "--data", invalid, code=2)
@@ -54,22 +54,22 @@ def test_a_model_is_published_shown_and_invoked(sixfold: Sixfold, options: list[
     result = json.dumps(sixfold.json(*options, "invoke", "accept", "--data", json.dumps(SAMPLE)))
     assert json.dumps({"order_id": "o-1", "item": {"count": 5}}) in result
     sixfold.rewrite(APP.replace(', examples=["o-1"]', ""))
-    assert "examples=" in sixfold.run_failing(*options, "event", "sample", "order.placed", code=2)
+    assert "examples=" in sixfold.run_failing(*options, "events", "sample", "order.placed", code=2)
 
 
 def test_the_schema_of_a_model_is_frozen_and_checked(sixfold: Sixfold, options: list[str]) -> None:
-    sixfold.run_ok(*options, "schema", "freeze")
-    sixfold.run_ok(*options, "schema", "check")
+    sixfold.run_ok(*options, "schemas", "freeze")
+    sixfold.run_ok(*options, "schemas", "check")
     second_version = APP.replace('format="json"', 'format="json", version=2')
     sixfold.rewrite(second_version.replace("Field(ge=5)", "Field(ge=5)\n    color: str"))
-    sixfold.run(*options, "schema", "freeze")
-    result = sixfold.run(*options, "schema", "check")
+    sixfold.run(*options, "schemas", "freeze")
+    result = sixfold.run(*options, "schemas", "check")
     assert result.returncode == 1
     assert "color" in result.stdout
 
 
 def test_asyncapi_has_the_json_schema_of_a_model(sixfold: Sixfold, options: list[str]) -> None:
-    components = sixfold.json(*options, "asyncapi")["components"]
+    components = sixfold.json(*options, "generate", "asyncapi")["components"]
 
     def resolve(reference: dict[str, str]) -> Any:
         return components["schemas"][reference["$ref"].rpartition("/")[2]]["properties"]

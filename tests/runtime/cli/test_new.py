@@ -1,4 +1,4 @@
-"""`sixfold new`: a function for a topic that others write."""
+"""`sixfold generate function`: a function for a topic that others write."""
 
 from __future__ import annotations
 
@@ -77,11 +77,11 @@ def test_the_class_of_an_avro_schema_writes_what_its_owner_reads() -> None:
 def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: Path) -> None:
     """From the JSON that another program has published. The file passes a type check, and is not overwritten."""
     sixfold.run_ok("topics", "create", "orders", "--partitions", "1")
-    assert "no record with a JSON object" in sixfold.run_failing("new", "orders", code=2)
+    assert "no record with a JSON object" in sixfold.run_failing("generate", "function", "orders", code=2)
     sixfold.run_ok("publish", "--topic", "orders", "--key", "o-1", "--data", json.dumps(ORDER))
     file = tmp_path / "written_app.py"
-    sixfold.run_ok("new", "orders", "--output", str(file))
-    assert "exists already" in sixfold.run_failing("new", "orders", "--output", str(file), code=2)
+    sixfold.run_ok("generate", "function", "orders", "--output", str(file))
+    assert "exists already" in sixfold.run_failing("generate", "function", "orders", "--output", str(file), code=2)
     assert 'key="order_id"' in file.read_text()
     event = sixfold.json("--app", str(file), "invoke", "handle-orders", "--from", "orders:0:0")
     assert event["error"] is None

@@ -48,7 +48,7 @@ def test_a_stopped_function_shows_its_pause_and_a_dry_run_changes_nothing(sixfol
     assert "did you mean accept" in sixfold.run_failing(*app, "pause", "acept", code=2)
     assert "--to: expected" in sixfold.run_failing(*app, "rewind", "accept", "--to", "soon", code=2)
     sixfold.run_ok(*app, "pause", "accept")
-    assert [entry["running"]["status"] for entry in sixfold.json(*app, "functions")] == ["paused"]
+    assert [entry["running"]["status"] for entry in sixfold.json(*app, "functions", "list")] == ["paused"]
 
 
 def test_services_need_force_and_mappings_have_their_own_switch(sixfold: Sixfold) -> None:

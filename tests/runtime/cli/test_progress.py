@@ -62,7 +62,7 @@ def test_request_fails_when_its_process_is_stopped(sixfold: commands.Sixfold) ->
     (revision / "appspec.yml").write_text("version: 0.0\nos: linux\n")
     create = ("deploy", "create", "--application", "shop", "--group", "web", "--directory", str(revision))
     with run_detached(sixfold, "--only", "deploy"):
-        sixfold.run_ok("deploy", "register", "web-1", "--fleet", "web")
+        sixfold.run_ok("deploy", "instances", "register", "web-1", "--fleet", "web")
         sixfold.run_ok("stop", "functions")
         assert "the process functions is stopped" in sixfold.run_failing(*create, code=1)
         sixfold.run_ok("down")

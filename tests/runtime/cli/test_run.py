@@ -42,7 +42,7 @@ def test_a_function_runs_until_a_signal_and_prints_to_standard_output(sixfold: S
     assert read_until(process, "shipped") == "shipped o-1\n"
     assert wait_for_accepted(sixfold, 1) == ["o-1"]
     terminate(process)
-    topics = {row["name"] for row in sixfold.json("topics")}
+    topics = {row["name"] for row in sixfold.json("topics", "list")}
     assert topics >= planned >= {"order.accepted", "accept.dlq"}
     assert "git.pushed" not in topics
 
@@ -122,7 +122,7 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
         pass
     [row] = sixfold.json(*app, "dlq", "list")
     assert (row["offset"], row["redrives"], row["original_offset"]) == (1, 1, position["offset"])
-    assert sixfold.json(*app, "dlq", "drop", "accept", "1") == {"function": "accept", "dropped": [1]}
+    assert sixfold.json(*app, "dlq", "delete", "accept", "1") == {"function": "accept", "dropped": [1]}
     assert sixfold.json(*app, "dlq", "list") == []
     assert len(sixfold.json(*app, "dlq", "list", "--all")) == 2
 

@@ -171,7 +171,7 @@ def test_a_pod_uses_the_embedded_log_only_on_request(sixfold: Sixfold, monkeypat
     assert "set SIXFOLD_BUS" in sixfold.run_failing("topics", "list", code=2)
     with pytest.raises(UsageError, match="set SIXFOLD_BUS"):
         asyncio.run(App("shop").request(Placed(order_id="a"), data_dir=sixfold.data_dir))
-    sixfold.run_ok("--app", str(sixfold.app), "asyncapi")
+    sixfold.run_ok("--app", str(sixfold.app), "generate", "asyncapi")
     assert not (sixfold.data_dir / "bus").exists()
     sixfold.run_ok("--bus", "embedded:", "topics", "list")
 

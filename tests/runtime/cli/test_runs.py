@@ -1,4 +1,4 @@
-"""`sixfold runs` on the log of real workers. Only `check` gets the code."""
+"""`sixfold workflows` on the log of real workers. Only `check` gets the code."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.travel_app import TripApproved, TripWanted, travel
 from tests.support.waiting import eventually_sync
 
 from sixfold import App, PermanentError, Run, RunStuckError, bus, workflow
-from sixfold.cli import runs as commands
+from sixfold.cli import workflows as commands
 from sixfold.clock import SystemClock
 from sixfold.testing import SyncHarness
 from sixfold.testing.harness import ManualClock
@@ -39,7 +39,7 @@ def harness(sixfold: Sixfold) -> Iterator[SyncHarness]:
 
 
 def list_ids(sixfold: Sixfold, *options: str) -> list[str]:
-    return [run["id"] for run in sixfold.json("runs", "list", *options)["runs"]]
+    return [run["id"] for run in sixfold.json("workflows", "list", *options)["runs"]]
 
 
 def test_pages_list_each_run_once_and_show_has_its_timeline(sixfold: Sixfold, harness: SyncHarness) -> None:
@@ -47,28 +47,28 @@ def test_pages_list_each_run_once_and_show_has_its_timeline(sixfold: Sixfold, ha
     listed = list[str]()
     options = list[str]()
     for _ in range(5):
-        page = sixfold.json("runs", "list", "--limit", "1", *options)
+        page = sixfold.json("workflows", "list", "--limit", "1", *options)
         listed += [f"{run['workflow']} {run['id']}" for run in page["runs"]]
         options = ["--after", page["next"]]
     assert listed == ["travel done", "travel free", "travel w/[bold]", "travel w2", "visa done"]
     assert page["next"] is None
     assert list_ids(sixfold, "--status", "stuck") == ["free"]
     assert list_ids(sixfold, "travel", "--status", "completed") == ["done"]
-    assert "w/[bold]" in sixfold.run_ok("runs", "list", "--prefix", "w/")
+    assert "w/[bold]" in sixfold.run_ok("workflows", "list", "--prefix", "w/")
 
-    run = sixfold.json("runs", "show", "travel", "done")
+    run = sixfold.json("workflows", "show", "travel", "done")
     assert run["result"] == {"room": "room in Rome", "visa": "visa for done"}
     assert [(span["kind"], span["status"]) for span in run["timeline"]] == [
         *(("start", "received"), ("step", "completed"), ("timer", "cancelled"), ("wait", "completed")),
         *(("signal", "received"), ("child", "completed"), ("emit", "emitted"), ("end", "completed")),
     ]
     assert [attempt["number"] for attempt in run["timeline"][1]["attempts"]] == [1, 2, 3]
-    assert re.search(r"attempt 2 .*failed .*ConnectionError", sixfold.run_ok("runs", "show", "travel", "done"))
-    assert "waits for signal travel.approved, timer until" in sixfold.run_ok("runs", "show", "travel", "w2")
-    assert "ZeroDivisionError" in sixfold.run_ok("runs", "show", "travel", "free")
-    assert "has no run 'w3'" in sixfold.run_failing("runs", "show", "travel", "w3", code=1)
+    assert re.search(r"attempt 2 .*failed .*ConnectionError", sixfold.run_ok("workflows", "show", "travel", "done"))
+    assert "waits for signal travel.approved, timer until" in sixfold.run_ok("workflows", "show", "travel", "w2")
+    assert "ZeroDivisionError" in sixfold.run_ok("workflows", "show", "travel", "free")
+    assert "has no run 'w3'" in sixfold.run_failing("workflows", "show", "travel", "w3", code=1)
     for name in ("travl", "no/topic"):
-        assert "travel, visa" in sixfold.run_failing("runs", "list", name, code=2)
+        assert "travel, visa" in sixfold.run_failing("workflows", "list", name, code=2)
 
 
 def test_cancel_and_resume_report_their_effect(
@@ -76,17 +76,17 @@ def test_cancel_and_resume_report_their_effect(
 ) -> None:
     monkeypatch.setattr(commands, "WORKER_WAIT_S", 30)
     assert "travel has stuck runs: 1" in sixfold.run("doctor").stdout
-    resumed = sixfold.run("runs", "resume", "travel", "--all")
+    resumed = sixfold.run("workflows", "resume", "travel", "--all")
     assert (resumed.returncode, "free: stuck: ZeroDivisionError" in resumed.stdout) == (1, True)
-    assert "is not stuck" in sixfold.run_failing("runs", "resume", "travel", "w2", code=1)
-    assert "already ended" in sixfold.run_failing("runs", "cancel", "travel", "done", code=1)
-    assert sixfold.json("runs", "cancel", "travel", "free", "--force")["status"] == "cancelled"
+    assert "is not stuck" in sixfold.run_failing("workflows", "resume", "travel", "w2", code=1)
+    assert "already ended" in sixfold.run_failing("workflows", "cancel", "travel", "done", code=1)
+    assert sixfold.json("workflows", "cancel", "travel", "free", "--force")["status"] == "cancelled"
     harness.stop()
     monkeypatch.setattr(commands, "WORKER_WAIT_S", 0.01)
-    assert "no worker has handled it yet" in sixfold.run_ok("runs", "cancel", "travel", "w2")
+    assert "no worker has handled it yet" in sixfold.run_ok("workflows", "cancel", "travel", "w2")
     harness.start()
     harness.until_idle()
-    run = sixfold.json("runs", "show", "travel", "w2")
+    run = sixfold.json("workflows", "show", "travel", "w2")
     assert (run["status"], run["timeline"][-2]["name"]) == ("cancelled", "release")
 
 
@@ -110,7 +110,7 @@ def test_resume_continues_the_failed_runs_of_a_period_and_changes_a_version(
         harness.publish(*(TripWanted(trip=f"t-{nights}", nights=nights) for nights in range(3)))
         harness.until_idle()
         outages.clear()
-        resume = ("runs", "resume", "travel")
+        resume = ("workflows", "resume", "travel")
         assert "no run of travel has failed" in sixfold.run_ok(*resume, "--failed-since", "2h", "--failed-until", "1h")
         result = sixfold.run(*resume, "--failed-since", "1h")
         assert (result.returncode, "t-0: failed: " in result.stdout) == (1, True)
@@ -129,9 +129,9 @@ def test_a_run_that_the_code_cannot_replay_is_cancelled_only_by_force(
     monkeypatch.setattr(commands, "WORKER_WAIT_S", 30)
     harness.stop()
     with SyncHarness(changed, data_dir=sixfold.data_dir, clock=harness.clock):
-        result = sixfold.run("runs", "cancel", "travel", "w2")
+        result = sixfold.run("workflows", "cancel", "travel", "w2")
         assert (result.returncode, "--force" in result.stderr) == (1, True)
-        assert sixfold.json("runs", "cancel", "travel", "w2", "--force")["status"] == "cancelled"
+        assert sixfold.json("workflows", "cancel", "travel", "w2", "--force")["status"] == "cancelled"
 
 
 def test_check_names_each_run_that_the_code_would_stop_and_writes_nothing(
@@ -142,7 +142,7 @@ def test_check_names_each_run_that_the_code_would_stop_and_writes_nothing(
     def check(name: str, code: str, *options: str) -> tuple[int, str]:
         path = sixfold.data_dir.parent / f"{name}.py"
         path.write_text(code)
-        result = sixfold.run("runs", "check", str(path), *options)
+        result = sixfold.run("workflows", "check", str(path), *options)
         return result.returncode, result.stdout
 
     async def read_ends() -> dict[Any, bus.Offsets]:
@@ -181,7 +181,9 @@ def test_status_reports_a_stuck_run_and_a_client_waits_through_the_restart_that_
     sixfold.rewrite(CODE)
     with App("trips", (travel,)).sync_client(data_dir=sixfold.data_dir, timeout_s=120) as client:
         with running(sixfold, "run", str(sixfold.app), ready="partitions assigned") as worker:
-            eventually_sync(lambda: sixfold.run("runs", "list", "travel").returncode == 0, "the workflow has started")
+            eventually_sync(
+                lambda: sixfold.run("workflows", "list", "travel").returncode == 0, "the workflow has started"
+            )
             stuck = client.start(travel, TripWanted(trip="free", nights=0))
             with pytest.raises(RunStuckError):
                 stuck.result()

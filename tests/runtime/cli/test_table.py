@@ -1,4 +1,4 @@
-"""`sixfold table`, and what `sixfold status` shows while a function waits for another one."""
+"""`sixfold tables`, and what `sixfold status` shows while a function waits for another one."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ def test_rows_and_open_windows_are_read_with_and_without_the_code(sixfold: Sixfo
     sixfold.rewrite(SHOP)
     with running(sixfold, "run", str(sixfold.app), ready="assigned"):
         publish_sales(sixfold, app, "ada", "adam", "bob")
-        scan = [*app, "table", "scan", "total", "days"]
+        scan = [*app, "tables", "scan", "total", "days"]
         eventually_sync(lambda: len(sixfold.json(*scan)["rows"]) == 3, "three windows are open")
     for options in (app, []):
-        table = [*options, "table"]
+        table = [*options, "tables"]
         kinds = {entry["table"]: entry["kind"] for entry in sixfold.json(*table, "list")}
         assert kinds == {"totals": "table", "last": "shared table", "days": "windows", "recent": "windows"}
         assert sixfold.run_ok(*table, "get", "book", "totals", "ada") == '"1.5"\n'
@@ -76,9 +76,9 @@ def test_rows_and_open_windows_are_read_with_and_without_the_code(sixfold: Sixfo
         assert "did you mean totals" in sixfold.run_failing(*table, "scan", "book", "total", code=2)
         assert "did you mean book" in sixfold.run_failing(*table, "scan", "boo", "totals", code=2)
         assert "is shared" in sixfold.run_failing(*table, "get", "book", "last", "shop", code=2)
-    assert sixfold.json(*app, "table", "get", "total", "recent", "ada")[0]["value"] == 150
-    assert "--app" in sixfold.run_failing("table", "get", "total", "recent", "ada", code=2)
-    assert "belongs to Sixfold" in sixfold.run_failing("table", "scan", "kms.serve", "state", code=2)
+    assert sixfold.json(*app, "tables", "get", "total", "recent", "ada")[0]["value"] == 150
+    assert "--app" in sixfold.run_failing("tables", "get", "total", "recent", "ada", code=2)
+    assert "belongs to Sixfold" in sixfold.run_failing("tables", "scan", "kms.serve", "state", code=2)
 
 
 @pytest.mark.slow
@@ -92,13 +92,13 @@ def test_a_function_whose_upstream_function_does_not_run_is_shown_as_waiting(six
     try:
         eventually_sync(lambda: read_status() == {"total": "waiting"}, "its time stands still")
         cause = f"for function book, which has committed sales:{select_partition(b'ada', 6)} up to offset 0 of 2"
-        for command in (["status"], ["functions"], ["top", "--once"]):
+        for command in (["status"], ["functions", "list"], ["top", "--once"]):
             assert cause in sixfold.run_ok(*command, "--json")
             assert "waiting" in sixfold.run_ok(*command)
         with running(sixfold, *app, "run", "book", ready="assigned"):
             eventually_sync(lambda: read_status()["total"] == "ok", "its time advances")
             eventually_sync(
-                lambda: "300" in sixfold.run("table", "get", "total", "days", "ada").stdout, "all are added"
+                lambda: "300" in sixfold.run("tables", "get", "total", "days", "ada").stdout, "all are added"
             )
     finally:
         sixfold.spawn("down")

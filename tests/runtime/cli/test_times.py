@@ -28,7 +28,7 @@ PARSERS: dict[str, Callable[[str], int]] = {
     "tail --until": lambda text: topics.parse_time_ms(text, "--until"),
     "trace --from": lambda text: topics.parse_time_ms(text, "--from"),
     "rewind --to": parse_rewind_target_ms,
-    "logs --since": lambda text: times.parse_time(logs._parse_since(text)),
+    "logs --from": lambda text: times.parse_time(logs._parse_since(text)),
 }
 
 

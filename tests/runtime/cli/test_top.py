@@ -20,14 +20,14 @@ from sixfold.gateway.function_status import FunctionStatus
 @pytest.mark.slow
 def test_functions_that_run_alone_are_shown_without_a_gateway(sixfold: Sixfold, app: list[str]) -> None:
     """The user's own come first in the list of all functions."""
-    assert sixfold.json(*app, "functions")[0]["name"] == "accept"
+    assert sixfold.json(*app, "functions", "list")[0]["name"] == "accept"
     with running(sixfold, "run", str(sixfold.app), ready="assigned"):
         [status] = sixfold.json("top", "--once")["functions"]
         assert (status["name"], status["status"], status["lag"]) == ("accept", "ok", 0)
-        listed = sixfold.json("functions")[0]
+        listed = sixfold.json("functions", "list")[0]
         assert (listed["name"], listed["running"]["status"], listed["running"]["lag"]) == ("accept", "ok", 0)
-        assert "accept" in sixfold.run_ok("functions")
-        assert {row["name"]: row["lag"] for row in sixfold.json("topics")}["order.placed"] == {"accept": 0}
+        assert "accept" in sixfold.run_ok("functions", "list")
+        assert {row["name"]: row["lag"] for row in sixfold.json("topics", "list")}["order.placed"] == {"accept": 0}
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""`sixfold topics describe` and `delete` on both buses, and the topic settings that an application declares."""
+"""`sixfold topics show` and `delete` on both buses, and the topic settings that an application declares."""
 
 from __future__ import annotations
 
@@ -43,19 +43,19 @@ def test_a_topic_is_described_and_deleted_only_on_purpose(sixfold: Sixfold, url:
                 await consumer.commit(offsets={TopicPartition(topic, 1): 2})
 
     asyncio.run(prepare())
-    details = sixfold.json(*command, "describe", topic)
+    details = sixfold.json(*command, "show", topic)
     assert [(entry["start_offset"], entry["end_offset"]) for entry in details["partitions"]] == [(0, 0), (0, 5)]
     assert all(entry["leader"] in entry["in_sync_replicas"] for entry in details["partitions"])
     assert details["users"] == [{"name": "accept", "reasons": ["consumes"], "is_running": False}]
     assert details["groups"] == [{"group": group, "lag": 3, "offsets": {"1": 2}}]
-    assert "keeps: 7 days" in sixfold.run_ok(*command, "describe", topic)
+    assert "keeps: 7 days" in sixfold.run_ok(*command, "show", topic)
 
     rejection = " ".join(sixfold.run_failing(*command, "delete", topic, "--yes", code=2).split())
     assert f"is used by accept, the group {group}. Deleting it loses up to 5 records" in rejection
     assert "add --yes" in sixfold.run_failing(*command, "delete", unused, code=2)
     sixfold.run_ok(*command, "delete", unused, "--yes")
     assert sixfold.json(*command, "delete", topic, "--force", "--yes") == details
-    assert "there is no topic" in sixfold.run_failing(*command, "describe", topic, code=2)
+    assert "there is no topic" in sixfold.run_failing(*command, "show", topic, code=2)
 
 
 def test_the_topics_of_services_are_guarded(sixfold: Sixfold) -> None:

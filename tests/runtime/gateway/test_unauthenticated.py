@@ -284,7 +284,7 @@ async def test_another_server_on_the_gateways_port_gets_no_secret(tmp_path: Path
         await asyncio.to_thread(subprocess.run, ["git", "init", "--quiet", str(directory)], check=True)
         await asyncio.to_thread(sixfold.run_ok, "git", "setup", str(directory), "--remote", "web")
         environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "GIT_TERMINAL_PROMPT": "0"}
-        for line in ("top --once", "user list", "schema register --registry embedded:"):
+        for line in ("top --once", "iam users list", "schemas register --registry embedded:"):
             heads.append(line)
             assert (await asyncio.to_thread(sixfold.run, *line.split())).returncode, line
             assert "authorization: " in heads[-1].lower(), f"{line} did not sign in"

@@ -201,12 +201,12 @@ async def test_an_incompatible_type_is_rejected_before_any_write(
     other = {**avro.build_schema(Accepted), "fields": [{"name": "order_id", "type": "long"}]}
     await registry.register(subject, other)
     async with open_writer_process(tmp_path) as (process, schemas):
-        with pytest.raises(IncompatibleError, match=f"sixfold schema diff registry:{subject} registry.accepted"):
+        with pytest.raises(IncompatibleError, match=f"sixfold schemas diff registry:{subject} registry.accepted"):
             await schemas.register([Accepted])
         assert process.registry.get_schema_prefix(Accepted) is None
     monkeypatch.setenv("SIXFOLD_REGISTRY_AUTO_REGISTER", "false")
     async with open_writer_process(tmp_path) as (process, schemas):
-        with pytest.raises(NotRegisteredError, match="schema register --apply"):
+        with pytest.raises(NotRegisteredError, match="schemas register --apply"):
             await schemas.register([Accepted])
         await registry.request("PUT", "/config", {"compatibility": "NONE"})
         registered = await registry.register(subject, avro.build_schema(Accepted))

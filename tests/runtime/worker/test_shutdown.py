@@ -537,5 +537,5 @@ def test_the_stop_timeout_also_applies_to_a_rebalance() -> None:
 
 @pytest.mark.parametrize("value", ["soon", "0", "-1", "nan", "inf", "3601"])
 def test_an_invalid_stop_timeout_is_rejected(value: str) -> None:
-    with pytest.raises(errors.UsageError, match=f"SIXFOLD_STOP_TIMEOUT={value}: expected seconds"):
+    with pytest.raises(errors.UsageError, match=f"SIXFOLD_STOP_TIMEOUT_S={value}: expected seconds"):
         settings.read_settings({settings.STOP_VARIABLE: value})

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from tests.support.workflow_driver import Approved, Driver, Order
 
-from sixfold import ChildError, PermanentError, Run, RunNotResumableError, StepContext, StepError, workflow
+from sixfold import ChildError, PermanentError, Run, RunNotResumableError, StepContext, StepError, times, workflow
 from sixfold import clock as clocks
 from sixfold.bus import TopicSpec
 from sixfold.testing import LIMITS, Harness
@@ -244,7 +244,7 @@ async def test_a_result_of_another_type_is_kept_for_the_corrected_code(annotatio
 @pytest.mark.parametrize("result", [object(), "x" * 600_000], ids=["object", "large"])
 async def test_a_step_whose_result_is_lost_runs_again_only_after_resume(result: object, tmp_path: Path) -> None:
     await run_until_idle(declare_charge(Any, result), tmp_path, Order())
-    assert "only after `sixfold runs resume`" in (await run_until_idle(declare_charge(Any, 1), tmp_path))["o-1"]
+    assert "only after `sixfold workflows resume`" in (await run_until_idle(declare_charge(Any, 1), tmp_path))["o-1"]
     assert CALLS == ["charge"]
     assert await run_until_idle(declare_charge(Any, 1), tmp_path, version=None) == {"o-1": "1"}
 

@@ -193,7 +193,7 @@ async def test_the_registry_is_read_and_not_changed(
         assert "the schema registry would reject it" in await shop.check_schemas(counted="cents: str")
         assert "cannot read the events of version 1 of shop" in await shop.check_schemas(placed="tax: int")
         monkeypatch.setenv("SIXFOLD_REGISTRY_AUTO_REGISTER", "false")
-        assert "schema register --apply" in await shop.check_schemas(counted="")
+        assert "schemas register --apply" in await shop.check_schemas(counted="")
 
 
 async def test_partition_counts_must_fit(shop: Shop) -> None:

@@ -165,7 +165,7 @@ class Connection:
                 return file.read().strip()
         except OSError as error:
             raise UnreachableError(
-                f"no credential at {self._settings.credential} ({error.strerror}); `sixfold deploy register` creates it"
+                f"no credential at {self._settings.credential} ({error.strerror}); `sixfold deploy instances register` creates it"
             ) from error
 
 

@@ -116,7 +116,7 @@ async def _describe(request: Request) -> Result:
 
 async def _describe_alarm(request: Request, alarm: Alarm) -> Result:
     state = await alarms.evaluate(request.process, alarm)
-    reason = "Prometheus did not respond; see `sixfold deploy alarm list`" if state.failed else state.reason
+    reason = "Prometheus did not respond; see `sixfold deploy alarms list`" if state.failed else state.reason
     return {
         **alarm.metric,
         "AlarmName": alarm.name,

@@ -1,7 +1,7 @@
 """Operations for on-premises instances. Every instance counts as on-premises here, including those in fleets.
 
 The IAM user or session of an instance is stored and shown. It gives no access: an agent proves who it is with the
-credential that `sixfold deploy register` makes.
+credential that `sixfold deploy instances register` makes.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ async def _deregister(request: Request) -> Result:
     if instance is None:
         _check_not_reserved(name)
     elif instance.launched_for:  # it would run forever
-        message = f"Sixfold started {name} for the fleet {instance.launched_for}; end it with `sixfold deploy fleet`"
+        message = f"Sixfold started {name} for the fleet {instance.launched_for}; end it with `sixfold deploy fleets`"
         raise AwsError("InvalidInstanceNameException", message)
     await request.commit()
     await iam.disassociate_profile(request.process, [name])  # a later instance of this name must not get the role

@@ -1,4 +1,4 @@
-"""`sixfold deploy alarm …`: creates, sets, lists and deletes the alarms that stop deployments."""
+"""`sixfold deploy alarms …`: creates, sets, lists and deletes the alarms that stop deployments."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from sixfold_functions.deploy.entries import Alarm
 app = typer.Typer(
     no_args_is_help=True,
     help="Alarms. While one is on, the deployments of the groups that name it are stopped.",
-    epilog="Example:  sixfold deploy alarm list",
+    epilog="Example:  sixfold deploy alarms list",
 )
 NameArgument = Annotated[str, typer.Argument(help="Name of the alarm.")]
 _STATES = {"on": alarms.ALARM, "off": alarms.OK}
@@ -34,7 +34,7 @@ async def create(
 ) -> Result:
     """Create an alarm, or replace its query. An alarm without a query is on only if it is set.
 
-    Example:  sixfold deploy alarm create web-down --prometheus http://127.0.0.1:9090 --query 'up == 0'
+    Example:  sixfold deploy alarms create web-down --prometheus http://127.0.0.1:9090 --query 'up == 0'
     """
     from sixfold_functions.deploy.api import cloudwatch, service
 
@@ -54,7 +54,7 @@ async def set_(
 ) -> Result:
     """Turn an alarm on or off. It stays so until it is set again.
 
-    Example:  sixfold deploy alarm set freeze on --reason 'no releases during the sale'
+    Example:  sixfold deploy alarms set freeze on --reason 'no releases during the sale'
     """
     from sixfold_functions.deploy.api import service
 
@@ -70,7 +70,7 @@ async def set_(
 async def list_(process: Process) -> Result:
     """List the alarms with their state now. Sends their queries to Prometheus.
 
-    Example:  sixfold deploy alarm list --json
+    Example:  sixfold deploy alarms list --json
     """
     stored_alarms = (await catalog.read(process)).alarms
     rows = await asyncio.gather(*(_to_row(process, stored_alarms[name]) for name in sorted(stored_alarms)))
@@ -81,7 +81,7 @@ async def list_(process: Process) -> Result:
 async def delete(process: Process, name: NameArgument) -> Result:
     """Delete an alarm. It no longer stops the deployments of groups that name it.
 
-    Example:  sixfold deploy alarm delete freeze
+    Example:  sixfold deploy alarms delete freeze
     """
     from sixfold_functions.deploy.api import service
 
@@ -93,7 +93,7 @@ async def delete(process: Process, name: NameArgument) -> Result:
 async def _get_existing(process: Process, name: str) -> Alarm:
     alarm = (await catalog.read(process)).alarms.get(name)
     if alarm is None:
-        raise UsageError(f"there is no alarm {name[:80]!r}; list the alarms with `sixfold deploy alarm list`")
+        raise UsageError(f"there is no alarm {name[:80]!r}; list the alarms with `sixfold deploy alarms list`")
     return alarm
 
 

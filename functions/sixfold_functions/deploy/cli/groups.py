@@ -1,4 +1,4 @@
-"""`sixfold deploy group …`: sets, lists and deletes deployment groups."""
+"""`sixfold deploy groups …`: creates, lists and deletes deployment groups."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from sixfold_functions.deploy.entries import Group
 app = typer.Typer(
     no_args_is_help=True,
     help="Deployment groups: the instances of an application, and how releases reach them.",
-    epilog="Example:  sixfold deploy group list",
+    epilog="Example:  sixfold deploy groups list",
 )
 ApplicationArgument = Annotated[str, typer.Argument(help="Name of the application.")]
 GroupArgument = Annotated[str, typer.Argument(help="Name of the deployment group.")]
@@ -28,8 +28,8 @@ NONE = "none"
 _BLUE_GREEN = "Blue/green"
 
 
-@command(app, "set", events=shared.EVENTS)
-async def set_(
+@command(app, events=shared.EVENTS)
+async def create(
     process: Process,
     application: ApplicationArgument,
     group: GroupArgument,
@@ -55,12 +55,12 @@ async def set_(
             rich_help_panel=_BLUE_GREEN,
         ),
     ] = "",
-    step_seconds: Annotated[
+    step_s: Annotated[
         float | None, typer.Option(help="Duration of a step (60).", min=0, max=86_400, rich_help_panel=_BLUE_GREEN)
     ] = None,
     manual_switch: Annotated[
         bool | None,
-        typer.Option(help="Whether the traffic waits for `sixfold deploy continue`.", rich_help_panel=_BLUE_GREEN),
+        typer.Option(help="Whether the traffic waits for `sixfold deploy resume`.", rich_help_panel=_BLUE_GREEN),
     ] = None,
     keep_old_minutes: Annotated[
         int | None,
@@ -71,7 +71,7 @@ async def set_(
 ) -> Result:
     """Create a deployment group, or change it. Settings that are not named stay as they are.
 
-    Example:  sixfold deploy group set web production --balancer web --config HalfAtATime
+    Example:  sixfold deploy groups create web production --balancer web --config HalfAtATime
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import groups
@@ -85,7 +85,7 @@ async def set_(
         rollback=rollback,
         blue_green=blue_green,
         traffic_steps=_parse_steps(steps) if steps else None,
-        step_s=step_seconds,
+        step_s=step_s,
         manual_switch=manual_switch,
         keep_old_minutes=keep_old_minutes,
     )
@@ -106,7 +106,7 @@ def _parse_steps(text: str) -> list[int]:
 async def list_(process: Process) -> Result:
     """List the deployment groups of all applications.
 
-    Example:  sixfold deploy group list
+    Example:  sixfold deploy groups list
     """
     deploy_catalog = await catalog.read(process)
     rows = [_to_row(deploy_catalog, group) for group in deploy_catalog.groups.values()]
@@ -150,12 +150,12 @@ def _build_table(rows: list[dict[str, Any]]) -> Table:
 async def delete(process: Process, application: ApplicationArgument, group: GroupArgument) -> Result:
     """Delete a deployment group, and stop its deployments. Its instances keep what is installed.
 
-    Example:  sixfold deploy group delete web staging
+    Example:  sixfold deploy groups delete web staging
     """
     from sixfold_functions.deploy.api import service
 
     if (await catalog.read(process)).find_group(application, group) is None:  # the operation ignores a misspelled name
-        raise UsageError(f"{application!r} has no group {group!r}; list the groups with `sixfold deploy group list`")
+        raise UsageError(f"{application!r} has no group {group!r}; list the groups with `sixfold deploy groups list`")
     await service.call(process, "DeleteDeploymentGroup", applicationName=application, deploymentGroupName=group)
     summary = {"application": application, "group": group, "deleted": True}
     return Result(summary, f"Group {group} of {application} was deleted")

@@ -15,7 +15,7 @@ from sixfold.process import Process
 from sixfold.tls import trust
 from sixfold_functions.deploy import catalog, client
 
-app = typer.Typer()
+app = typer.Typer(no_args_is_help=True, help="Instances with their fleets, tags and instance profiles.")
 InstanceArgument = Annotated[str, typer.Argument(help="Name of the instance.")]
 
 
@@ -30,11 +30,11 @@ def parse_tags(pairs: Iterable[str]) -> dict[str, str]:
     return tags
 
 
-@command(app)
-async def instances(process: Process) -> Result:
+@command(app, "list")
+async def list_(process: Process) -> Result:
     """List instances with their fleets, tags and instance profiles.
 
-    Example:  sixfold deploy instances
+    Example:  sixfold deploy instances list
     """
     from sixfold_functions.iam.client import instance_profiles
 
@@ -81,7 +81,7 @@ async def register(
 
     Creates the credential that the instance's agent needs. A registered instance keeps its credential.
 
-    Example:  sixfold deploy register i-4 --fleet staging --tag Address=10.0.0.7
+    Example:  sixfold deploy instances register i-4 --fleet staging --tag Address=10.0.0.7
     """
     from sixfold_functions.deploy import signed_command
     from sixfold_functions.deploy.api import service
@@ -117,7 +117,7 @@ async def deregister(process: Process, instance: InstanceArgument) -> Result:
     An instance that Sixfold started is ended. Any other returns to its fleet if its agent connects again, and gets the
     last good revisions.
 
-    Example:  sixfold deploy deregister i-1
+    Example:  sixfold deploy instances deregister i-1
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.instances import remove
@@ -132,7 +132,7 @@ async def deregister(process: Process, instance: InstanceArgument) -> Result:
 async def associate(
     process: Process,
     profile: Annotated[
-        str, typer.Argument(help="Instance profile. Create one with `sixfold role create --for-instances`.")
+        str, typer.Argument(help="Instance profile. Create one with `sixfold iam roles create --for-instances`.")
     ],
     instances: Annotated[list[str], typer.Argument(help="Instances. The profile replaces their current one.")],
 ) -> Result:
@@ -140,7 +140,7 @@ async def associate(
 
     Scripts and services on these instances then get credentials for the role in the profile.
 
-    Example:  sixfold deploy associate-profile web i-1 i-2 i-3
+    Example:  sixfold deploy instances associate-profile web i-1 i-2 i-3
     """
     from sixfold_functions.iam.client import associate_profile
 
@@ -158,7 +158,7 @@ async def disassociate(
 
     The instances get no new credentials. Credentials that they already have expire within an hour.
 
-    Example:  sixfold deploy disassociate-profile i-1
+    Example:  sixfold deploy instances disassociate-profile i-1
     """
     from sixfold_functions.iam.client import disassociate_profile
 

@@ -35,9 +35,6 @@ from sixfold_functions.deploy.cli.shared import DeploymentArgument
 app = typer.Typer(
     no_args_is_help=True, help="Deployments to the instances of a group.", epilog="Example:  sixfold deploy list"
 )
-WaitOption = Annotated[
-    bool, typer.Option("--wait", help="Wait until the deployment ends. The exit code is 1 if it did not succeed.")
-]
 TimeoutOption = Annotated[float, typer.Option("--timeout", help="Maximum wait in seconds.", min=1)]
 _FROM = "Revision (give one place)"
 _WAIT_TYPES = {model.READY: "READY_WAIT", model.BAKING: "TERMINATION_WAIT"}
@@ -75,13 +72,13 @@ async def create(
             "--ignore-application-stop-failures", help="Continue if a script of the installed revision fails."
         ),
     ] = False,
-    wait: WaitOption = False,
+    no_wait: base.NoWaitOption = False,
     timeout_s: TimeoutOption = 3600.0,
     as_json: output.JsonOption = False,
 ) -> Result:
-    """Deploy a revision to the instances of a group.
+    """Deploy a revision to the instances of a group, and wait for the end. Exits with 1 unless it succeeds.
 
-    Example:  sixfold deploy create --group production --application web --directory examples/05-web-service --wait
+    Example:  sixfold deploy create --group production --application web --directory examples/05-web-service
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import deployments
@@ -120,7 +117,7 @@ async def create(
         options=json.dumps(options) if options else "",
     )
     state = await service.call_local(process, deployments.create, deployment=request)
-    if wait:
+    if not no_wait:
         state = await _wait_for_end(process, state, timeout_s, quiet=as_json)
     return _report(state)
 
@@ -214,7 +211,7 @@ async def list_(
     process: Process,
     group: Annotated[str, typer.Option(help="List only deployments of this group.")] = "",
     application: Annotated[str, typer.Option(help="List only deployments of this application.")] = "",
-    limit: Annotated[int, typer.Option(help="Number of deployments to list.", min=1)] = 100,
+    limit: Annotated[int, typer.Option("--limit", "-n", help="Number of deployments to list.", min=1)] = 100,
 ) -> Result:
     """List deployments, newest first.
 
@@ -329,11 +326,11 @@ async def pause(process: Process, deployment: DeploymentArgument) -> Result:
     return _report_requested("Pause", deployment)
 
 
-@command(app, "continue", events=shared.EVENTS)
-async def continue_(process: Process, deployment: DeploymentArgument) -> Result:
-    """Continue a deployment that is paused, waits to switch the traffic, or keeps its old instances.
+@command(app, events=shared.EVENTS)
+async def resume(process: Process, deployment: DeploymentArgument) -> Result:
+    """Resume a deployment that is paused, waits to switch the traffic, or keeps its old instances.
 
-    Example:  sixfold deploy continue d-4ZK7Q2MNA
+    Example:  sixfold deploy resume d-4ZK7Q2MNA
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import deployments
@@ -357,13 +354,13 @@ def _report_requested(action: str, deployment: str) -> Result:
 async def rollback(
     process: Process,
     deployment: DeploymentArgument,
-    wait: WaitOption = False,
+    no_wait: base.NoWaitOption = False,
     timeout_s: TimeoutOption = 3600.0,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Undo a deployment. A running one is stopped. After its end, the revision before it is deployed again.
 
-    Example:  sixfold deploy rollback d-4ZK7Q2MNA --wait
+    Example:  sixfold deploy rollback d-4ZK7Q2MNA
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import deployments
@@ -380,7 +377,7 @@ async def rollback(
         return Result(state, _format_outcome(state)) if changed_nothing else _report(state)
     else:
         state = await service.call_local(process, deployments.roll_back, deployment_id=deployment)
-    if wait:
+    if not no_wait:
         state = await _wait_for_end(process, state, timeout_s, quiet=as_json)
     return _report(state)
 
@@ -410,8 +407,8 @@ async def github_token(
     return Result({"name": name, "stored": not delete}, view)
 
 
-app.add_typer(instances.app)
-app.add_typer(groups.app, name="group")
-app.add_typer(traffic.fleet_app, name="fleet")
-app.add_typer(traffic.balancer_app, name="balancer")
-app.add_typer(alarms.app, name="alarm")
+app.add_typer(instances.app, name="instances")
+app.add_typer(groups.app, name="groups")
+app.add_typer(traffic.fleet_app, name="fleets")
+app.add_typer(traffic.balancer_app, name="balancers")
+app.add_typer(alarms.app, name="alarms")

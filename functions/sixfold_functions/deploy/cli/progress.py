@@ -79,13 +79,13 @@ def format_hint(deployment: DeploymentChanged) -> str:
     """Returns why a deployment has ended or waits, and what can be done."""
     name = deployment.deployment_id
     if deployment.paused:
-        return f"paused; resume it with `sixfold deploy continue {name}`"
+        return f"paused; resume it with `sixfold deploy resume {name}`"
     if deployment.status == model.READY:
-        return f"the new instances are ready; give them the traffic with `sixfold deploy continue {name}`"
+        return f"the new instances are ready; give them the traffic with `sixfold deploy resume {name}`"
     if deployment.status == model.BAKING:
         return (
             f"the new instances have the traffic; go back with `sixfold deploy rollback {name}`, or end the wait "
-            f"with `sixfold deploy continue {name}`"
+            f"with `sixfold deploy resume {name}`"
         )
     return deployment.reason
 
@@ -141,7 +141,7 @@ class ProgressPrinter:
             lines = [] if change.status in model.ENDED else [format_hint(change)]
         elif change.planned and change.instance in self._without_agent:
             instance = change.instance
-            advice = f"start it, or remove the instance with `sixfold deploy deregister {instance}`"
+            advice = f"start it, or remove the instance with `sixfold deploy instances deregister {instance}`"
             lines = [f"{instance}  its agent has never connected; {advice}"]
         elif change.step is None:
             instance = change.instance

@@ -1,4 +1,4 @@
-"""`sixfold deploy balancer …` and `sixfold deploy fleet …`."""
+"""`sixfold deploy balancers …` and `sixfold deploy fleets …`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from sixfold_functions.deploy.traffic.settings import Balancer
 balancer_app = typer.Typer(
     no_args_is_help=True,
     help="Load balancers: HAProxy in front of instances.",
-    epilog="Example:  sixfold deploy balancer list",
+    epilog="Example:  sixfold deploy balancers list",
 )
 fleet_app = typer.Typer(
     no_args_is_help=True,
     help="Fleets: instances that Sixfold starts and ends.",
-    epilog="Example:  sixfold deploy fleet list",
+    epilog="Example:  sixfold deploy fleets list",
 )
 
 BalancerName = Annotated[str, typer.Argument(help="Name of the load balancer.")]
@@ -46,12 +46,12 @@ async def create_balancer(
         str, typer.Option(help="Use your own HAProxy: its socket of level admin, as a path or HOST:PORT.")
     ] = "",
     backend: Annotated[str, typer.Option(help="Backend in your own HAProxy. Default: the balancer's name.")] = "",
-    drain_seconds: Annotated[float, typer.Option(help="Longest wait for the requests of an instance to end.")] = 60.0,
-    health_seconds: Annotated[float, typer.Option(help="Longest wait for an instance to become healthy.")] = 60.0,
+    drain_s: Annotated[float, typer.Option(help="Longest wait for the requests of an instance to end.")] = 60.0,
+    health_s: Annotated[float, typer.Option(help="Longest wait for an instance to become healthy.")] = 60.0,
 ) -> Result:
     """Create a load balancer. Without --socket, Sixfold runs an HAProxy for it.
 
-    Example:  sixfold deploy balancer create web --instance-port 8480 --health-path /health --fleet production
+    Example:  sixfold deploy balancers create web --instance-port 8480 --health-path /health --fleet production
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import balancers
@@ -67,8 +67,8 @@ async def create_balancer(
         host=host,
         port=port or 1,
         health_path=health_path,
-        drain_s=drain_seconds,
-        health_s=health_seconds,
+        drain_s=drain_s,
+        health_s=health_s,
     )
     balancer = await service.call_local(process, balancers.create, balancer=balancer, any_port=port == 0, fleet=fleet)
     location = f"listens at {balancer.url}" if balancer.url else f"uses the backend {balancer.backend} of your HAProxy"
@@ -88,7 +88,7 @@ async def _describe(process: Process, balancer: Balancer) -> dict[str, Any]:
 async def list_balancers(process: Process) -> Result:
     """List load balancers, and how many of their servers are UP.
 
-    Example:  sixfold deploy balancer list
+    Example:  sixfold deploy balancers list
     """
     balancers = (await catalog.read(process)).balancers
     rows = [await _describe(process, balancers[name]) for name in sorted(balancers)]
@@ -114,7 +114,7 @@ def _summarize_servers(description: dict[str, Any]) -> str:
 async def show_balancer(process: Process, name: BalancerName) -> Result:
     """Show the servers of a load balancer as HAProxy sees them now.
 
-    Example:  sixfold deploy balancer show web
+    Example:  sixfold deploy balancers show web
     """
     balancer = (await catalog.read(process)).require_balancer(name)
     description = await _describe(process, balancer)
@@ -139,7 +139,7 @@ async def show_balancer(process: Process, name: BalancerName) -> Result:
 async def reload_balancer(process: Process, name: BalancerName) -> Result:
     """Replace the process of Sixfold's HAProxy, for example after an upgrade. No request fails.
 
-    Example:  sixfold deploy balancer reload web
+    Example:  sixfold deploy balancers reload web
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import balancers
@@ -152,7 +152,7 @@ async def reload_balancer(process: Process, name: BalancerName) -> Result:
 async def delete_balancer(process: Process, name: BalancerName) -> Result:
     """Delete a load balancer. Sixfold's HAProxy stops; your own keeps its servers until it is reloaded.
 
-    Example:  sixfold deploy balancer delete web
+    Example:  sixfold deploy balancers delete web
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import balancers
@@ -176,7 +176,7 @@ async def create_fleet(
 ) -> Result:
     """Create a fleet and start its instances: on this machine, or by your commands.
 
-    Example:  sixfold deploy fleet create web --size 4
+    Example:  sixfold deploy fleets create web --size 4
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import fleets
@@ -206,7 +206,7 @@ async def scale_fleet(process: Process, name: FleetName, size: Size) -> Result:
 
     A new instance gets the last good revision of its deployment groups, and then traffic.
 
-    Example:  sixfold deploy fleet scale web --size 6
+    Example:  sixfold deploy fleets scale web --size 6
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import fleets
@@ -219,7 +219,7 @@ async def scale_fleet(process: Process, name: FleetName, size: Size) -> Result:
 async def list_fleets(process: Process) -> Result:
     """List fleets and their instances.
 
-    Example:  sixfold deploy fleet list
+    Example:  sixfold deploy fleets list
     """
     from sixfold_functions.deploy import fleet
 
@@ -241,7 +241,7 @@ async def list_fleets(process: Process) -> Result:
 async def delete_fleet(process: Process, name: FleetName) -> Result:
     """End all instances of a fleet, and delete it.
 
-    Example:  sixfold deploy fleet delete web
+    Example:  sixfold deploy fleets delete web
     """
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import fleets

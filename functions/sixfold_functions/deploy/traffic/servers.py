@@ -248,7 +248,7 @@ def _allow(name: str, server: Server, change: Change, observation: Observation, 
         description = f"HAProxy's status of the server is {live.status if live else 'missing'!r}, expected 'UP'"
         problem = rejection or f"{description}; the server needs a `check` that passes"
     elif not observation.addresses[name]:
-        advice = f"set it with `sixfold deploy register {name} --tag Address=IP`"
+        advice = f"set it with `sixfold deploy instances register {name} --tag Address=IP`"
         return _Next(blocked, model.FAILED, f"the instance has no tag Address with an IP address; {advice}")
     elif not (problem := observation.unhealthy[name]) and observation.live is not None:
         return _enter_second_stage(server, change, state="ready", address=observation.addresses[name])

@@ -67,7 +67,7 @@ async def run(process: Process) -> None:
     name = process.options.get("name", "")
     balancer = (await catalog.read(process)).balancers.get(name)
     if balancer is None or balancer.socket:
-        raise UsageError(f"Sixfold runs no load balancer {name!r}; list them with `sixfold deploy balancer list`")
+        raise UsageError(f"Sixfold runs no load balancer {name!r}; list them with `sixfold deploy balancers list`")
     reload = asyncio.Event()
     children = list[asyncio.subprocess.Process]()
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)

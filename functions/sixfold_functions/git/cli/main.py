@@ -28,8 +28,9 @@ from sixfold_functions.git.storage.repositories import GitRepositories
 app = typer.Typer(
     no_args_is_help=True, help="Git repositories over HTTP and SSH.", epilog="Example:  sixfold git create web"
 )
-app.add_typer(protections.app)
-app.add_typer(ssh_keys.app, name="ssh-key")
+app.add_typer(protections.app, name="protections")
+app.command()(protections.status)
+app.add_typer(ssh_keys.app, name="ssh-keys")
 _EVENTS = (GitCatalogChanged,)
 NameArgument = Annotated[str, typer.Argument(help="Name of the repository.")]
 
@@ -150,7 +151,7 @@ def log(
     ctx: typer.Context,
     name: str,
     revision: Annotated[str, typer.Argument(help="A branch, tag or commit.")] = "HEAD",
-    limit: Annotated[int, typer.Option("-n", "--limit", min=1, max=10_000)] = 20,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=10_000, help="Number of commits.")] = 20,
 ) -> Result:
     """List the newest commits of a branch, tag or commit.
 

@@ -1,4 +1,4 @@
-"""`sixfold git ssh-key …`: the SSH keys of IAM users. The commands call the running gateway as the operator."""
+"""`sixfold git ssh-keys …`: the SSH keys of IAM users. The commands call the running gateway as the operator."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sixfold_functions.shared.aws import gateway_client
 app = typer.Typer(
     no_args_is_help=True,
     help="Manage the keys with which users sign in over SSH.",
-    epilog="Example:  sixfold git ssh-key add alice alice.pub",
+    epilog="Example:  sixfold git ssh-keys add alice alice.pub",
 )
 UserArgument = Annotated[str, typer.Argument(help="Name of the IAM user.")]
 KEY_BYTES_MAX = 16_384
@@ -32,7 +32,7 @@ async def add(
 ) -> Result:
     """Add a public key to a user. The first key starts the SSH server.
 
-    Example:  sixfold git ssh-key add alice alice.pub
+    Example:  sixfold git ssh-keys add alice alice.pub
     """
     body = await asyncio.to_thread(_read_public_key, file)
     response = await _call_iam(ctx, "upload_ssh_public_key", UserName=user, SSHPublicKeyBody=body)
@@ -52,7 +52,7 @@ async def add(
 async def list_(ctx: typer.Context, user: UserArgument) -> Result:
     """List the SSH keys of a user.
 
-    Example:  sixfold git ssh-key list alice
+    Example:  sixfold git ssh-keys list alice
     """
     rows = []
     listing = await _call_iam(ctx, "list_ssh_public_keys", UserName=user)
@@ -71,7 +71,7 @@ async def remove(
 ) -> Result:
     """Remove an SSH key. It is rejected at once, also in connections that are open.
 
-    Example:  sixfold git ssh-key remove alice APKAOGQPS2MNN5AP24J6
+    Example:  sixfold git ssh-keys remove alice APKAOGQPS2MNN5AP24J6
     """
     await _call_iam(ctx, "delete_ssh_public_key", UserName=user, SSHPublicKeyId=key)
     return Result({"user": user, "key_id": key}, f"Removed key {key} of user {user}")

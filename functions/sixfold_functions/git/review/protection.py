@@ -62,7 +62,7 @@ async def get_rejection_reason(call: iam.ApiCall, repository: str, ref: str, cha
     if change == "update" and ref.startswith("refs/heads/"):
         return f"{ref} is protected; push to another branch, then open a pull request with `sixfold pr create`"
     verb = "change" if change in ("update", "force") else change
-    return f"{ref} is protected; to {verb} it, you need {BYPASS} in an IAM policy, or `sixfold git unprotect`"
+    return f"{ref} is protected; to {verb} it, you need {BYPASS} in an IAM policy, or `sixfold git protections delete`"
 
 
 async def may_force(call: iam.ApiCall, repository: str, ref: str) -> bool:

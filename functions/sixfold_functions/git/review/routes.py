@@ -205,7 +205,7 @@ async def _replace_protection(call: _ReviewCall, pattern: str, new_protection: P
         if new_protection is not None:
             by_pattern[pattern] = new_protection
         elif by_pattern.pop(pattern, None) is None:
-            listing = f"sixfold git protections {call.name}"
+            listing = f"sixfold git protections list {call.name}"
             raise Problem(404, f"there is no protection with the pattern {pattern[:300]!r}; see `{listing}`")
         if len(by_pattern) > protection.PROTECTIONS_MAX:
             raise Problem(422, f"a repository can have {protection.PROTECTIONS_MAX} protections; join some with `*`")

@@ -135,7 +135,7 @@ class SshServer:
         # A connection can stay open for days, so each command checks the key again.
         principal = await ssh_access.find_key_owner(self.process, key_id)
         if principal is None:
-            raise access.ForbiddenError("this SSH key is no longer accepted; add one with `sixfold git ssh-key add`")
+            raise access.ForbiddenError("this SSH key is no longer accepted; add one with `sixfold git ssh-keys add`")
         program, name, rest = _parse_command(channel.command or "")
         writes = program == "git-receive-pack" or rest[:1] == ["upload"]
         call = self._service.open_call(

@@ -60,7 +60,7 @@ class SshListener:
                 self._start_requested.clear()
                 try:
                     await self._start_for_keys(directory_cache.directory)
-                except errors.SixfoldError as error:  # tried again with the next key, or by `sixfold git ssh-key`
+                except errors.SixfoldError as error:  # tried again with the next key, or by `sixfold git ssh-keys`
                     log.error("the SSH server cannot start", action="git.ssh", error=str(error))
         finally:
             directory_cache.on_ssh_key.remove(self._start_requested.set)

@@ -465,7 +465,7 @@ MANAGED_OPERATIONS = {
 }
 
 
-# Simulation. As in AWS, key policies and grants are not included; `sixfold policy explain` includes them.
+# Simulation. As in AWS, key policies and grants are not included; `sixfold iam policies explain` includes them.
 
 SIMULATED_CALLS_MAX = 1000
 """Maximum number of actions multiplied by resources in a simulation."""

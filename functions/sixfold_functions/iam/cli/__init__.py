@@ -1,1 +1,1 @@
-"""The commands `sixfold role`, `sixfold user`, `sixfold issuer` and `sixfold identity`."""
+"""The commands `sixfold iam roles`, `sixfold iam users` and `sixfold iam issuers`."""

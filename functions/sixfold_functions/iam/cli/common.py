@@ -83,10 +83,10 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
 
     example = "alice" if kind == "User" else "reader"
     for command_name, function, summary, example_args in (
-        ("policies", list_policies, f"List the policies of a {noun}.", ""),
+        ("list-policies", list_policies, f"List the policies of a {noun}.", ""),
         ("put-policy", put, f"Add or replace a policy of a {noun}.", " payments policy.json"),
         ("show-policy", get, f"Print a policy of a {noun}.", " payments"),
         ("delete-policy", delete, f"Delete a policy of a {noun}.", " payments"),
     ):
-        help_text = f"{summary}\n\nExample:  sixfold {noun} {command_name} {example}{example_args}"
+        help_text = f"{summary}\n\nExample:  sixfold iam {noun}s {command_name} {example}{example_args}"
         command(app, command_name, help=help_text)(function)

@@ -1,4 +1,4 @@
-"""`sixfold issuer …` manages issuers of web identity tokens; `sixfold identity token` creates tokens."""
+"""`sixfold iam issuers …` manages issuers of web identity tokens, and creates tokens for tests."""
 
 from __future__ import annotations
 
@@ -20,22 +20,138 @@ from sixfold_functions.iam.directory import SINGLE_USE_TAG, format_issuer_arn
 from sixfold_functions.iam.topics import topics
 from sixfold_functions.shared.policy import trust_policy
 
-# `sixfold identity token`: tokens of a development issuer.
-
 app = typer.Typer(
     no_args_is_help=True,
-    help="Create web identity tokens for tests. See also `sixfold issuer`, `role` and `user`.",
-    epilog="Example:  sixfold identity token --sub alice@example.com --out token.jwt",
+    help="Issuers of web identity tokens (OpenID Connect providers).",
+    epilog="Example:  sixfold iam issuers create https://login.example.com --audience sixfold",
 )
+UrlArgument = Annotated[str, typer.Argument(help="URL of the issuer, identical to the `iss` of its tokens.")]
 
 
-@app.callback()
-def group() -> None:
-    """Create web identity tokens for tests."""
+async def _create_topics(process: Process) -> None:
+    """Creates the IAM topics, so that issuers can be registered before the system's first start."""
+    await process.require_bus().create_topics(topics)
 
 
 @command(app)
-def token(
+async def create(
+    ctx: typer.Context,
+    url: UrlArgument,
+    audience: Annotated[list[str], typer.Option(help="Accepted audience (`aud`) of its tokens. Can be repeated.")],
+    once: Annotated[
+        bool, typer.Option("--once", help="Accept each token only once. Its tokens must have a `jti`.")
+    ] = False,
+    jwks: Annotated[
+        Path | None,
+        typer.Option(
+            help="File with its public keys (JWKS). Also replaces the keys and audiences of an existing issuer."
+        ),
+    ] = None,
+) -> Result:
+    """Register an issuer, so that its tokens are accepted.
+
+    Its public keys are fetched from its own host, unless you specify them with --jwks.
+
+    Example:  sixfold iam issuers create https://login.example.com --audience sixfold
+    """
+    tags = {SINGLE_USE_TAG: "true"} if once else {}
+    if jwks is None:
+        pairs = [{"Key": name, "Value": value} for name, value in tags.items()]
+        response = await call_iam(ctx, "create_open_id_connect_provider", Url=url, ClientIDList=audience, Tags=pairs)
+    else:
+        text = common.read_document(jwks, "the JWKS")
+        async with base.process(ctx) as process:
+            await _create_topics(process)
+            await admin.register_issuer(process, url, audiences=audience, jwks=text, tags=tags)
+        response = {"OpenIDConnectProviderArn": format_issuer_arn(url)}
+    return Result(response, f"Tokens of {url} are now accepted.")
+
+
+@command(app, "create-local")
+async def create_local(
+    process: Process,
+    name: Annotated[str, typer.Argument(help="Name of the issuer: lower-case letters, digits and -.")] = "local",
+    audience: Annotated[str, typer.Option(help="Audience (`aud`) of its tokens.")] = "sixfold",
+) -> Result:
+    """Create a development issuer, for tokens from `sixfold iam issuers create-token`.
+
+    Its signing key is stored in the data directory.
+
+    Example:  sixfold iam issuers create-local
+    """
+    await _create_topics(process)
+    url = development_issuer.format_issuer_url(name)
+    jwks = development_issuer.create(process.data_dir, name)
+    await admin.register_issuer(process, url, audiences=[audience], jwks=jwks)
+    path = development_issuer.get_key_path(process.data_dir, name)
+    view = styled("Tokens of [bold]{}[/bold] are now accepted. Anyone with the file {} can create them.", url, path)
+    return Result({"name": name, "url": url, "audience": audience, "key": str(path)}, view)
+
+
+@command(app, "list")
+async def list_issuers(ctx: typer.Context) -> Result:
+    """List issuers and their audiences.
+
+    Example:  sixfold iam issuers list
+    """
+    rows = []
+    for provider in (await call_iam(ctx, "list_open_id_connect_providers"))["OpenIDConnectProviderList"]:
+        details = await call_iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=provider["Arn"])
+        rows.append({**details, **provider, "Url": trust_policy.to_issuer_url(provider["Arn"])})
+    return Result(rows, table(rows, {"issuer": "Url", "audiences": "ClientIDList"}))
+
+
+@command(app)
+async def show(ctx: typer.Context, url: UrlArgument) -> Result:
+    """Print the details of an issuer.
+
+    Example:  sixfold iam issuers show https://login.example.com
+    """
+    details = await call_iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=format_issuer_arn(url))
+    return common.build_document_result(details)
+
+
+@command(app)
+async def delete(ctx: typer.Context, url: UrlArgument) -> Result:
+    """Delete an issuer. Its tokens are no longer accepted.
+
+    Example:  sixfold iam issuers delete https://login.example.com
+    """
+    await call_iam(ctx, "delete_open_id_connect_provider", OpenIDConnectProviderArn=format_issuer_arn(url))
+    return Result({"Url": url}, f"Tokens of {url} are no longer accepted.")
+
+
+@command(app, "add-audience")
+async def add_audience(
+    ctx: typer.Context, url: UrlArgument, audience: Annotated[str, typer.Argument(help="The `aud`.")]
+) -> Result:
+    """Accept another audience in the tokens of an issuer.
+
+    Example:  sixfold iam issuers add-audience https://login.example.com batch
+    """
+    arn = format_issuer_arn(url)
+    await call_iam(ctx, "add_client_id_to_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience)
+    return Result({"Url": url, "ClientID": audience}, f"Tokens of {url} for {audience} are now accepted.")
+
+
+@command(app, "remove-audience")
+async def remove_audience(
+    ctx: typer.Context, url: UrlArgument, audience: Annotated[str, typer.Argument(help="The `aud`.")]
+) -> Result:
+    """No longer accept an audience in the tokens of an issuer.
+
+    Example:  sixfold iam issuers remove-audience https://login.example.com batch
+    """
+    arn = format_issuer_arn(url)
+    await call_iam(
+        ctx, "remove_client_id_from_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience
+    )
+    summary = {"Url": url, "ClientID": audience}
+    return Result(summary, f"Tokens of {url} for {audience} are no longer accepted.")
+
+
+@command(app, "create-token")
+def create_token(
     ctx: typer.Context,
     subject: Annotated[str, typer.Option("--sub", help="Subject of the token.")],
     issuer_name: Annotated[str, typer.Option("--issuer", help="Name of the development issuer.")] = "local",
@@ -43,14 +159,15 @@ def token(
     audience: Annotated[str, typer.Option(help="Audience (`aud`) of the token.")] = "sixfold",
     lifetime_s: Annotated[int, typer.Option(min=1, max=86_400, help="Lifetime in seconds.")] = 900,
     out: Annotated[
-        Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of printing it.")
+        Path | None,
+        typer.Option("--output", "-o", help="Write the token to this file (mode 0600) instead of printing it."),
     ] = None,
 ) -> Result:
     """Create a web identity token that is signed by a development issuer.
 
     Anyone who has the token can use it.
 
-    Example:  sixfold identity token --sub alice@example.com --claim team=risk --out token.jwt
+    Example:  sixfold iam issuers create-token --sub alice@example.com --claim team=risk --output token.jwt
     """
     jwt = development_issuer.create_token(
         base.get_settings(ctx).data_dir,
@@ -76,133 +193,3 @@ def _parse_claim(text: str) -> tuple[str, Any]:
         return name, json.loads(value)
     except (ValueError, RecursionError):
         return name, value
-
-
-issuer_app = typer.Typer(
-    no_args_is_help=True,
-    help="Issuers of web identity tokens (OpenID Connect providers).",
-    epilog="Example:  sixfold issuer create https://login.example.com --audience sixfold",
-)
-UrlArgument = Annotated[str, typer.Argument(help="URL of the issuer, identical to the `iss` of its tokens.")]
-
-
-async def _create_topics(process: Process) -> None:
-    """Creates the IAM topics, so that issuers can be registered before the system's first start."""
-    await process.require_bus().create_topics(topics)
-
-
-@command(issuer_app)
-async def create(
-    ctx: typer.Context,
-    url: UrlArgument,
-    audience: Annotated[list[str], typer.Option(help="Accepted audience (`aud`) of its tokens. Can be repeated.")],
-    once: Annotated[
-        bool, typer.Option("--once", help="Accept each token only once. Its tokens must have a `jti`.")
-    ] = False,
-    jwks: Annotated[
-        Path | None,
-        typer.Option(
-            help="File with its public keys (JWKS). Also replaces the keys and audiences of an existing issuer."
-        ),
-    ] = None,
-) -> Result:
-    """Register an issuer, so that its tokens are accepted.
-
-    Its public keys are fetched from its own host, unless you specify them with --jwks.
-
-    Example:  sixfold issuer create https://login.example.com --audience sixfold
-    """
-    tags = {SINGLE_USE_TAG: "true"} if once else {}
-    if jwks is None:
-        pairs = [{"Key": name, "Value": value} for name, value in tags.items()]
-        response = await call_iam(ctx, "create_open_id_connect_provider", Url=url, ClientIDList=audience, Tags=pairs)
-    else:
-        text = common.read_document(jwks, "the JWKS")
-        async with base.process(ctx) as process:
-            await _create_topics(process)
-            await admin.register_issuer(process, url, audiences=audience, jwks=text, tags=tags)
-        response = {"OpenIDConnectProviderArn": format_issuer_arn(url)}
-    return Result(response, f"Tokens of {url} are now accepted.")
-
-
-@command(issuer_app, "create-local")
-async def create_local(
-    process: Process,
-    name: Annotated[str, typer.Argument(help="Name of the issuer: lower-case letters, digits and -.")] = "local",
-    audience: Annotated[str, typer.Option(help="Audience (`aud`) of its tokens.")] = "sixfold",
-) -> Result:
-    """Create a development issuer, for tokens from `sixfold identity token`.
-
-    Its signing key is stored in the data directory.
-
-    Example:  sixfold issuer create-local
-    """
-    await _create_topics(process)
-    url = development_issuer.format_issuer_url(name)
-    jwks = development_issuer.create(process.data_dir, name)
-    await admin.register_issuer(process, url, audiences=[audience], jwks=jwks)
-    path = development_issuer.get_key_path(process.data_dir, name)
-    view = styled("Tokens of [bold]{}[/bold] are now accepted. Anyone with the file {} can create them.", url, path)
-    return Result({"name": name, "url": url, "audience": audience, "key": str(path)}, view)
-
-
-@command(issuer_app, "list")
-async def list_issuers(ctx: typer.Context) -> Result:
-    """List issuers and their audiences.
-
-    Example:  sixfold issuer list
-    """
-    rows = []
-    for provider in (await call_iam(ctx, "list_open_id_connect_providers"))["OpenIDConnectProviderList"]:
-        details = await call_iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=provider["Arn"])
-        rows.append({**details, **provider, "Url": trust_policy.to_issuer_url(provider["Arn"])})
-    return Result(rows, table(rows, {"issuer": "Url", "audiences": "ClientIDList"}))
-
-
-@command(issuer_app)
-async def show(ctx: typer.Context, url: UrlArgument) -> Result:
-    """Print the details of an issuer.
-
-    Example:  sixfold issuer show https://login.example.com
-    """
-    details = await call_iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=format_issuer_arn(url))
-    return common.build_document_result(details)
-
-
-@command(issuer_app)
-async def delete(ctx: typer.Context, url: UrlArgument) -> Result:
-    """Delete an issuer. Its tokens are no longer accepted.
-
-    Example:  sixfold issuer delete https://login.example.com
-    """
-    await call_iam(ctx, "delete_open_id_connect_provider", OpenIDConnectProviderArn=format_issuer_arn(url))
-    return Result({"Url": url}, f"Tokens of {url} are no longer accepted.")
-
-
-@command(issuer_app, "add-audience")
-async def add_audience(
-    ctx: typer.Context, url: UrlArgument, audience: Annotated[str, typer.Argument(help="The `aud`.")]
-) -> Result:
-    """Accept another audience in the tokens of an issuer.
-
-    Example:  sixfold issuer add-audience https://login.example.com batch
-    """
-    arn = format_issuer_arn(url)
-    await call_iam(ctx, "add_client_id_to_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience)
-    return Result({"Url": url, "ClientID": audience}, f"Tokens of {url} for {audience} are now accepted.")
-
-
-@command(issuer_app, "remove-audience")
-async def remove_audience(
-    ctx: typer.Context, url: UrlArgument, audience: Annotated[str, typer.Argument(help="The `aud`.")]
-) -> Result:
-    """No longer accept an audience in the tokens of an issuer.
-
-    Example:  sixfold issuer remove-audience https://login.example.com batch
-    """
-    arn = format_issuer_arn(url)
-    await call_iam(
-        ctx, "remove_client_id_from_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience
-    )
-    summary = {"Url": url, "ClientID": audience}
-    return Result(summary, f"Tokens of {url} for {audience} are no longer accepted.")

@@ -1,4 +1,4 @@
-"""`sixfold role …`: manages roles, their trust policies and their permissions."""
+"""`sixfold iam roles …`: manages roles, their trust policies and their permissions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from sixfold_functions.shared.policy import document, trust_policy
 app = typer.Typer(
     no_args_is_help=True,
     help="Manage roles, their trust policies and their permissions.",
-    epilog="Example:  sixfold role create auditor --trust trust.json --policy policy.json",
+    epilog="Example:  sixfold iam roles create auditor --trust trust.json --policy policy.json",
 )
 NameArgument = Annotated[str, typer.Argument(help="Name of the role.")]
 TrustOption = Annotated[
@@ -92,9 +92,9 @@ async def create(
 ) -> Result:
     """Create a role. Specify who may assume it: --trust, --for-instances, --for-pipeline or --for-application.
 
-    Assign a role for instances with `sixfold deploy associate-profile`.
+    Assign a role for instances with `sixfold deploy instances associate-profile`.
 
-    Example:  sixfold role create reader --trust trust.json --policy policy.json
+    Example:  sixfold iam roles create reader --trust trust.json --policy policy.json
     """
     if (trust is not None) + for_instances + (for_pipeline is not None) + (for_application is not None) != 1:
         raise typer.BadParameter(
@@ -132,7 +132,7 @@ async def create(
 async def list_roles(ctx: typer.Context) -> Result:
     """List roles and the principals that they trust.
 
-    Example:  sixfold role list
+    Example:  sixfold iam roles list
     """
     rows = (await call_iam(ctx, "list_roles"))["Roles"]
     for row in rows:
@@ -153,7 +153,7 @@ def _list_trusted_principals(policy: dict[str, Any]) -> set[str]:
 async def show(ctx: typer.Context, name: NameArgument) -> Result:
     """Print a role, its trust policy and the names of its permission policies.
 
-    Example:  sixfold role show reader
+    Example:  sixfold iam roles show reader
     """
     role = (await call_iam(ctx, "get_role", RoleName=name))["Role"]
     role["Policies"] = (await call_iam(ctx, "list_role_policies", RoleName=name))["PolicyNames"]
@@ -164,7 +164,7 @@ async def show(ctx: typer.Context, name: NameArgument) -> Result:
 async def trust(ctx: typer.Context, name: NameArgument, trust: TrustOption) -> Result:
     """Replace a role's trust policy.
 
-    Example:  sixfold role trust reader --trust trust.json
+    Example:  sixfold iam roles trust reader --trust trust.json
     """
     text = common.read_document(trust, "the trust policy")
     await call_iam(ctx, "update_assume_role_policy", RoleName=name, PolicyDocument=text)
@@ -181,7 +181,7 @@ async def delete(
 ) -> Result:
     """Delete a role. If it has policies or is in an instance profile, this needs --force.
 
-    Example:  sixfold role delete reader --force
+    Example:  sixfold iam roles delete reader --force
     """
     if force:
         for policy in (await call_iam(ctx, "list_role_policies", RoleName=name))["PolicyNames"]:
@@ -203,7 +203,7 @@ async def delete(
 async def revoke_sessions(ctx: typer.Context, name: NameArgument) -> Result:
     """Revoke the current sessions of a role. Sessions that start later are not affected.
 
-    Example:  sixfold role revoke-sessions reader
+    Example:  sixfold iam roles revoke-sessions reader
     """
     before = times.format_time(clocks.now_ms(clocks.SystemClock()) + 1000, "seconds")
     statement = {

@@ -1,4 +1,4 @@
-"""`sixfold user …`: manages users and their access keys."""
+"""`sixfold iam users …`: manages users and their access keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sixfold_functions.iam.cli.common import call_iam
 app = typer.Typer(
     no_args_is_help=True,
     help="Manage users, their access keys and their policies.",
-    epilog="Example:  sixfold user create alice",
+    epilog="Example:  sixfold iam users create alice",
 )
 NameArgument = Annotated[str, typer.Argument(help="Name of the user.")]
 KeyArgument = Annotated[str, typer.Argument(help="Id of the access key (AKIA…).")]
@@ -28,7 +28,7 @@ KeyArgument = Annotated[str, typer.Argument(help="Id of the access key (AKIA…)
 async def create(ctx: typer.Context, name: NameArgument) -> Result:
     """Create a user. A new user has no permissions.
 
-    Example:  sixfold user create alice
+    Example:  sixfold iam users create alice
     """
     user = (await call_iam(ctx, "create_user", UserName=name))["User"]
     return Result(user, styled("User [bold]{}[/bold] is created.", user["Arn"]))
@@ -38,7 +38,7 @@ async def create(ctx: typer.Context, name: NameArgument) -> Result:
 async def list_users(ctx: typer.Context) -> Result:
     """List users.
 
-    Example:  sixfold user list
+    Example:  sixfold iam users list
     """
     rows = (await call_iam(ctx, "list_users"))["Users"]
     return Result(rows, table(rows, {"user": "UserName", "arn": "Arn", "created": "CreateDate"}))
@@ -48,7 +48,7 @@ async def list_users(ctx: typer.Context) -> Result:
 async def show(ctx: typer.Context, name: NameArgument) -> Result:
     """Print a user, its access keys and the names of its policies.
 
-    Example:  sixfold user show alice
+    Example:  sixfold iam users show alice
     """
     user = (await call_iam(ctx, "get_user", UserName=name))["User"]
     user["AccessKeys"] = (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]
@@ -64,7 +64,7 @@ async def delete(
 ) -> Result:
     """Delete a user. If it has access keys, policies or groups, this needs --force.
 
-    Example:  sixfold user delete alice --force
+    Example:  sixfold iam users delete alice --force
     """
     if force:
         for key in (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]:
@@ -84,12 +84,13 @@ async def create_key(
     ctx: typer.Context,
     name: NameArgument,
     out: Annotated[
-        Path | None, typer.Option(help="Write the key to this file (mode 0600) for AWS_SHARED_CREDENTIALS_FILE.")
+        Path | None,
+        typer.Option("--output", "-o", help="Write the key to this file (mode 0600) for AWS_SHARED_CREDENTIALS_FILE."),
     ] = None,
 ) -> Result:
     """Create an access key. The secret key is shown only once.
 
-    Example:  sixfold user create-key alice --out alice.credentials
+    Example:  sixfold iam users create-key alice --output alice.credentials
     """
     access_key = (await call_iam(ctx, "create_access_key", UserName=name))["AccessKey"]
     key_id = access_key["AccessKeyId"]
@@ -110,11 +111,11 @@ async def create_key(
     return Result(summary, f"Access key {key_id} is stored in {out}.")
 
 
-@command(app)
-async def keys(ctx: typer.Context, name: NameArgument) -> Result:
+@command(app, "list-keys")
+async def list_keys(ctx: typer.Context, name: NameArgument) -> Result:
     """List the access keys of a user with their last use.
 
-    Example:  sixfold user keys alice
+    Example:  sixfold iam users list-keys alice
     """
     rows = (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]
     for row in rows:
@@ -136,7 +137,7 @@ async def keys(ctx: typer.Context, name: NameArgument) -> Result:
 async def disable_key(ctx: typer.Context, name: NameArgument, key: KeyArgument) -> Result:
     """Disable an access key. Calls that are signed with it are rejected.
 
-    Example:  sixfold user disable-key alice AKIAOGQPS2MNN5AP24J6
+    Example:  sixfold iam users disable-key alice AKIAOGQPS2MNN5AP24J6
     """
     await call_iam(ctx, "update_access_key", UserName=name, AccessKeyId=key, Status="Inactive")
     return Result({"AccessKeyId": key}, f"Access key {key} is disabled.")
@@ -146,7 +147,7 @@ async def disable_key(ctx: typer.Context, name: NameArgument, key: KeyArgument) 
 async def enable_key(ctx: typer.Context, name: NameArgument, key: KeyArgument) -> Result:
     """Enable an access key again.
 
-    Example:  sixfold user enable-key alice AKIAOGQPS2MNN5AP24J6
+    Example:  sixfold iam users enable-key alice AKIAOGQPS2MNN5AP24J6
     """
     await call_iam(ctx, "update_access_key", UserName=name, AccessKeyId=key, Status="Active")
     return Result({"AccessKeyId": key}, f"Access key {key} is enabled.")
@@ -156,7 +157,7 @@ async def enable_key(ctx: typer.Context, name: NameArgument, key: KeyArgument) -
 async def delete_key(ctx: typer.Context, name: NameArgument, key: KeyArgument) -> Result:
     """Delete an access key.
 
-    Example:  sixfold user delete-key alice AKIAOGQPS2MNN5AP24J6
+    Example:  sixfold iam users delete-key alice AKIAOGQPS2MNN5AP24J6
     """
     await call_iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key)
     return Result({"AccessKeyId": key}, f"Access key {key} is deleted.")

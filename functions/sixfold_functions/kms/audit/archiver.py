@@ -210,7 +210,7 @@ async def expire(process: Process, archive: Archive, signer: Signer, last: int, 
     """
     if last > archive.newest.number:
         raise ArchiveError(
-            f"expected a segment up to {archive.newest.number}, found {last}; see `sixfold audit segments`"
+            f"expected a segment up to {archive.newest.number}, found {last}; see `sixfold audit list-segments`"
         )
     if last > archive.expired.number:
         header = archive.newest if last == archive.newest.number else archive.read_header(last)

@@ -47,7 +47,7 @@ from sixfold_functions.shared.root_key import root_key
 
 KeyOption = Annotated[
     Path | None,
-    typer.Option("--key", help="File with verifier keys (`sixfold audit key`). Default: this system's key."),
+    typer.Option("--key", help="File with verifier keys (`sixfold audit show-key`). Default: this system's key."),
 ]
 EntriesOption = Annotated[
     Path | None,
@@ -55,7 +55,9 @@ EntriesOption = Annotated[
 ]
 CheckpointsOption = Annotated[
     Path | None,
-    typer.Option("--checkpoints", help="With --file: file with the checkpoints (`sixfold audit checkpoints --all`)."),
+    typer.Option(
+        "--checkpoints", help="With --file: file with the checkpoints (`sixfold audit list-checkpoints --all`)."
+    ),
 ]
 SavedOption = Annotated[
     Path | None, typer.Option("--from-checkpoint", help="File with checkpoints that you saved earlier.")
@@ -67,7 +69,7 @@ ArchiveOption = Annotated[
 ]
 
 WAIT_S = 90.0
-"""Timeout of `--wait`. A checkpoint is signed a minute after the first call that it includes; the rest is a reserve for
+"""Timeout of `--current`. A checkpoint is signed a minute after the first call that it includes; the rest is a reserve for
 a busy machine."""
 POLL_INTERVAL_S = 5.0
 
@@ -78,7 +80,7 @@ async def key(ctx: typer.Context) -> Result:
 
     Store it outside of the system. The format is C2SP's.
 
-    Example:  sixfold audit key > audit.key
+    Example:  sixfold audit show-key > audit.key
     """
     verifier = derive_signer(root_key.open_root(base.get_settings(ctx).data_dir)).verifier
     data = {"name": verifier.name, "key_hash": verifier.key_hash.hex(), "key": str(verifier)}
@@ -91,19 +93,19 @@ async def checkpoints(
     show_all: Annotated[
         bool, typer.Option("--all", help="Print all checkpoints, not only the newest of each chain.")
     ] = False,
-    wait: Annotated[
-        bool, typer.Option("--wait", help="Wait until a checkpoint includes all current calls: about 70 seconds.")
+    is_current: Annotated[
+        bool, typer.Option("--current", help="Wait until a checkpoint includes all current calls: about 70 seconds.")
     ] = False,
     archive: ArchiveOption = None,
     as_json: output.JsonOption = False,
 ) -> Result:
-    """Print signed checkpoints.
+    """List signed checkpoints.
 
     Store them outside of the system. Later, check the audit trail against them with `verify --from-checkpoint FILE`.
 
-    Example:  sixfold audit checkpoints --wait > saved.txt
+    Example:  sixfold audit list-checkpoints --current > saved.txt
     """
-    if wait:
+    if is_current:
         await _wait_for_checkpoints(ctx)
     trail = await read_trail(ctx, None, archive)
     trail.read_back(lambda _: not show_all)
@@ -210,7 +212,7 @@ app = typer.Typer(
 @app.command()
 def tail(
     ctx: typer.Context,
-    limit: Annotated[int, typer.Option("-n", "--limit", min=0, help="Number of latest records to show.")] = 20,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="Number of latest records to show.")] = 20,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for new records and show them.")] = False,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print each entry as a line of JSON, for `verify --file`.")
@@ -297,11 +299,11 @@ def _track_segments(numbers: range) -> Iterable[int]:
     return progress.track(numbers, "checking the archive", console=output.errors, transient=True, disable=disabled)
 
 
-@command(app, "segments")
+@command(app, "list-segments")
 async def list_segments(process: Process) -> Result:
     """List the segments of the archive, which has the older part of the audit trail.
 
-    Example:  sixfold audit segments
+    Example:  sixfold audit list-segments
     """
     await process.require_bus().create_topics(topics)
     archive = await trails.open_archive(process, None)
@@ -407,8 +409,8 @@ def _print_entry(entry: AuditRecordAppended, *, as_json: bool) -> None:
     )
 
 
-app.command()(key)
-app.command()(checkpoints)
+app.command("show-key")(key)
+app.command("list-checkpoints")(checkpoints)
 app.command()(prove)
 
 
@@ -448,7 +450,7 @@ def read_entries(path: Path) -> list[AuditRecordAppended]:
 
 
 def read_checkpoints(path: Path) -> list[AuditCheckpointed]:
-    """Reads a file with the output of `sixfold audit checkpoints`. Raises UsageError.
+    """Reads a file with the output of `sixfold audit list-checkpoints`. Raises UsageError.
 
     Does not verify the signatures.
     """
@@ -478,7 +480,7 @@ def load_verifiers(ctx: typer.Context, path: Path | None) -> tuple[Verifier, ...
     except NoteError as error:
         raise errors.UsageError(f"{path}: {error}") from error
     if not verifiers:
-        raise errors.UsageError(f"{path} contains no verifier key; create it with `sixfold audit key`")
+        raise errors.UsageError(f"{path} contains no verifier key; create it with `sixfold audit show-key`")
     return verifiers
 
 
@@ -491,7 +493,7 @@ def load_saved_checkpoints(path: Path | None, verifiers: tuple[Verifier, ...]) -
     except NoteError as error:
         raise errors.UsageError(f"{path}: {error}") from error
     if not verified:
-        raise errors.UsageError(f"{path} contains no checkpoint; create it with `sixfold audit checkpoints`")
+        raise errors.UsageError(f"{path} contains no checkpoint; create it with `sixfold audit list-checkpoints`")
     return verified
 
 

@@ -132,7 +132,9 @@ def find_newest_event_id(
         if 0 < size <= len(chains.get(name, ()))
     ]
     if not last:
-        raise ProofError("there is no checkpoint yet; wait for the next with `sixfold audit checkpoints --wait`")
+        raise ProofError(
+            "there is no checkpoint yet; wait for the next with `sixfold audit list-checkpoints --current`"
+        )
     return str(max(last, key=lambda record: str(record["eventTime"]))["eventID"])
 
 

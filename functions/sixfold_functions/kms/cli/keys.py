@@ -43,7 +43,9 @@ ContextOption = Annotated[
 RegionOption = Annotated[
     str, typer.Option(help="Region of the key. Set it to the region of your AWS clients, for example us-east-1.")
 ]
-OutOption = Annotated[Path | None, typer.Option("--out", help="Write the plaintext key to this file (mode 0600).")]
+OutOption = Annotated[
+    Path | None, typer.Option("--output", "-o", help="Write the plaintext key to this file (mode 0600).")
+]
 ShowOption = Annotated[bool, typer.Option("--show", help="Print the plaintext key in base64.")]
 
 
@@ -104,11 +106,11 @@ async def create_key(
     return Result({"arn": arn, "alias": alias}, styled("Created key [bold]{}[/bold]{}.", arn, alias_suffix))
 
 
-@command(app, events=_KEY_EVENTS)
-async def keys(process: Process) -> Result:
+@command(app, "list-keys", events=_KEY_EVENTS)
+async def list_keys(process: Process) -> Result:
     """List keys and their aliases.
 
-    Example:  sixfold kms keys
+    Example:  sixfold kms list-keys
     """
     store = await _load_key_store(process)
     rows: list[dict[str, Any]] = [
@@ -143,7 +145,7 @@ async def data_key(
 ) -> Result:
     """Create a data key and print its ciphertext blob.
 
-    The plaintext key is only available with --out or --show.
+    The plaintext key is only available with --output or --show.
 
     Example:  sixfold kms data-key --key alias/payments --context topic=payments --show
     """
@@ -174,7 +176,7 @@ async def decrypt(
 ) -> Result:
     """Decrypt a ciphertext blob.
 
-    The plaintext is only available with --out or --show. Without them, the command checks that decryption is possible.
+    The plaintext is only available with --output or --show. Without them, the command checks that decryption is possible.
 
     Example:  sixfold kms decrypt blob.bin --context topic=payments --show
     """

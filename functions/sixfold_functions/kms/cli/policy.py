@@ -1,4 +1,4 @@
-"""`sixfold policy`: shows which policy statement allows or denies a call, and which can deny nothing."""
+"""`sixfold iam policies`: shows which policy statement allows or denies a call, and which can deny nothing."""
 
 from __future__ import annotations
 
@@ -232,7 +232,7 @@ def _format_reason(
 app = typer.Typer(
     no_args_is_help=True,
     help="Explain and check policies.",
-    epilog="Example:  sixfold policy explain role/reader kms:Decrypt alias/payments",
+    epilog="Example:  sixfold iam policies explain role/reader kms:Decrypt alias/payments",
 )
 
 
@@ -263,7 +263,7 @@ async def explain(
     Shows the decision, the statement that decided, and why the other statements do not apply. If the decision depends
     on a condition key that you did not give, it is `undecided`, and the exit code is 1.
 
-    Example:  sixfold policy explain role/reader kms:Decrypt alias/payments --tag team=risk --context topic=payments
+    Example:  sixfold iam policies explain role/reader kms:Decrypt alias/payments --tag team=risk --context topic=payments
     """
     _check_call(action, resource)
     session_policies = () if session_policy is None else (_read_policy(session_policy),)
@@ -301,7 +301,7 @@ async def check(process: Process) -> Result:
     Reads the permission policies of all users, groups and roles, your managed policies, and the key policies. The exit
     code is 1 if it finds any.
 
-    Example:  sixfold policy check
+    Example:  sixfold iam policies check
     """
     await process.require_bus().create_topics(topics)
     policies = list(identity.iter_policies(await identity.read_directory(process)))

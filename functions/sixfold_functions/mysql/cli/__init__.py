@@ -53,10 +53,11 @@ from sixfold_functions.volume import client as volumes
 app = typer.Typer(
     no_args_is_help=True,
     help="MySQL databases: MariaDB, with commits that four of six copies have.",
-    epilog="Example:  sixfold mysql up shop",
+    epilog="Example:  sixfold mysql create shop",
 )
 app.command("protect")(protect.protect_server)
-for _command in (backups.backups, backups.snapshot, backups.retain, backups.restore, backups.clone, verify.verify):
+app.command("list-backups")(backups.backups)
+for _command in (backups.snapshot, backups.retain, backups.restore, backups.clone, verify.verify):
     app.command()(_command)
 command(app)(queries.queries)
 app.add_typer(rows.app, name="rows")
@@ -71,7 +72,7 @@ _COLORS = {election.PRIMARY: "green", election.REPLICA: "green", election.STOPPE
 
 
 @command(app)
-def up(
+def create(
     ctx: typer.Context,
     name: Annotated[str, typer.Argument(help="Name of the database, and of its first schema.")] = "main",
     replicas: creation.Replicas = None,
@@ -105,7 +106,7 @@ def up(
 
     Starts the system if none runs. From then on, `sixfold up` starts the database too.
 
-    Example:  sixfold mysql up shop --replicas 2
+    Example:  sixfold mysql create shop --replicas 2
     """
     topics.check_name(name)
     creation.prepare(ctx)
@@ -256,7 +257,7 @@ async def list_all(process: Process) -> Result:
             *roles,
             _render_quorum(database_status),
         )
-    return Result(statuses, table if statuses else "no databases; make one: sixfold mysql up")
+    return Result(statuses, table if statuses else "no databases; make one: sixfold mysql create")
 
 
 @command(app)

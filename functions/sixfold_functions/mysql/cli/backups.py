@@ -156,7 +156,7 @@ def _render_status(status: BackupStatus) -> Table:
 async def backups(process: Process, name: Name = "") -> Result:
     """Show the times to which a database can be restored, its snapshots, and the last check. Also of a deleted one.
 
-    Example:  sixfold mysql backups shop
+    Example:  sixfold mysql list-backups shop
     """
     database = await _load_definition(process, name)
     status = await _load_backup_status(process, database)
@@ -338,7 +338,9 @@ def _create_from_backup(
     for _ in range(ATTEMPTS_MAX):
         if (result := base.run(create())) is not None:
             return result
-    raise DatabaseError(f"found {ATTEMPTS_MAX} new gaps in the log; see which times remain with: sixfold mysql backups")
+    raise DatabaseError(
+        f"found {ATTEMPTS_MAX} new gaps in the log; see which times remain with: sixfold mysql list-backups"
+    )
 
 
 _INHERITED = (

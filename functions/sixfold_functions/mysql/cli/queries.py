@@ -41,7 +41,7 @@ class Digest(msgspec.Struct, frozen=True, kw_only=True):
 async def queries(
     process: Process,
     name: Name = "",
-    limit: Annotated[int, typer.Option("--limit", min=1, max=1000, help="Number of statements.")] = 10,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=1000, help="Number of statements.")] = 10,
     reset: Annotated[bool, typer.Option("--reset", help="Afterwards, start counting from zero.")] = False,
 ) -> Result:
     """Show the statements that have taken the most time on the primary since it started, without their values.

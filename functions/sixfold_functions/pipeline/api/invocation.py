@@ -37,7 +37,7 @@ async def invoke(process: Process, work: Work, job: str) -> None:
     function_name = work.action.configuration.get("FunctionName", "")
     if (match := _NAME.fullmatch(function_name)) is None:
         raise InvocationError(
-            f"FunctionName is {function_name[:200]!r}; expected a name from `sixfold functions --all`"
+            f"FunctionName is {function_name[:200]!r}; expected a name from `sixfold functions list --all`"
         )
     name = match[1]
     arn = f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{name}"

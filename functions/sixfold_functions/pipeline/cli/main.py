@@ -39,7 +39,7 @@ app = typer.Typer(
     help="Pipelines that build and deploy pushed commits.",
     epilog="Example:  sixfold pipeline show web --follow",
 )
-app.add_typer(connections.app)
+app.add_typer(connections.app, name="connections")
 Name = Annotated[str, typer.Argument(help="Name of a pipeline. That of a pipeline.yaml is its repository's.")]
 ExecutionArgument = Annotated[
     str, typer.Argument(help="A pipeline for its newest execution that fits, PIPELINE/NUMBER, or an execution's id.")
@@ -223,7 +223,7 @@ def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path
 async def list_(
     process: Process,
     pipeline: Annotated[str | None, typer.Argument(help="List only the executions of this pipeline.")] = None,
-    limit: Annotated[int, typer.Option("-n", "--limit", min=1, max=100_000)] = 50,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=100_000, help="Number of executions.")] = 50,
     as_json: output.JsonOption = False,
 ) -> Result:
     """List executions, newest first.
@@ -345,12 +345,14 @@ async def run(
     pipeline: Name,
     ref: Annotated[str, typer.Option(help="A branch, a tag or a commit. Default: the default branch.")] = "",
     variable: Annotated[list[str] | None, typer.Option(help="NAME=VALUE of a variable. Can be repeated.")] = None,
-    follow: Follow = False,
+    no_wait: base.NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
-    """Start an execution. A pipeline.yaml without a role then has your permissions.
+    """Start an execution, and wait for its end. Exits with 1 unless it succeeds.
 
-    Example:  sixfold pipeline run web --ref v1.2 --variable LEVEL=debug --follow
+    A pipeline.yaml without a role then has your permissions.
+
+    Example:  sixfold pipeline run web --ref v1.2 --variable LEVEL=debug
     """
     if invalid_assignments := [assignment for assignment in variable or () if "=" not in assignment]:
         raise errors.UsageError(f"--variable is {invalid_assignments[0]!r}; expected NAME=VALUE")
@@ -358,7 +360,7 @@ async def run(
     variables = [{"name": name, "value": value} for name, value in values.items()]
     response = await call_api(process, "StartPipelineExecution", name=pipeline, ref=ref, variables=variables or None)
     started = _require_execution(await client.read_history(process), response["pipelineExecutionId"])
-    return await _report_execution(process, started, follow=follow, as_json=as_json)
+    return await _report_execution(process, started, follow=not no_wait, as_json=as_json)
 
 
 def _identify(execution: Execution) -> dict[str, str]:
@@ -373,7 +375,7 @@ async def approve(
     reject: Annotated[bool, typer.Option("--reject", help="Fail the execution instead.")] = False,
     message: Annotated[str, typer.Option("--message", "-m", help="Your reason.")] = "",
     action: Annotated[str | None, typer.Option(help="The approval, if the execution waits for several.")] = None,
-    follow: Follow = False,
+    no_wait: base.NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Approve or reject the approval that an execution waits for.
@@ -410,7 +412,7 @@ async def approve(
         token=approval.id,
         result={"status": status, "summary": message or f"{status.lower()} by the operator"},
     )
-    return await _report_execution(process, target, follow=follow, as_json=as_json)
+    return await _report_execution(process, target, follow=not no_wait, as_json=as_json)
 
 
 @command(app)
@@ -418,7 +420,7 @@ async def retry(
     process: Process,
     execution: ExecutionArgument,
     all_actions: Annotated[bool, typer.Option("--all", help="Also run the stage's successful actions again.")] = False,
-    follow: Follow = False,
+    no_wait: base.NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Run the failed actions of a failed or stopped execution again, and continue from there.
@@ -434,7 +436,7 @@ async def retry(
         raise errors.UsageError(f"{view.format_name(target)} did not start: {target.reason}; fix that and push again")
     mode = "ALL_ACTIONS" if all_actions else "FAILED_ACTIONS"
     await call_api(process, "RetryStageExecution", **_identify(target), stageName=target.stage.name, retryMode=mode)
-    return await _report_execution(process, target, follow=follow, as_json=as_json)
+    return await _report_execution(process, target, follow=not no_wait, as_json=as_json)
 
 
 @command(app)
@@ -442,7 +444,7 @@ async def rollback(
     process: Process,
     execution: Annotated[str, typer.Argument(help="A pipeline, or the execution to go back to as PIPELINE/NUMBER.")],
     stage: StageName,
-    follow: Follow = False,
+    no_wait: base.NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Run a stage again with the artifacts of an earlier execution.
@@ -459,12 +461,15 @@ async def rollback(
         process, "RollbackStage", pipelineName=target.pipeline, stageName=stage, targetPipelineExecutionId=target.id
     )
     started = _require_execution(await client.read_history(process), response["pipelineExecutionId"])
-    return await _report_execution(process, started, follow=follow, as_json=as_json)
+    return await _report_execution(process, started, follow=not no_wait, as_json=as_json)
 
 
 @command(app)
 async def override(
-    process: Process, execution: ExecutionArgument, follow: Follow = False, as_json: output.JsonOption = False
+    process: Process,
+    execution: ExecutionArgument,
+    no_wait: base.NoWaitOption = False,
+    as_json: output.JsonOption = False,
 ) -> Result:
     """Let an execution pass a condition that has failed or is still being checked.
 
@@ -483,14 +488,14 @@ async def override(
     await call_api(
         process, "OverrideStageCondition", **_identify(target), stageName=target.stage.name, conditionType=condition
     )
-    return await _report_execution(process, target, follow=follow, as_json=as_json)
+    return await _report_execution(process, target, follow=not no_wait, as_json=as_json)
 
 
 @command(app)
 async def stop(
     process: Process,
     execution: ExecutionArgument,
-    wait: Annotated[bool, typer.Option("--wait", help="Let the running actions finish first.")] = False,
+    drain: Annotated[bool, typer.Option("--drain", help="Let the running actions finish first.")] = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Stop an execution. A running build is killed. A running deployment is stopped and rolled back.
@@ -501,7 +506,7 @@ async def stop(
     target = _require_execution(
         history, execution, lambda candidate: candidate.phase in model.ACTIVE, "that has not ended"
     )
-    await call_api(process, "StopPipelineExecution", **_identify(target), abandon=not wait)
+    await call_api(process, "StopPipelineExecution", **_identify(target), abandon=not drain)
     return await _report_execution(process, target, follow=False, as_json=as_json)
 
 

@@ -1,4 +1,4 @@
-"""The commands `sixfold pipeline connect`, `connections` and `disconnect`.
+"""The commands `sixfold pipeline connections …`.
 
 Add the Typer `app` to its parent without a name, so that these are direct subcommands of `sixfold pipeline`.
 """
@@ -22,7 +22,7 @@ from sixfold.tls import settings as tls_settings
 if TYPE_CHECKING:
     from sixfold_functions.pipeline.catalog import Connection
 
-app = typer.Typer()
+app = typer.Typer(no_args_is_help=True, help="Repositories at GitHub or Bitbucket whose pushes start pipelines.")
 _TOKEN_BYTES_MAX = 8192
 _EVENTS = {"github": "Pushes, Pull requests", "bitbucket": "Push; Pull request Created, Updated, Merged, Declined"}
 
@@ -49,7 +49,7 @@ def _read_token(file: Path) -> str:
 
 
 @command(app)
-def connect(
+def create(
     ctx: typer.Context,
     provider: Annotated[Provider, typer.Argument(help="Where the repository is.")],
     remote: Annotated[str, typer.Argument(metavar="OWNER/NAME", help="Its full name there.")],
@@ -66,7 +66,7 @@ def connect(
 ) -> Result:
     """Run pipelines for a repository at GitHub or Bitbucket. Repeat it to change the token or the options.
 
-    Example:  sixfold pipeline connect github team/web --token-file token.txt
+    Example:  sixfold pipeline connections create github team/web --token-file token.txt
     """
     from sixfold_functions.pipeline.api import connections, service
     from sixfold_functions.shared.aws import frame
@@ -106,11 +106,11 @@ def connect(
     return Result(description, view)
 
 
-@command(app, "connections")
+@command(app, "list")
 async def list_connections(process: Process) -> Result:
     """List the connected repositories.
 
-    Example:  sixfold pipeline connections
+    Example:  sixfold pipeline connections list
     """
     from sixfold_functions.pipeline.connections import connection
 
@@ -128,12 +128,12 @@ async def list_connections(process: Process) -> Result:
 
 
 @command(app)
-async def disconnect(
+async def delete(
     process: Process, repository: Annotated[str, typer.Argument(help="Name of the local mirror.")]
 ) -> Result:
     """Delete a connection with its token and secret. The mirror stays as an ordinary repository.
 
-    Example:  sixfold pipeline disconnect web
+    Example:  sixfold pipeline connections delete web
     """
     from sixfold_functions.pipeline.api import connections, service
     from sixfold_functions.shared.aws import frame

@@ -47,7 +47,7 @@ SECRETS = StateFile(
     f"{credentials.DIRECTORY}/connections/*.json",
     Secrets,
     on_damage="refuse",
-    fix="delete it, and run `sixfold pipeline connect` again",
+    fix="delete it, and run `sixfold pipeline connections create` again",
 )
 
 
@@ -66,7 +66,7 @@ def read_secrets(data_dir: Path, connection: Connection) -> Secrets:
         raise UsageError(str(error)) from None
     except OSError:
         raise UsageError(
-            f"the secrets of the connection {connection.repository} cannot be read; run `sixfold pipeline connect "
+            f"the secrets of the connection {connection.repository} cannot be read; run `sixfold pipeline connections create "
             f"{connection.provider} {connection.remote}` again"
         ) from None
 
@@ -164,7 +164,7 @@ async def _check_free(process: Process, requested: Connection, previous: Connect
         if other.repository != name and other.remote.lower() == requested.remote.lower():
             raise UsageError(
                 f"{requested.remote} is already connected as '{other.repository}'; change it with --name "
-                f"{other.repository}, or run `sixfold pipeline disconnect {other.repository}`"
+                f"{other.repository}, or run `sixfold pipeline connections delete {other.repository}`"
             )
     if previous and previous.remote.lower() != requested.remote.lower():
         raise UsageError(f"repository '{name}' is the mirror of {previous.remote}; choose another name with --name")
@@ -182,7 +182,7 @@ async def disconnect(process: Process, repository: str, *, on_allowed: Callable[
     """
     async with catalog.lock(process) as pipeline_catalog:
         if repository not in pipeline_catalog[CONNECTIONS]:
-            raise UsageError(f"there is no connection {repository!r}; `sixfold pipeline connections` lists all")
+            raise UsageError(f"there is no connection {repository!r}; `sixfold pipeline connections list` lists all")
         connection = pipeline_catalog[CONNECTIONS][repository]
         await on_allowed()
         _get_secrets_path(process.data_dir, connection.repository_id).unlink(missing_ok=True)

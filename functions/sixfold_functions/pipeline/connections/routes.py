@@ -32,7 +32,9 @@ def routes(gateway: Gateway) -> Sequence[Route]:
         if link is None or not webhooks.is_signed(
             link, connection.read_secrets(process.data_dir, link).webhook_secret, request.headers, body
         ):
-            raise Problem(401, "the signature is not valid; use the URL and secret from `sixfold pipeline connect`")
+            raise Problem(
+                401, "the signature is not valid; use the URL and secret from `sixfold pipeline connections create`"
+            )
         try:
             await publisher.publish(webhooks.parse_change(link, request.headers, body))
         except webhooks.IgnoredError as reason:

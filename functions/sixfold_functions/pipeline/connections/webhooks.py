@@ -166,7 +166,9 @@ def _parse_github(connection: Connection, event: str, body: bytes) -> tuple[str,
         return payload.sender.login, [_PREFIXES.get(payload.ref_type, "") + payload.ref], None
     from_fork = not _is_own(connection, pull.head.repo)
     if from_fork and not connection.forks:
-        raise IgnoredError("the pull request is from a fork; allow these with `sixfold pipeline connect --forks`")
+        raise IgnoredError(
+            "the pull request is from a fork; allow these with `sixfold pipeline connections create --forks`"
+        )
     pull_request = RemotePullRequest(
         number=pull.number,
         change=_GITHUB_CHANGES[payload.action],

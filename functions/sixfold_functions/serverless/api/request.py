@@ -110,6 +110,6 @@ def require_changeable(function: FunctionResource) -> HostedFunction:
     if not function.is_handler:
         raise invalid_parameter_error(
             f"{function.name} was released with `sixfold release`, and this API cannot change it; use `sixfold release` "
-            "or `sixfold rollback`"
+            "or `sixfold releases rollback`"
         )
     return function

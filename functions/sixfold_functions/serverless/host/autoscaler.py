@@ -19,7 +19,7 @@ from sixfold_functions.serverless.host.fork_server import read_timeout_s
 from sixfold_functions.serverless.host.scaling import Scaler
 from sixfold_functions.serverless.model import Sleep
 
-IDLE_VARIABLE = "SIXFOLD_IDLE_TIMEOUT"
+IDLE_VARIABLE = "SIXFOLD_IDLE_TIMEOUT_S"
 """Seconds without an event after which a released function with `workers=(0, N)` sleeps; 60 by default."""
 IDLE_S = 60.0
 

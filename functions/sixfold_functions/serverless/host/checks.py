@@ -38,7 +38,7 @@ def find_problems(workloads: Mapping[str, Workload], statuses: Mapping[str, Func
         if status is None or status.wanted_revision != workload.revision:
             unattended.append(name)
         elif status.problem:
-            fix = f"see `sixfold logs {name}`; release a fix, or run `sixfold rollback {workload.application}`"
+            fix = f"see `sixfold logs {name}`; release a fix, or run `sixfold releases rollback {workload.application}`"
             yield Problem(f"{name}: {status.problem}", fix)
     if unattended:
         yield Problem(

@@ -28,7 +28,7 @@ from sixfold_functions.serverless.isolation.launch import Launch, open_launch
 from sixfold_functions.serverless.isolation.limits import Limits
 from sixfold_functions.serverless.model import Version
 
-IDLE_VARIABLE = "SIXFOLD_FORKSERVER_IDLE_TIMEOUT"
+IDLE_VARIABLE = "SIXFOLD_FORKSERVER_IDLE_TIMEOUT_S"
 """Seconds after which the fork server of a released version ends if none of its processes runs; 3600 by default."""
 IDLE_S = 3600.0
 IMPORT_TIMEOUT_S = 120.0

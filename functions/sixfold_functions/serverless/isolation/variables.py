@@ -40,7 +40,7 @@ RESERVED = frozenset(
 """AWS's reserved names, and in the last line those by which a version finds its role and its dependencies.
 
 Unlike on AWS, a version may set the keys and the default region with which it calls AWS."""
-TUNABLE = ("SIXFOLD_STOP_TIMEOUT", "SIXFOLD_OPEN_TIMEOUT", "SIXFOLD_CACHED_RUNS")
+TUNABLE = ("SIXFOLD_STOP_TIMEOUT_S", "SIXFOLD_OPEN_TIMEOUT_S", "SIXFOLD_CACHED_RUNS")
 """The variables of Sixfold that a version may set, besides its credentials for Kafka."""
 _NAME = re.compile(r"[a-zA-Z][a-zA-Z0-9_]*")
 _INVALID = "InvalidParameterValueException"

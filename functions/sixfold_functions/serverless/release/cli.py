@@ -1,4 +1,4 @@
-"""The commands `release`, `configure`, `rollback`, `promote`, `versions` and `serverless delete`. They act as the operator."""
+"""The commands `sixfold release` and `sixfold releases …`. They act as the operator."""
 
 from __future__ import annotations
 
@@ -28,10 +28,9 @@ from sixfold_functions.shared.aws import frame
 if TYPE_CHECKING:
     from sixfold_functions.serverless.health import Health
 
-app = typer.Typer(no_args_is_help=True)
+app = typer.Typer(no_args_is_help=True, help="Released applications. `sixfold release FILE` creates a new version.")
 
 NameArgument = Annotated[str, typer.Argument(help="An application, or one of its functions.", show_default=False)]
-NoWaitOption = Annotated[bool, typer.Option("--no-wait", help="Return as soon as it has started.")]
 CanaryOption = Annotated[
     str | None, typer.Option(metavar="DURATION", help="First run it on some partitions, for example for 10m.")
 ]
@@ -72,7 +71,7 @@ async def release(
     secret: SecretOption = None,
     unset_env: UnsetEnvOption = None,
     check: Annotated[bool, typer.Option("--check", help="Only run the checks.")] = False,
-    no_wait: NoWaitOption = False,
+    no_wait: base.NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Check your functions, and let the system run them as a new version.
@@ -115,7 +114,7 @@ async def release(
     return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
 
 
-@command()
+@command(app)
 async def configure(
     ctx: typer.Context,
     name: NameArgument,
@@ -128,14 +127,14 @@ async def configure(
     canary: CanaryOption = None,
     canary_partitions: CanaryPartitionsOption = 1,
     allow_untested: AllowUntestedOption = False,
-    no_wait: NoWaitOption = False,
+    no_wait: base.NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Change secrets or settings of the live code. It needs no working copy.
 
     The change is checked and takes over as a release does. Other settings than secrets make a new version.
 
-    Example:  sixfold configure shop --secret BANK_TOKEN
+    Example:  sixfold releases configure shop --secret BANK_TOKEN
     """
     options = client.Options(
         memory_mb=memory,
@@ -158,7 +157,7 @@ def _read_variables(files: list[Path] | None, options: list[str] | None) -> dict
     return variables | env_file.parse_options(options or (), os.environ)
 
 
-@command()
+@command(app)
 async def rollback(
     ctx: typer.Context,
     name: NameArgument,
@@ -167,14 +166,14 @@ async def rollback(
     redrive: Annotated[
         bool | None, typer.Option(help="Redrive the dead letters of the replaced version.", show_default="ask")
     ] = None,
-    no_wait: NoWaitOption = False,
+    no_wait: base.NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Return an application to the version before, or end its running release.
 
     A second rollback goes further back. It keeps the secrets, and does not undo the rows and events that a version has written.
 
-    Example:  sixfold rollback shop
+    Example:  sixfold releases rollback shop
     """
     async with _open_call(ctx, "UpdateAlias", name) as call:
         started = await client.start_rollback(call, name, number=to, force=force, redrive=bool(redrive))
@@ -203,46 +202,54 @@ async def _confirm_redrive(release: client.Release) -> bool:
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
-@command()
+@command(app)
 async def promote(
-    ctx: typer.Context, name: NameArgument, no_wait: NoWaitOption = False, as_json: output.JsonOption = False
+    ctx: typer.Context, name: NameArgument, no_wait: base.NoWaitOption = False, as_json: output.JsonOption = False
 ) -> Result:
     """End a canary early, and give all partitions to its version.
 
-    Example:  sixfold promote shop
+    Example:  sixfold releases promote shop
     """
     async with _open_call(ctx, "UpdateAlias", name) as call:
         ended = await _follow(call.process, await client.promote(call, name), is_quiet=as_json, no_wait=no_wait)
     return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
 
 
-@command()
-async def versions(
-    ctx: typer.Context,
-    name: Annotated[str | None, typer.Argument(help="An application, or one of its functions.")] = None,
-) -> Result:
-    """List the released applications, or show the versions, functions and releases of one.
+@command(app, "list")
+async def list_applications(ctx: typer.Context) -> Result:
+    """List the released applications.
 
-    Example:  sixfold versions shop
+    Example:  sixfold releases list
     """
-    async with _open_call(ctx, "GetFunction", name or "") as call:
-        descriptions = await client.list_applications(call) if name is None else [await client.describe(call, name)]
+    async with _open_call(ctx, "GetFunction", "") as call:
+        descriptions = await client.list_applications(call)
         health = await _read_health(ctx, call.process, descriptions)
     data = [{**asdict(description), "health": health[description.application.name]} for description in descriptions]
-    if name is None:
-        return Result(data, view.format_applications(descriptions, health))
-    return Result(data[0], view.format_application(descriptions[0], data[0]["health"]))
+    return Result(data, view.format_applications(descriptions, health))
+
+
+@command(app)
+async def show(ctx: typer.Context, name: NameArgument) -> Result:
+    """Show the versions, functions and releases of an application.
+
+    Example:  sixfold releases show shop
+    """
+    async with _open_call(ctx, "GetFunction", name) as call:
+        description = await client.describe(call, name)
+        health_by_application = await _read_health(ctx, call.process, [description])
+    health = health_by_application[description.application.name]
+    return Result({**asdict(description), "health": health}, view.format_application(description, health))
 
 
 @command(app)
 def delete(
     ctx: typer.Context,
     name: Annotated[str, typer.Argument(help="The application.", show_default=False)],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> Result:
     """Stop the functions of an application, and delete its versions. Its topics, offsets and tables stay.
 
-    Example:  sixfold serverless delete shop
+    Example:  sixfold releases delete shop
     """
 
     async def delete_application() -> None:
@@ -287,9 +294,9 @@ async def _follow(process: Process, started: client.Release, *, is_quiet: bool, 
     if no_wait:
         return started
     name = started.application
-    goes_on = f"It goes on in the system: `sixfold versions {name}` shows it"
+    goes_on = f"It goes on in the system: `sixfold releases show {name}` shows it"
     if not started.is_rollback:
-        goes_on += f", and `sixfold rollback {name}` ends it"
+        goes_on += f", and `sixfold releases rollback {name}` ends it"
     progress = view.Progress()
     latest = started
     try:

@@ -134,7 +134,7 @@ def require_no_open_release(catalog: Catalog, application: str) -> None:
     if release is not None:
         raise ConflictError(
             f"another release of {application} is running (state: {release.state}); wait until it has ended, or end it "
-            f"with `sixfold rollback {application}`"
+            f"with `sixfold releases rollback {application}`"
         )
 
 

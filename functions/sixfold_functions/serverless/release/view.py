@@ -86,7 +86,7 @@ def _format_observation(observation: Observation) -> str:
 def format_result(release: Release) -> Markup:
     """Returns the last line of a command that has started or followed a release."""
     if release.finished_at_ms is None:
-        return styled("{}; `sixfold versions {}` shows its progress", summarize(release), release.application)
+        return styled("{}; `sixfold releases show {}` shows its progress", summarize(release), release.application)
     text = summarize(release)
     if failed := [result.name for result in release.checks if result.problems]:  # the progress has their problems
         advice = "; --force skips the checks" if release.is_rollback else ""

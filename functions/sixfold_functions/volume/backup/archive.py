@@ -52,7 +52,7 @@ def describe_missing_backup(store: Store, volume: str) -> str:
     if volume in volumes:
         return (
             f"the backup of volume {volume} in {store.url} has no records yet; try again when "
-            "`sixfold volume backups` shows their LSN"
+            "`sixfold volume list-backups` shows their LSN"
         )
     return f"{store.url} has no backup of volume {volume}; existing backups: {', '.join(volumes) or 'none'}"
 

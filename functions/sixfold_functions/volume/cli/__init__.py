@@ -33,7 +33,7 @@ app = typer.Typer(
     epilog="Example:  sixfold volume append --data hello",
 )
 
-app.command("keys")(keys.show)
+app.command("list-keys")(keys.show)
 app.command("rotate-key")(keys.rotate)
 app.command()(nodes.scrub)
 app.command()(retention.trim)
@@ -172,7 +172,7 @@ async def show_status(process: Process, volume: VolumeOption = placement.DEFAULT
     return Result(state, status.render_volume(state))
 
 
-app.command()(backup_commands.backups)
+app.command("list-backups")(backup_commands.backups)
 app.command()(restore)
 app.command()(clone)
 app.command()(backup_commands.verify)
@@ -264,45 +264,3 @@ async def _start_process(data_dir: Path, name: str, node: str) -> str:
     except errors.SixfoldError:
         return manual_hint
     return ""
-
-
-Names = Annotated[list[str], typer.Argument(help="Zones (a, b, c), nodes (a1 … c2) or all.", metavar="ZONE|NODE…")]
-
-
-@command(app)
-async def stop(ctx: typer.Context, names: Names) -> Result:
-    """Stop storage nodes of the running system, as if their zone or machine had failed.
-
-    Example:  sixfold volume stop a
-    """
-    return await _control_nodes(base.get_settings(ctx).data_dir, "stop", names)
-
-
-@command(app)
-async def start(ctx: typer.Context, names: Names) -> Result:
-    """Start storage nodes again. They catch up without further action.
-
-    Example:  sixfold volume start all
-    """
-    return await _control_nodes(base.get_settings(ctx).data_dir, "start", names)
-
-
-async def _control_nodes(data_dir: Path, action: control.Action, names: list[str]) -> Result:
-    selected_nodes = discovery.select_nodes(names, await _load_placements(data_dir))
-    states = await control.request(data_dir, action, [f"{STORAGE}{node}" for node in selected_nodes])
-    return Result(states, "\n".join(f"{name}: {state}" for name, state in states.items()))
-
-
-async def _load_placements(data_dir: Path) -> tuple[placement.NodePlacement, ...]:
-    """Returns the storage nodes that the running system manages; the six initial nodes if no system runs."""
-    try:
-        system_status = await control.send_request(data_dir, "status")
-    except control.NoSystemError:
-        return placement.INITIAL_PLACEMENTS
-    nodes = [
-        process.name.removeprefix(STORAGE) for process in system_status.processes if process.name.startswith(STORAGE)
-    ]
-    return (
-        tuple(placement.NodePlacement(node, node[:1], partition) for partition, node in enumerate(nodes))
-        or placement.INITIAL_PLACEMENTS
-    )

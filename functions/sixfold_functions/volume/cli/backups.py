@@ -1,4 +1,4 @@
-"""`sixfold volume backups` and `verify`: lists and checks backups."""
+"""`sixfold volume list-backups` and `verify`: lists and checks backups."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def resolve_url(ctx: typer.Context, option: str | None) -> str:
 
 
 class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Summary of one volume's backup for `sixfold volume backups`: its restorable times, its size and its clones."""
+    """Summary of one volume's backup for `sixfold volume list-backups`: its restorable times, its size and its clones."""
 
     volume: str
     earliest: str
@@ -71,7 +71,7 @@ def backups(
 ) -> Result:
     """List backups with their size and restorable times. Needs only the object store.
 
-    Example:  sixfold volume backups --from s3://bucket/sixfold
+    Example:  sixfold volume list-backups --from s3://bucket/sixfold
     """
     url = resolve_url(ctx, source)
     summaries = _list_backups(url, name)

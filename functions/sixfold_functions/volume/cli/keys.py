@@ -1,4 +1,4 @@
-"""`sixfold volume keys` and `rotate-key`: shows and rotates the data keys of a volume."""
+"""`sixfold volume list-keys` and `rotate-key`: shows and rotates the data keys of a volume."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class KeySummary(msgspec.Struct, frozen=True, kw_only=True):
 async def show(process: Process, volume: VolumeOption = placement.DEFAULT_VOLUME) -> Result:
     """List the data keys of an encrypted volume, oldest first.
 
-    Example:  sixfold volume keys
+    Example:  sixfold volume list-keys
     """
     keyring = await _load_keyring(process, volume)
     if not keyring.is_encrypted:

@@ -89,7 +89,7 @@ async def _format_kms_note(url: str, volume: str) -> str:
         return ""
     return (
         f"\nIt is encrypted. Reads and appends need the KMS that has {kms_keys}; a new key with the same alias does "
-        "not work. If that KMS is lost too, restore the whole system instead: sixfold restore"
+        "not work. If that KMS is lost too, restore the whole system instead: sixfold backup restore"
     )
 
 

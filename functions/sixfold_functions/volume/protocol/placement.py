@@ -83,7 +83,11 @@ def start_command(volume: str, nodes: str = "all") -> str:
     """
     if database := _parse_database(volume):
         return f"sixfold start mysql.storage.{database}"
-    return f"sixfold volume start {nodes}" if volume == DEFAULT_VOLUME else f"sixfold volume serve {volume}"
+    if volume != DEFAULT_VOLUME:
+        return f"sixfold volume serve {volume}"
+    if nodes == "all":
+        return "sixfold start volume.storage"
+    return "sixfold start " + " ".join(f"volume.storage.{node}" for node in nodes.split())
 
 
 def restore_advice(volume: str) -> str:

@@ -186,7 +186,7 @@ class StorageNode:
             self._lock = self._disk.lock(self._directory / "lock")
         except BlockingIOError:
             raise NodeLockedError(
-                f"{self._label}: another process uses {self._directory}; stop it first (sixfold volume stop)"
+                f"{self._label}: another process uses {self._directory}; stop it first (sixfold stop volume.storage)"
             ) from None
         self._log_start.open()
         self._log.first = self._log_start.segment

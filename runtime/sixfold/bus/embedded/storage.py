@@ -47,7 +47,7 @@ def corruption_error(path: Path, error: object) -> BusError:
     reason = "the checksum of a page does not match" if is_checksum else error
     return BusError(
         f"the log {path} is damaged: {reason}. Stop the processes that use it, then restore the system from its "
-        f"backup (`sixfold restore`), or move {path.parent} away to start with an empty log"
+        f"backup (`sixfold backup restore`), or move {path.parent} away to start with an empty log"
     )
 
 

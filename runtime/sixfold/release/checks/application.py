@@ -65,7 +65,7 @@ class Checks:
         return Report(detail=detail, functions=functions, acls=self._list_acls(), manifest=self._manifest)
 
     def _list_acls(self) -> tuple[Acl, ...]:
-        """Returns what `sixfold kafka-acls` prints, except for what only Kafka needs, and the topics of clients."""
+        """Returns what `sixfold generate acls` prints, except for what only Kafka needs, and the topics of clients."""
         key_topics = encryption.get_key_topics()
         acls = [
             Acl(use.resource, use.name, use.operations)
@@ -129,7 +129,7 @@ class Checks:
     def _list_problems(self, result: workflow_check.WorkflowCheck) -> Sequence[str]:
         name = result.workflow
         if result.is_missing and result.open_runs:
-            advice = f"keep it until they end, or cancel them (`sixfold runs list {name}`)"
+            advice = f"keep it until they end, or cancel them (`sixfold workflows list {name}`)"
             return [
                 f"the new code lacks the workflow {name}, which has {_count(result.open_runs, 'open run')}; {advice}"
             ]

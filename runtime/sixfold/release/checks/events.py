@@ -98,7 +98,7 @@ def _compare(usage: Usage, peer: _Peer) -> Iterator[str]:
 
 
 def _compare_frozen(cls: type[Event]) -> Iterator[str]:
-    """Yields the problems that `sixfold schema check` finds, if the project freezes this type."""
+    """Yields the problems that `sixfold schemas check` finds, if the project freezes this type."""
     for directory in list_frozen_directories(cls):
         if (directory / cls.__event__.type).is_dir():
             problems = compatibility.check(directory, [cls])
@@ -180,7 +180,7 @@ async def _compare_registered(process: Process, settings: RegistrySettings, usag
         [step] = registration.plan([frozen], settings.subjects, subjects)
         reasons = [f"the schema registry would reject it as {subject}: {reason}" for reason in step.reasons]
         if step.action == "register" and not settings.auto_register:
-            reasons.append(f"it is not registered as {subject}; run `sixfold schema register --apply`")
+            reasons.append(f"it is not registered as {subject}; run `sixfold schemas register --apply`")
     for version in subjects[subject].versions[-1:]:
         reasons += _compare(usage, _build_peer(f"version {version.version} of {subject}", usage, version.schema))
     return reasons

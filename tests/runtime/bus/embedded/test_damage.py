@@ -70,7 +70,7 @@ async def read_forever(consumer: Consumer) -> None:
 async def test_damage_found_by_a_reader_is_reported_to_all(directory: Path) -> None:
     await create_log(directory)
     damage(directory)
-    message = f"{re.escape(str(directory / storage.FILE_NAME))} is damaged.*sixfold restore.*or move"
+    message = f"{re.escape(str(directory / storage.FILE_NAME))} is damaged.*sixfold backup restore.*or move"
     async with (
         EmbeddedBus(directory, clock=CLOCK) as owner,
         EmbeddedBus(directory, clock=CLOCK) as other,

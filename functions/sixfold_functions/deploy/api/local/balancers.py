@@ -33,7 +33,7 @@ async def create(request: Request, *, balancer: Balancer, any_port: bool, fleet:
     _check_unique(request.catalog, balancer)
     members = [instance.name for instance in request.catalog.instances.values() if fleet and instance.fleet == fleet]
     if fleet and not members:
-        raise UsageError(f"fleet {fleet!r} has no instances; list the fleets with `sixfold deploy fleet list`")
+        raise UsageError(f"fleet {fleet!r} has no instances; list the fleets with `sixfold deploy fleets list`")
     if balancer.socket:
         await balancer.read(process.data_dir)
         if "admin" not in await haproxy.send_command(balancer.socket, "show cli level"):

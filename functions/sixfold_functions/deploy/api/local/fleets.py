@@ -24,7 +24,7 @@ async def create(request: Request, *, name: str, size: int, start: str, stop: st
         raise UsageError("found only one of --start and --stop; give both, or neither for instances on this machine")
     async with catalog.lock(request.process) as deploy_catalog:
         if name in deploy_catalog.fleets or _has_launched_instances(deploy_catalog, name):
-            raise UsageError(f"fleet {name!r} exists; change its size with `sixfold deploy fleet scale`")
+            raise UsageError(f"fleet {name!r} exists; change its size with `sixfold deploy fleets scale`")
         await request.commit(catalog.FLEETS.put(name, Fleet(name, start, stop, timeout_s)))
     try:
         await _resize(request, name, max(size, len(fleet.list_instances(deploy_catalog, name))))
@@ -64,7 +64,7 @@ async def _resize(request: Request, name: str, size: int) -> None:
     if size < external_count:
         raise UsageError(
             f"fleet {name!r} has {external_count} instances that Sixfold did not start and does not end; "
-            "remove them with `sixfold deploy deregister`"
+            "remove them with `sixfold deploy instances deregister`"
         )
     await request.commit()
     surplus = launched[: max(0, len(members) - size)]

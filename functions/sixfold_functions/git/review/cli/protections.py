@@ -1,4 +1,4 @@
-"""The commands for protected refs and commit statuses: `sixfold git protect|unprotect|protections|status`."""
+"""The commands for protected refs and commit statuses: `sixfold git protections …` and `sixfold git status`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from sixfold.cli.command import Markup, Result, command, styled, table
 from sixfold_functions.git.review.cli import remote
 from sixfold_functions.git.review.cli.remote import Json, UrlOption
 
-app = typer.Typer()
+app = typer.Typer(no_args_is_help=True, help="Protections of branches and tags.")
 
 NameArgument = Annotated[str, typer.Argument(help="Name of the repository.")]
 PatternArgument = Annotated[str, typer.Argument(help="Name of a branch or tag; `*` stands for any characters.")]
@@ -68,7 +68,7 @@ def _render_statuses(statuses: list[Json]) -> Table:
 
 
 @command(app)
-async def protect(
+async def create(
     ctx: typer.Context,
     name: NameArgument,
     pattern: PatternArgument,
@@ -88,7 +88,7 @@ async def protect(
 
     Replaces an earlier protection with the same pattern.
 
-    Example:  sixfold git protect web main --approvals 1 --check pipeline/web
+    Example:  sixfold git protections create web main --approvals 1 --check pipeline/web
     """
     body = {
         "pattern": _to_full_pattern(pattern, is_tag),
@@ -103,12 +103,12 @@ async def protect(
 
 
 @command(app)
-async def unprotect(
+async def delete(
     ctx: typer.Context, name: NameArgument, pattern: PatternArgument, is_tag: TagOption = False, url: UrlOption = None
 ) -> Result:
     """Remove the protection with a pattern.
 
-    Example:  sixfold git unprotect web main
+    Example:  sixfold git protections delete web main
     """
     full_pattern = _to_full_pattern(pattern, is_tag)
     async with remote.connect(ctx, url, name) as connection:
@@ -116,11 +116,11 @@ async def unprotect(
     return Result({"pattern": full_pattern}, f"Removed the protection {full_pattern}")
 
 
-@command(app)
-async def protections(ctx: typer.Context, name: NameArgument, url: UrlOption = None) -> Result:
+@command(app, "list")
+async def list_(ctx: typer.Context, name: NameArgument, url: UrlOption = None) -> Result:
     """List the protections of a repository.
 
-    Example:  sixfold git protections web
+    Example:  sixfold git protections list web
     """
     async with remote.connect(ctx, url, name) as connection:
         response = await connection.call_route("GET", "protections")
@@ -128,7 +128,7 @@ async def protections(ctx: typer.Context, name: NameArgument, url: UrlOption = N
     return Result(rows, _render_table(rows) if rows else "Nothing is protected.")
 
 
-@command(app)
+@command()
 async def status(
     ctx: typer.Context,
     name: NameArgument,

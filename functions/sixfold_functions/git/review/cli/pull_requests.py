@@ -27,7 +27,7 @@ NumberArgument = Annotated[
     int | None, typer.Argument(min=1, help="Number of the pull request.", show_default="that of the current branch")
 ]
 RepositoryOption = Annotated[
-    str | None, typer.Option("--repo", help="Name of the repository.", show_default="that of the working copy")
+    str | None, typer.Option("--repository", help="Name of the repository.", show_default="that of the working copy")
 ]
 CommitOption = Annotated[
     str | None, typer.Option("--commit", help="Reject unless the source is still at this commit, which you have read.")
@@ -85,7 +85,7 @@ async def _find(connection: Remote, number: int | None) -> Json:
         if connection.repository not in ("", pull["repositoryName"]):
             name = pull["repositoryName"]
             raise errors.UsageError(
-                f"#{number} is in repository {name}, not in {connection.repository}; add --repo {name}"
+                f"#{number} is in repository {name}, not in {connection.repository}; add --repository {name}"
             )
         connection.repository = pull["repositoryName"]
         return pull
@@ -285,7 +285,7 @@ async def list_(
     state: Annotated[
         PullRequestFilter, typer.Option(help="Which ones. Merged ones are closed.")
     ] = PullRequestFilter.OPEN,
-    limit: Annotated[int, typer.Option("-n", "--limit", min=1, max=1000, help="Maximum number.")] = 30,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=1000, help="Maximum number.")] = 30,
     repository: RepositoryOption = None,
     url: UrlOption = None,
 ) -> Result:

@@ -78,7 +78,9 @@ class Remote:
     def require_repository(self) -> str:
         """Returns the name of the repository. Raises UsageError if it is not known."""
         if not self.repository:
-            raise errors.UsageError("this is no working copy of a Sixfold repository; go to one, or add --repo NAME")
+            raise errors.UsageError(
+                "this is no working copy of a Sixfold repository; go to one, or add --repository NAME"
+            )
         return self.repository
 
     async def call_api(self, operation: str, **parameters: Any) -> Json:

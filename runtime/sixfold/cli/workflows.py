@@ -1,4 +1,4 @@
-"""`sixfold runs`: lists, shows, cancels and resumes the runs of workflows, and checks new code against them."""
+"""`sixfold workflows`: lists, shows, cancels and resumes the runs of workflows, and checks new code against them."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ async def list_runs(
     workflow: Annotated[str, typer.Argument(help="Only runs of this workflow.", show_default=False)] = "",
     status: Annotated[Status | None, typer.Option("--status", help="Only runs with this status.")] = None,
     prefix: Annotated[str, typer.Option("--prefix", help="Only ids that begin with this text.")] = "",
-    limit: Annotated[int, typer.Option("--limit", min=1, help="Maximum number of runs.")] = 100,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Maximum number of runs.")] = 100,
     after: Annotated[str, typer.Option("--after", metavar="WORKFLOW/RUN", help="Continue after this run.")] = "",
 ) -> Result:
     """List runs, sorted by workflow and id.
 
     With --json, the field `next` is the value of --after for the next page, or null.
 
-    Example:  sixfold runs list fulfil --status stuck
+    Example:  sixfold workflows list fulfil --status stuck
     """
     bus = process.require_bus()
     after_workflow, slash, after_id = after.partition("/")
@@ -96,13 +96,13 @@ async def show(
     process: Process,
     workflow: WorkflowArgument,
     run_id: RunArgument,
-    limit: Annotated[int, typer.Option("--limit", min=1, help="Show only the last rows of the timeline.")] = 100,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Show only the last rows of the timeline.")] = 100,
 ) -> Result:
     """Show what a run waits for, and its timeline of steps, attempts, timers, signals, children and events.
 
     With --json, the timeline is complete, and no value is shortened.
 
-    Example:  sixfold runs show fulfil o-1
+    Example:  sixfold workflows show fulfil o-1
     """
     with Wait("reading the run"):
         run = await client.RunControl(await client.open_workflow(process, workflow), run_id).read()
@@ -112,7 +112,7 @@ async def show(
     if len(spans) > limit:
         views.append(f"these are the last {limit:,} of {len(spans):,} rows; raise --limit for more")
     if run.info.failure and run.info.status == "stuck" and run.info.failure.type != OperatorRequiredError.__name__:
-        views.append("fix the code, test it with `sixfold runs check`, and start its workers again")
+        views.append("fix the code, test it with `sixfold workflows check`, and start its workers again")
     rows = [{**msgspec.structs.asdict(span), "data": timeline.decode_value(span.data)} for span in spans]
     return Result({**description, "timeline": rows}, views)
 
@@ -126,7 +126,7 @@ async def cancel(
 ) -> Result:
     """Cancel a run. Its code gets CancelledError, and can undo its steps. Exits with 1 if it has ended or stays stuck.
 
-    Example:  sixfold runs cancel fulfil o-1
+    Example:  sixfold workflows cancel fulfil o-1
     """
     run = client.RunControl(await client.open_workflow(process, workflow), run_id)
     if not await (run.terminate() if force else run.cancel()):
@@ -160,7 +160,7 @@ async def resume(
 
     Exits with 1 if a run cannot continue, or is stuck again.
 
-    Example:  sixfold runs resume fulfil o-1
+    Example:  sixfold workflows resume fulfil o-1
     """
     if bool(run_id) + all_runs + bool(failed_since) != 1:
         raise errors.UsageError("expected either the id of a run, --all or --failed-since")
@@ -217,14 +217,14 @@ async def check(
 
     Exits with 1 if a run would be stuck, or if the code lacks a workflow that has open runs.
 
-    Example:  sixfold runs check app.py
+    Example:  sixfold workflows check app.py
     """
     from sixfold.workflows import check as checks
     from sixfold.workflows.functions import WorkflowFunction
 
     settings = base.get_settings(ctx)
     if not (references := code or settings.apps):
-        raise errors.UsageError("expected the code to check, as in `sixfold runs check app.py`")
+        raise errors.UsageError("expected the code to check, as in `sixfold workflows check app.py`")
     user_code.check_module_names(references)
     functions = [function for reference in references for function in user_code.load_functions(reference)]
     workflows = [function.workflow for function in functions if isinstance(function, WorkflowFunction)]
