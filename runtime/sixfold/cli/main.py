@@ -202,6 +202,7 @@ _NAMES_COLUMNS = 23
 
 _UP_DOWN = "Start or stop the whole system."
 _STATUS_TOP = "Show the processes; watch the functions' rate and lag."
+_EVENT_TYPES = "List event types; check and register their schemas."
 _COMPARE = "Compare new code on recorded or live events."
 _PAUSE_RESUME = "Pause or resume a function."
 _REWIND_GROW = "Move a function to other offsets, or more partitions."
@@ -235,8 +236,8 @@ COMMANDS = {
         "sixfold.cli.workflows:app", "List, show, cancel and resume the runs of workflows.", _FUNCTIONS
     ),
     "topics": CommandEntry("sixfold.cli.topics:app", "List, show, create and delete topics.", _FUNCTIONS),
-    "events": CommandEntry("sixfold.cli.publish:app", "List the event types, and print samples.", _FUNCTIONS),
-    "schemas": CommandEntry("sixfold.cli.schema:app", "Check, freeze, compare and register schemas.", _FUNCTIONS),
+    "events": CommandEntry("sixfold.cli.publish:app", _EVENT_TYPES, _FUNCTIONS),
+    "schemas": CommandEntry("sixfold.cli.schema:app", _EVENT_TYPES, _FUNCTIONS),
     "tables": CommandEntry("sixfold.cli.tables:app", "Read the tables and open windows of functions.", _FUNCTIONS),
     "trace": CommandEntry("sixfold.cli.trace:trace", "Show the causes and effects of an event.", _FUNCTIONS),
     "invoke": CommandEntry(

@@ -172,7 +172,7 @@ async def test_registering_with_an_unknown_profile_changes_nothing(system: Syste
         command.run_failing, "deploy", "instances", "register", "i-4", "--profile", "typo", code=2
     )
     assert "there is no instance profile 'typo'" in error
-    assert "i-4" not in await asyncio.to_thread(command.run_ok, "deploy", "instances")
+    assert "i-4" not in await asyncio.to_thread(command.run_ok, "deploy", "instances", "list")
 
 
 async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_removed(system: System) -> None:

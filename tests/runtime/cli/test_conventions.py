@@ -21,8 +21,10 @@ FIRST_WORDS = {command.path[0] for command in COMMANDS.values()}
 FIRST_WORDS_MAX = 50
 SCREEN_LINES = 50
 SCREEN_COLUMNS = 80
+IMAGINARY_COMMAND = "sixfold search rebuild"
+"""Belongs to the example of a capability that a user writes."""
 
-NOT_COLLECTIONS = {"clock", "dlq", "generate", "pr", "tls"}
+NOT_COLLECTIONS = {"clock", "dlq", "generate", "pr"}
 """Groups that are neither a service nor a plural."""
 VERB_SYNONYMS = {
     "list": ("ls", "types", "versions"),
@@ -92,7 +94,7 @@ def test_an_option_has_one_name() -> None:
     for command in COMMANDS.values():
         assert not command.options & synonyms, command.name
         assert not [name for name in command.options if re.search("^--max-|-seconds$", name)], "use -max and -s"
-        short_options = {name for name in command.options if not name.startswith("--")}
+        short_options = {name for name in command.options if re.fullmatch("-[a-z]", name)}
         assert short_options == {SHORT_OPTIONS[name] for name in command.options & {*SHORT_OPTIONS}}, command.name
 
 
@@ -129,7 +131,7 @@ def test_each_command_that_a_message_or_a_page_names_exists() -> None:
     ]
     assert len(mentions) > 1000
     unknown = {f"{path.name}: sixfold {mention}" for path, mention in mentions if commandline.find_unknown(mention)}
-    assert sorted(unknown) == []
+    assert sorted(name for name in unknown if not name.endswith(IMAGINARY_COMMAND)) == []
 
 
 @pytest.mark.parametrize(

@@ -363,7 +363,7 @@ def test_two_files_cannot_be_one_module(sixfold: Sixfold, app: list[str], tmp_pa
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "orders.py").write_text(ORDERS.replace("accept(", "take("))
     assert "both the module orders" in sixfold.run_failing(
-        *app, "--app", f"{tmp_path}/other/orders.py", "functions", code=2
+        *app, "--app", f"{tmp_path}/other/orders.py", "functions", "list", code=2
     )
 
 
@@ -381,7 +381,7 @@ def test_an_error_in_a_users_package_is_theirs(sixfold: Sixfold, monkeypatch: py
     monkeypatch.chdir(sixfold.app.parent)
     sixfold.rewrite("1 / 0")
     assert "cannot import orders.inner: ZeroDivisionError" in sixfold.run_failing(
-        "--app", "orders.inner:app", "functions", code=2
+        "--app", "orders.inner:app", "functions", "list", code=2
     )
 
 

@@ -18,7 +18,7 @@ from sixfold.cli.command import Result, Verbatim, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold_functions.volume import client, discovery
+from sixfold_functions.volume import client
 from sixfold_functions.volume.cli import backups as backup_commands
 from sixfold_functions.volume.cli import keys, nodes, records, retention, status
 from sixfold_functions.volume.cli import records as record_commands
