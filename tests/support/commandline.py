@@ -44,13 +44,13 @@ def _is_group(command: Any) -> bool:
     return hasattr(command, "list_commands")
 
 
-def _walk(command: Any, path: tuple[str, ...]) -> Iterator[Command]:
+def _walk(command: Any, path: tuple[str, ...], parent: Any = None) -> Iterator[Command]:
     yield Command(path, command)
     if not _is_group(command):
         return
-    context = command.make_context("sixfold", ["--help"], resilient_parsing=True)
+    context = command.make_context("sixfold", ["--help"], parent=parent, resilient_parsing=True)
     for name in command.list_commands(context):
-        yield from _walk(command.get_command(context, name), (*path, name))
+        yield from _walk(command.get_command(context, name), (*path, name), context)
 
 
 def extract_commands(text: str) -> list[str]:

@@ -73,8 +73,8 @@ def test_first_words_differ_by_more_than_a_plural() -> None:
 
 def test_an_action_has_one_verb() -> None:
     synonyms = set(itertools.chain(*VERB_SYNONYMS.values()))
-    found = {name for name, command in COMMANDS.items() if command.path[-1].partition("-")[0] in synonyms}
-    assert found == set(OTHER_MEANINGS)
+    names = {name for name, command in COMMANDS.items() if command.path[-1].partition("-")[0] in synonyms}
+    assert names == set(OTHER_MEANINGS)
 
 
 def test_a_command_that_lists_is_named_list() -> None:
