@@ -42,7 +42,7 @@ async def _show(view: View) -> Page:
                 for entity in (await view.call("iam", f"List{kind}s", MaxItems=ENTRIES_MAX))[f"{kind}s"]
                 if (name := entity[f"{kind}Name"])
             ]
-            empty = f"None. See: sixfold {kind.lower()} --help"
+            empty = f"None. See: sixfold iam {kind.lower()}s --help"
             page_blocks.append(Table(f"{kind}s", (kind, "ARN", "Created"), rows, empty))
     return Page("Roles and users", page_blocks, refresh_s=None)
 

@@ -164,7 +164,7 @@ async def test_a_commit_at_github_is_deployed_again_by_the_id_that_the_list_show
 ) -> None:
     monkeypatch.setenv(sources.GITHUB_API, "http://127.0.0.1:1")
     commit = "8d1e4c6a" * 5
-    await system.start_agent("h-1", "hub")
+    await system.start_agent("hub-1", "hub")
     create = ("create", "--group", "hub", "--application", "web", "--no-wait", "--github", "a/b", "--commit")
     assert [(await run_json(system, *create, digits))["revision"] for digits in (commit, commit[:8])] == [commit] * 2
 

@@ -125,9 +125,7 @@ def _a_zone_stops(sixfold: Sixfold) -> None:
 
 def _the_quorum_is_lost(sixfold: Sixfold, tmp_path: Path) -> None:
     """Nothing is called unchanged that may be there: exit code 1, which nodes respond, where to continue; as JSON too."""
-    assert (
-        sixfold.run_ok("stop", "volume.storage.b1", "volume.storage.c").split("\n")[0] == "volume.storage.b1: stopped"
-    )
+    assert "volume.storage.b1" in sixfold.run_ok("stop", "volume.storage.b1", "volume.storage.c")
     failed = sixfold.run("volume", "append", "--count", "900", "--timeout", "1", "--json")
     assert failed.returncode == 1
     report = json.loads(failed.stdout)

@@ -96,7 +96,7 @@ def _to_parameters(request: Request, group: Group, update: GroupUpdate) -> dict[
 
 def _to_reference(existing: Container[str], kind: str, name: str) -> dict[str, str]:
     if name not in existing:
-        raise UsageError(f"there is no {kind} {name[:120]!r}; create it with `sixfold deploy {kind} create`")
+        raise UsageError(f"there is no {kind} {name[:120]!r}; create it with `sixfold deploy {kind}s create`")
     return {"name": name}
 
 
