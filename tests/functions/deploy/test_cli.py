@@ -176,7 +176,7 @@ async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(syst
     files = hooks(
         ApplicationStart='echo $$ > "$INSTANCE_ROOT/pid"; sleep 300', ApplicationStop="echo stuck >&2; exit 1"
     )
-    started = json.loads(await run_ok(system, *group, write_files(tmp_path / "hangs", files), "--json"))
+    started = json.loads(await run_ok(system, *group, write_files(tmp_path / "hangs", files), "--json", "--no-wait"))
     pid = await wait_for_pid(system.directory("h-1") / "root" / "pid")
     await run_ok(system, "stop", started["deployment_id"])
     assert (await system.wait_for_finish(started["deployment_id"])).status == "Stopped"
