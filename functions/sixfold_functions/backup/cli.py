@@ -1,4 +1,4 @@
-"""`sixfold backup` and `sixfold restore`."""
+"""`sixfold backup …`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from sixfold_functions.shared.root_key.seals.seal import Seal, UnsealSecret
 
 app = typer.Typer(
-    help="Back up the whole system continuously. `sixfold restore` brings it back.",
+    help="Back up the whole system continuously, and restore it.",
     epilog="Example:  sixfold backup start s3://backups/sixfold",
     no_args_is_help=True,
 )
@@ -146,8 +146,8 @@ def _build_summary(data_dir: Path) -> BackupSummary:
     return BackupSummary(
         url=backup_settings.url,
         retention_days=backup_settings.retention_days,
-        earliest=clocks.format_ms(backup_status.earliest_ms),
-        latest=clocks.format_ms(backup_status.latest_ms),
+        earliest=times.format_optional_time(backup_status.earliest_ms),
+        latest=times.format_optional_time(backup_status.latest_ms),
         latest_ms=backup_status.latest_ms,
         age_s=settings.compute_age_s(backup_settings, backup_status, clocks.now_ms(_CLOCK)),
         problem=backup_status.problem,
@@ -253,7 +253,7 @@ async def _verify(url: str | None, secrets: _Secrets) -> VerificationReport:
     return report
 
 
-@command()
+@command(app)
 async def restore(
     ctx: typer.Context,
     url: Url,
@@ -269,7 +269,7 @@ async def restore(
 ) -> Result:
     """Bring a system back from its backup, into an empty data directory and bus. It then takes the backup over.
 
-    Example:  sixfold restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
+    Example:  sixfold backup restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
     """
     secrets = _Secrets(base.get_settings(ctx).data_dir, passphrase_file, pin_file)
     restored = await _restore(ctx, url, to, secrets, keeps_topics=keep_topics)
@@ -285,7 +285,7 @@ async def _restore(
     from sixfold_functions.shared.root_key import root_key, unseal_secrets
 
     data_dir = secrets.data_dir
-    at_ms = None if to is None else clocks.parse_ms(to)
+    at_ms = None if to is None else times.parse_time(to)
     restores.check_empty(data_dir)
     backup = _open(url, secrets)
     with Wait("restoring", "checking that no system writes to the backup") as wait:

@@ -17,7 +17,7 @@ from sixfold.process import Process
 from sixfold_events.types.iam import InstanceProfileAssociated, InstanceProfileChanged, IssuerRegistered
 from sixfold_functions.iam import api_call, directory
 from sixfold_functions.iam.directory import Directory, Role, format_profile_arn, read_directory
-from sixfold_functions.iam.topics import topics
+from sixfold_functions.iam.topics import TOPICS
 
 # The operator writes directly to `iam.directory`. On the embedded bus, only the owner of the data directory can do that;
 # on Kafka, the ACLs decide.
@@ -58,7 +58,8 @@ async def require_profile(process: Process, profile: str) -> InstanceProfileChan
     profile_event = directory.profiles.get(profile)
     if profile_event is None:
         profile_names = (
-            ", ".join(sorted(directory.profiles)) or "none; create one with `sixfold role create NAME --for-instances`"
+            ", ".join(sorted(directory.profiles))
+            or "none; create one with `sixfold iam roles create NAME --for-instances`"
         )
         raise errors.UsageError(f"there is no instance profile {profile!r}; existing profiles: {profile_names}")
     return profile_event
@@ -114,7 +115,7 @@ async def has_profile(process: Process, instance: str) -> bool:
 
 async def load_directory(process: Process) -> Directory:
     """Returns IAM's current users, roles and policies. Creates IAM's topics first if they do not exist."""
-    await process.require_bus().create_topics(topics)
+    await process.require_bus().create_topics(TOPICS)
     return await read_directory(process)
 
 

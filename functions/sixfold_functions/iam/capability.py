@@ -9,7 +9,7 @@ capability = Capability(
     summary="Users, roles, policies and short-lived credentials",
     extra="services",
     events=("sixfold_events.types.iam",),
-    topics="sixfold_functions.iam.topics:topics",
+    topics="sixfold_functions.iam.topics:TOPICS",
     stores=(
         Store("directory", "identity", "one small file for each development issuer"),
         Store("topic", "iam.directory", "one record for each user, role, group, policy and key"),
@@ -28,10 +28,15 @@ capability = Capability(
     in_every_zone=True,
     panels=("sixfold_functions.iam.panels:panel",),
     command_groups={
-        "identity": ("sixfold_functions.iam.cli.issuers:app", "Create web identity tokens for tests."),
-        "issuer": ("sixfold_functions.iam.cli.issuers:issuer_app", "Manage issuers of web identity tokens."),
-        "role": ("sixfold_functions.iam.cli.roles:app", "Manage roles, their trust policies and their permissions."),
-        "user": ("sixfold_functions.iam.cli.users:app", "Manage users, their access keys and their policies."),
+        "iam roles": (
+            "sixfold_functions.iam.cli.roles:app",
+            "Manage roles, their trust policies and their permissions.",
+        ),
+        "iam users": ("sixfold_functions.iam.cli.users:app", "Manage users, their access keys and their policies."),
+        "iam issuers": (
+            "sixfold_functions.iam.cli.issuers:app",
+            "Manage issuers of web identity tokens, and create tokens for tests.",
+        ),
     },
     state_files=(
         "sixfold_functions.iam.development_issuer:KEY_FILE",

@@ -11,7 +11,7 @@ the allowed clock difference."""
 # One partition, because the audit entries form a single chain.
 CALLS = TopicSpec(name="iam.calls", partitions=1)
 
-topics = (
+TOPICS = (
     # One partition, so that all readers see the changes in the same order.
     TopicSpec(name="iam.directory", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
     # One partition: if two calls use the same token, the first record counts for all gateways. Not compacted, because

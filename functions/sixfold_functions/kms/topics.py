@@ -9,7 +9,7 @@ REQUEST_PARTITIONS = 3
 requests."""
 HOUR_MS = 3600 * 1000
 
-topics = (
+TOPICS = (
     # Requests and replies are only needed for minutes. Neither contains a secret in plain text.
     TopicSpec(name="kms.requests", partitions=REQUEST_PARTITIONS, retention_ms=HOUR_MS),
     TopicSpec(name="kms.replies", partitions=REQUEST_PARTITIONS, retention_ms=HOUR_MS),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sixfold.capability import Capability, Store
 
-_CLI = "sixfold_functions.serverless.release.cli"
+_CLI = "sixfold_functions.serverless.cli"
 
 capability = Capability(
     name="serverless",
@@ -26,13 +26,9 @@ capability = Capability(
     applications="sixfold_functions.serverless.manifests:list_applications",
     garbage="sixfold_functions.serverless.build.retention:find_garbage",
     routes="sixfold_functions.serverless.routes:routes",
-    commands=f"{_CLI}:app",
     command_groups={
-        "release": (f"{_CLI}:release", "Check your functions, and let the system run them as a new version."),
-        "configure": (f"{_CLI}:configure", "Change secrets or settings of the live code."),
-        "rollback": (f"{_CLI}:rollback", "Return an application to the version before."),
-        "promote": (f"{_CLI}:promote", "End a canary early, and give all partitions to its version."),
-        "versions": (f"{_CLI}:versions", "Show released applications, with their versions and workers."),
+        "release": (f"{_CLI}:release", "Let the system run your functions as a new version."),
+        "releases": (f"{_CLI}:app", "List, show, roll back, promote and configure releases."),
     },
     handlers="sixfold_functions.serverless.handlers",
     events=("sixfold_events.types.serverless",),

@@ -8,8 +8,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors, released
+from sixfold import errors, released, times
 from sixfold.bus import reader
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions
@@ -72,7 +71,7 @@ async def _check_name(ctx: typer.Context, process: Process, name: str, *, mappin
         return
     names.update(await functions.read_latest_reports(process, include_ended=True))
     if name not in names:
-        advice = base.get_catalog(ctx).advise_app("`sixfold functions --all` lists all")
+        advice = base.get_catalog(ctx).advise_app("`sixfold functions list --all` lists all")
         raise errors.unknown_name_error("function", name, names, advice)
 
 
@@ -196,7 +195,7 @@ def _parse_target(text: str) -> rewind.Target:
             return text
     if text.isdecimal():
         return int(text)
-    return clocks.to_datetime(parse_time_ms(text, "--to: expected earliest, latest, committed, an offset or a time"))
+    return times.to_datetime(parse_time_ms(text, "--to: expected earliest, latest, committed, an offset or a time"))
 
 
 async def _find_function(process: Process, catalog: Catalog, name: str, *, dry_run: bool) -> AnyFunction:

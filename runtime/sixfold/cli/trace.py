@@ -49,7 +49,7 @@ async def trace(
     specs = await process.require_bus().topics(names or None)
     for name in set(names or ()) - specs.keys():
         existing = await process.require_bus().count_partitions()
-        raise unknown_name_error("topic", name, existing, "`sixfold topics` lists all")
+        raise unknown_name_error("topic", name, existing, "`sixfold topics list` lists all")
     infos, gaps = await _list_functions(ctx, process)
     result = await Tracer(process, specs, infos, timeout_s=timeout_s, start_ms=start_ms).trace(subject)
     gaps += result.gaps
@@ -84,7 +84,7 @@ async def _list_functions(ctx: typer.Context, process: Process) -> tuple[list[Fu
 
 async def _describe(process: Process, node: Node) -> dict[str, Any]:
     entry: dict[str, Any] = {"depth": node.depth, "kind": node.kind, "function": node.function, "detail": node.detail}
-    entry["time"] = None if node.time_ms is None else output.format_time(node.time_ms)
+    entry["time"] = None if node.time_ms is None else output.format_timestamp(node.time_ms)
     if node.kind == "run":
         entry["run_id"] = node.run_id
     elif node.record is not None:

@@ -26,7 +26,6 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin, api_call, development_issuer
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.sts.service import StsService
-from sixfold_functions.iam.topics import topics
 from sixfold_functions.shared.root_key import root_key
 
 ASSUME = {

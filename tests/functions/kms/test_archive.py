@@ -37,7 +37,7 @@ from sixfold_functions.backup import inventory
 from sixfold_functions.kms import handlers
 from sixfold_functions.kms.audit import archiver, checkpoints, checks, entries, merkle, segments, trail
 from sixfold_functions.kms.audit.segments import ArchiveError
-from sixfold_functions.kms.topics import topics
+from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.root_key import root_key
 
 CHAINS = ("kms.calls-0", "iam.calls-0", "kms.requests-1")
@@ -108,7 +108,7 @@ async def open_audited(place: buses.BusLocation, *functions: AnyFunction) -> Asy
     signer = checkpoints.derive_signer(root_key.open_root(place.data_dir))
     checkpoint = dataclasses.replace(handlers.checkpoint, batch=Batch(size=7, window_s=0.02))
     async with buses.open_bus(place) as bus:
-        await bus.create_topics(topics)
+        await bus.create_topics(TOPICS)
         process = Process(name="test", data_dir=place.data_dir, registry=Catalog(CAPABILITIES).registry, bus=bus)
         try:
             async with run_workers(process, [checkpoint, *functions], topics):
@@ -259,7 +259,7 @@ async def test_a_restored_bus_without_the_last_announcement_finds_the_segments(
     await audited.archive_all()
     bus = audited.process.require_bus()
     await bus.delete_topic("kms.audit.archive")
-    await bus.create_topics(topics)
+    await bus.create_topics(TOPICS)
     await audited.check_complete()
     shutil.rmtree(audited.directory)
     with pytest.raises(ArchiveError, match=r"0000000001\.jsonl\.zst is missing"):
@@ -311,7 +311,7 @@ async def test_the_system_archives_without_configuration_and_commands_read_the_a
         return result.stdout
 
     await audited.add_calls(rng, 9)
-    saved.write_text(await run("checkpoints"))
+    saved.write_text(await run("list-checkpoints"))
     await audited.add_calls(rng, 45, padding_chars=200_000)
     await audited.add_calls(rng, archiver.RECENT_RECORDS)
     await audited.publish(ScheduleFired(function="kms.archive", at_ms=0))  # the clock does not matter
@@ -322,7 +322,7 @@ async def test_the_system_archives_without_configuration_and_commands_read_the_a
     await eventually(is_archived, "two segments")
     lines = (await run("tail", "-n", 1_000_000, "--json")).split("\n")[:-1]
     assert [msgspec.json.decode(line, type=AuditRecordAppended) for line in lines] == audited.expected
-    assert [row["segment"] for row in json.loads(await run("segments", "--json"))] == [1, 2]
+    assert [row["segment"] for row in json.loads(await run("list-segments", "--json"))] == [1, 2]
     for event_id in (["call-0"], []):
         proof.write_text(await run("prove", *event_id, "--from-checkpoint", saved))
         await run("verify", "--proof", proof, "--from-checkpoint", saved)

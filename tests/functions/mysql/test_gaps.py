@@ -15,7 +15,7 @@ from tests.functions.mysql.databases import Database
 from tests.runtime.cli.commands import Sixfold
 from tests.support.waiting import eventually_sync
 
-from sixfold import clock
+from sixfold import clock, times
 from sixfold_events.types.mysql import DatabaseGapFound
 from sixfold_functions.mysql.backup import gaps, recovery
 from sixfold_functions.mysql.errors import DatabaseError
@@ -62,8 +62,8 @@ def test_a_time_is_restorable_exactly_if_a_restore_gives_the_data_of_the_primary
                 assert (stored[-1] in gaps.filter_right(known_gaps, stored)) == (state == "right")
             expected += [state == "right"] * 10
         periods = gaps.compute_periods(known_gaps, stored, 10, 10 * END + 9)
-        times = range(10, 10 * END + 10)
-        assert [any(period.from_ms <= at_ms <= period.to_ms for period in periods) for at_ms in times] == expected
+        times_ms = range(10, 10 * END + 10)
+        assert [any(period.from_ms <= at_ms <= period.to_ms for period in periods) for at_ms in times_ms] == expected
         assert (gaps.find_open(known_gaps, stored) is None) == expected[-1]
         starts = {period.from_ms for period in periods} - {10}
         assert {snapshot.committed_ms for snapshot in gaps.find_closing(known_gaps, stored)} >= starts
@@ -130,7 +130,7 @@ def open_gap(database: Database, row_id: int | str = "DEFAULT") -> list[tuple[An
 def mark_time() -> str:
     at_ms = clock.now_ms(clock.SystemClock())
     eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > at_ms + 1, "the clock goes on")
-    return clock.format_ms(at_ms)
+    return times.format_time(at_ms)
 
 
 def derive(sixfold: Sixfold, verb: str, source: Database, *args: str) -> list[tuple[Any, ...]]:
@@ -158,15 +158,17 @@ def test_a_replica_and_the_backup_get_past_a_rejected_transaction(sixfold: Sixfo
     with databases.writing(shop.connect, "orders", acknowledged, pause_s=0.02):
         open_gap(shop, row_id=2)  # the next automatic id may be one that a writer is about to insert
         inside = mark_time()
-        eventually_sync(lambda: len(sixfold.json("mysql", "backups", "shop")["restorable"]) == 2, "the gap closes")
+        eventually_sync(lambda: len(sixfold.json("mysql", "list-backups", "shop")["restorable"]) == 2, "the gap closes")
     servers = shop.wait_until_synced().values()
     assert len({tuple(shop.run(ROWS, port=server["port"])) for server in servers}) == 1
 
-    status = sixfold.json("mysql", "backups", "shop")
+    status = sixfold.json("mysql", "list-backups", "shop")
     last_good, next_good = (
-        clock.format_ms(period[end]) for period, end in zip(status["restorable"], ("to_ms", "from_ms"), strict=True)
+        times.format_time(period[end]) for period, end in zip(status["restorable"], ("to_ms", "from_ms"), strict=True)
     )
-    assert clock.parse_ms(before) <= clock.parse_ms(last_good) < clock.parse_ms(inside) < clock.parse_ms(next_good)
+    assert (
+        times.parse_time(before) <= times.parse_time(last_good) < times.parse_time(inside) < times.parse_time(next_good)
+    )
     assert f"last good time is {last_good}, and the next one is {next_good}" in fail_to_restore(sixfold, shop, inside)
     assert [snapshot["from_primary"] for snapshot in status["snapshots"]] == [True]
     sixfold.run_ok("mysql", "delete", "shop", "--yes")
@@ -182,7 +184,7 @@ def test_without_a_replica_a_clone_and_the_check_find_the_gap(sixfold: Sixfold) 
     open_gap(solo)
     status = sixfold.json("mysql", "snapshot", "solo")
     assert (len(status["restorable"]), status["open_gap"], status["check"]["error"]) == (3, None, "")
-    assert derive(sixfold, "restore", solo, "--to", clock.format_ms(status["restorable"][1]["to_ms"])) == rows
+    assert derive(sixfold, "restore", solo, "--to", times.format_time(status["restorable"][1]["to_ms"])) == rows
 
     solo.run("CREATE TABLE secrets (id SERIAL PRIMARY KEY, body TEXT) SELECT 'confidential' AS body")
     newest = sixfold.json("mysql", "snapshot", "solo", "--from-primary")["snapshots"][-1]
@@ -219,16 +221,18 @@ def test_after_a_power_failure_the_files_of_the_primary_lead_past_the_gap(sixfol
 
     # First the files are unusable: the command says so and names the way out, and they stay.
     (system_tablespace := directory / "data/ibdata1").rename(directory / "ibdata1")
-    message = " ".join(sixfold.run_failing("mysql", "up", "lone", code=1).split())
+    message = " ".join(sixfold.run_failing("mysql", "create", "lone", code=1).split())
     assert "sixfold mysql restore NEW --from lone --to" in message
-    good_ms = sixfold.json("mysql", "backups", "lone")["open_gap"]["good_ms"]
-    eventually_sync(lambda: sixfold.json("mysql", "backups", "lone")["latest_ms"] > good_ms, "the backup has the gap")
-    assert sixfold.json("mysql", "backups", "lone")["restorable"][-1]["to_ms"] == good_ms
+    good_ms = sixfold.json("mysql", "list-backups", "lone")["open_gap"]["good_ms"]
+    eventually_sync(
+        lambda: sixfold.json("mysql", "list-backups", "lone")["latest_ms"] > good_ms, "the backup has the gap"
+    )
+    assert sixfold.json("mysql", "list-backups", "lone")["restorable"][-1]["to_ms"] == good_ms
     sixfold.run_ok("stop", process)
     (directory / "running").write_text("the id of another boot")
     (directory / "ibdata1").rename(directory / "former-primary" / system_tablespace.name)
 
-    sixfold.run_ok("mysql", "up", "lone")
+    sixfold.run_ok("mysql", "create", "lone")
     assert lone.run(ROWS) == rows
     assert lone.run("SELECT n FROM keyless UNION ALL SELECT n FROM last") == [(1,), (2,), (3,)]
     sixfold.run_ok("mysql", "delete", "lone", "--yes")
@@ -242,5 +246,5 @@ def test_a_command_fails_if_every_promotion_fails(sixfold: Sixfold) -> None:
     with broken.connect_as_operator("a") as operator:
         operator.cursor().execute("ALTER TABLE sixfold.promotions ADD UNIQUE (server(1))")
     sixfold.run_ok("stop", "mysql.server.broken.a")
-    assert "it has failed" in " ".join(sixfold.run_failing("mysql", "up", "broken", code=1).split())
+    assert "it has failed" in " ".join(sixfold.run_failing("mysql", "create", "broken", code=1).split())
     sixfold.run_ok("mysql", "delete", "broken", "--yes")

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from tests.support.workflow_driver import Approved, Driver, Order
 
-from sixfold import ChildError, PermanentError, Run, RunNotResumableError, StepContext, StepError, workflow
+from sixfold import ChildError, PermanentError, Run, RunNotResumableError, StepContext, StepError, times, workflow
 from sixfold import clock as clocks
 from sixfold.bus import TopicSpec
 from sixfold.testing import LIMITS, Harness
@@ -85,18 +85,18 @@ async def pay(order: Order, run: Run) -> None:
 async def test_only_the_runs_of_a_period_continue_and_none_after_a_compensation() -> None:
     BROKEN.update(["old", "new", "saga", "later"])
     async with Harness(pay) as harness:
-        times = []
+        moments = []
         for orders in (
             [Order(order_id="old")],
             [Order(order_id="new"), Order(order_id="saga", cents=0)],
             [Order(order_id="later")],
         ):
-            times.append(clocks.to_datetime(clocks.now_ms(harness.clock)))
+            moments.append(times.to_datetime(clocks.now_ms(harness.clock)))
             await harness.publish(*orders)
             await harness.advance(datetime.timedelta(hours=1))
         BROKEN.clear()
         CALLS.clear()
-        new, saga = await harness.client.resume_failed_runs(pay, since=times[1], until=times[2])
+        new, saga = await harness.client.resume_failed_runs(pay, since=moments[1], until=moments[2])
         await harness.until_idle()
         assert (new, saga.run_id, CALLS) == (("new", ""), "saga", ["new"])
         assert "after act failed, it started the step act" in saga.problem
@@ -244,7 +244,7 @@ async def test_a_result_of_another_type_is_kept_for_the_corrected_code(annotatio
 @pytest.mark.parametrize("result", [object(), "x" * 600_000], ids=["object", "large"])
 async def test_a_step_whose_result_is_lost_runs_again_only_after_resume(result: object, tmp_path: Path) -> None:
     await run_until_idle(declare_charge(Any, result), tmp_path, Order())
-    assert "only after `sixfold runs resume`" in (await run_until_idle(declare_charge(Any, 1), tmp_path))["o-1"]
+    assert "only after `sixfold workflows resume`" in (await run_until_idle(declare_charge(Any, 1), tmp_path))["o-1"]
     assert CALLS == ["charge"]
     assert await run_until_idle(declare_charge(Any, 1), tmp_path, version=None) == {"o-1": "1"}
 

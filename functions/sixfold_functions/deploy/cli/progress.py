@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 
 from rich.table import Table
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.bus import Start
 from sixfold.cli import output
 from sixfold.concurrency.tasks import cancel_and_wait
@@ -79,13 +79,13 @@ def format_hint(deployment: DeploymentChanged) -> str:
     """Returns why a deployment has ended or waits, and what can be done."""
     name = deployment.deployment_id
     if deployment.paused:
-        return f"paused; resume it with `sixfold deploy continue {name}`"
+        return f"paused; resume it with `sixfold deploy resume {name}`"
     if deployment.status == model.READY:
-        return f"the new instances are ready; give them the traffic with `sixfold deploy continue {name}`"
+        return f"the new instances are ready; give them the traffic with `sixfold deploy resume {name}`"
     if deployment.status == model.BAKING:
         return (
             f"the new instances have the traffic; go back with `sixfold deploy rollback {name}`, or end the wait "
-            f"with `sixfold deploy continue {name}`"
+            f"with `sixfold deploy resume {name}`"
         )
     return deployment.reason
 
@@ -115,7 +115,9 @@ class PendingWork:
             self._instances[change.instance] = f"{change.instance} {change.message}"
         else:
             seen_at_ms = self._seen_at_ms.get(change.instance)
-            contact = f"last seen {clocks.format_second(seen_at_ms)}" if seen_at_ms else "it has never connected"
+            contact = (
+                f"last seen {times.format_time(seen_at_ms, 'seconds')}" if seen_at_ms else "it has never connected"
+            )
             self._instances[change.instance] = f"no report from the agent of {change.instance} ({contact})"
 
     def describe(self) -> str:
@@ -139,7 +141,7 @@ class ProgressPrinter:
             lines = [] if change.status in model.ENDED else [format_hint(change)]
         elif change.planned and change.instance in self._without_agent:
             instance = change.instance
-            advice = f"start it, or remove the instance with `sixfold deploy deregister {instance}`"
+            advice = f"start it, or remove the instance with `sixfold deploy instances deregister {instance}`"
             lines = [f"{instance}  its agent has never connected; {advice}"]
         elif change.step is None:
             instance = change.instance

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.cli import base
 from sixfold.cli.command import Markup, Result, View, command, styled, table
 from sixfold.files import private_files
@@ -20,7 +19,7 @@ from sixfold.process import Process
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.cli import root_key
-from sixfold_functions.kms.topics import topics
+from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.root_key.root_key import get_status
 
 if TYPE_CHECKING:
@@ -43,7 +42,9 @@ ContextOption = Annotated[
 RegionOption = Annotated[
     str, typer.Option(help="Region of the key. Set it to the region of your AWS clients, for example us-east-1.")
 ]
-OutOption = Annotated[Path | None, typer.Option("--out", help="Write the plaintext key to this file (mode 0600).")]
+OutOption = Annotated[
+    Path | None, typer.Option("--output", "-o", help="Write the plaintext key to this file (mode 0600).")
+]
 ShowOption = Annotated[bool, typer.Option("--show", help="Print the plaintext key in base64.")]
 
 
@@ -82,7 +83,7 @@ async def status(process: Process) -> Result:
 
 
 def _format_time(ms: int) -> str:
-    return clocks.format_ms(ms // 1000 * 1000)
+    return times.format_optional_time(ms // 1000 * 1000)
 
 
 @command(app, "create-key")
@@ -104,11 +105,11 @@ async def create_key(
     return Result({"arn": arn, "alias": alias}, styled("Created key [bold]{}[/bold]{}.", arn, alias_suffix))
 
 
-@command(app, events=_KEY_EVENTS)
-async def keys(process: Process) -> Result:
+@command(app, "list-keys", events=_KEY_EVENTS)
+async def list_keys(process: Process) -> Result:
     """List keys and their aliases.
 
-    Example:  sixfold kms keys
+    Example:  sixfold kms list-keys
     """
     store = await _load_key_store(process)
     rows: list[dict[str, Any]] = [
@@ -143,7 +144,7 @@ async def data_key(
 ) -> Result:
     """Create a data key and print its ciphertext blob.
 
-    The plaintext key is only available with --out or --show.
+    The plaintext key is only available with --output or --show.
 
     Example:  sixfold kms data-key --key alias/payments --context topic=payments --show
     """
@@ -174,7 +175,7 @@ async def decrypt(
 ) -> Result:
     """Decrypt a ciphertext blob.
 
-    The plaintext is only available with --out or --show. Without them, the command checks that decryption is possible.
+    The plaintext is only available with --output or --show. Without them, the command checks that decryption is possible.
 
     Example:  sixfold kms decrypt blob.bin --context topic=payments --show
     """
@@ -210,7 +211,7 @@ async def _kms(
 
 
 async def _load_key_store(process: Process) -> key_store.KeyStore:
-    await process.require_bus().create_topics(topics)
+    await process.require_bus().create_topics(TOPICS)
     return await process.view("kms.keys", key_store.KeyStore)
 
 

@@ -1,4 +1,4 @@
-"""`sixfold policy`: shows which policy statement allows or denies a call, and which can deny nothing."""
+"""`sixfold iam policies`: shows which policy statement allows or denies a call, and which can deny nothing."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from sixfold_functions.iam import client as identity
 from sixfold_functions.kms import authorization, condition_keys, key_store
 from sixfold_functions.kms.call import Call, Caller, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
-from sixfold_functions.kms.topics import topics
+from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.policy import explain as policy_explain
 from sixfold_functions.shared.policy.condition_keys import RESOURCE_TAG_FAMILIES, fold, is_never_set, to_canonical_name
 from sixfold_functions.shared.policy.document import (
@@ -232,7 +232,7 @@ def _format_reason(
 app = typer.Typer(
     no_args_is_help=True,
     help="Explain and check policies.",
-    epilog="Example:  sixfold policy explain role/reader kms:Decrypt alias/payments",
+    epilog="Example:  sixfold iam policies explain role/reader kms:Decrypt alias/payments",
 )
 
 
@@ -263,11 +263,11 @@ async def explain(
     Shows the decision, the statement that decided, and why the other statements do not apply. If the decision depends
     on a condition key that you did not give, it is `undecided`, and the exit code is 1.
 
-    Example:  sixfold policy explain role/reader kms:Decrypt alias/payments --tag team=risk --context topic=payments
+    Example:  sixfold iam policies explain role/reader kms:Decrypt alias/payments --tag team=risk --context topic=payments
     """
     _check_call(action, resource)
     session_policies = () if session_policy is None else (_read_policy(session_policy),)
-    await process.require_bus().create_topics(topics)
+    await process.require_bus().create_topics(TOPICS)
     directory = await identity.read_directory(process)
     store = await process.view("kms.keys", key_store.KeyStore)
     now_s = process.clock.now()
@@ -301,9 +301,9 @@ async def check(process: Process) -> Result:
     Reads the permission policies of all users, groups and roles, your managed policies, and the key policies. The exit
     code is 1 if it finds any.
 
-    Example:  sixfold policy check
+    Example:  sixfold iam policies check
     """
-    await process.require_bus().create_topics(topics)
+    await process.require_bus().create_topics(TOPICS)
     policies = list(identity.iter_policies(await identity.read_directory(process)))
     policies += [(f"key {key.key_id}", parse_key_policy(key.policy)) for key in await identity.read_kms_keys(process)]
     rows = [

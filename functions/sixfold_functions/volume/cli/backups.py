@@ -1,4 +1,4 @@
-"""`sixfold volume backups` and `verify`: lists and checks backups."""
+"""`sixfold volume list-backups` and `verify`: lists and checks backups."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import msgspec
 import typer
 from rich.table import Column, Table
 
-from sixfold import clock
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -42,7 +42,7 @@ def resolve_url(ctx: typer.Context, option: str | None) -> str:
 
 
 class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Summary of one volume's backup for `sixfold volume backups`: its restorable times, its size and its clones."""
+    """Summary of one volume's backup for `sixfold volume list-backups`: its restorable times, its size and its clones."""
 
     volume: str
     earliest: str
@@ -71,7 +71,7 @@ def backups(
 ) -> Result:
     """List backups with their size and restorable times. Needs only the object store.
 
-    Example:  sixfold volume backups --from s3://bucket/sixfold
+    Example:  sixfold volume list-backups --from s3://bucket/sixfold
     """
     url = resolve_url(ctx, source)
     summaries = _list_backups(url, name)
@@ -94,8 +94,8 @@ def _summarize_backup(backup: archive.Archive, now_ms: int) -> BackupSummary:
     levels = [backup_object.level for backup_object in backup.backup_objects]
     return BackupSummary(
         volume=backup.volume,
-        earliest=clock.format_ms(restore.find_earliest_ms(backup)),
-        latest=clock.format_ms(backup.latest_ms),
+        earliest=times.format_optional_time(restore.find_earliest_ms(backup)),
+        latest=times.format_optional_time(backup.latest_ms),
         latest_ms=backup.latest_ms,
         behind_s=max(now_ms - backup.latest_ms, 0) / 1000,
         last_lsn=backup.chain.last_lsn,
@@ -195,6 +195,6 @@ def _format_report(report: backup_verify.VerificationReport) -> str:
     snapshot = f" and {report.snapshots} snapshot{'s'[: report.snapshots != 1]}" if report.snapshots else ""
     summary = (
         f"{report.objects:,} objects, {report.bytes / 1e6:,.1f} MB: LSN {report.first_lsn:,} to {report.last_lsn:,}{snapshot} "
-        f"are valid{compared}; latest restorable time {clock.format_ms(report.latest_ms)}"
+        f"are valid{compared}; latest restorable time {times.format_optional_time(report.latest_ms)}"
     )
     return "\n".join([*lines, summary])

@@ -1,4 +1,4 @@
-"""`sixfold volume keys` and `rotate-key`: shows and rotates the data keys of a volume."""
+"""`sixfold volume list-keys` and `rotate-key`: shows and rotates the data keys of a volume."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 import typer
 from rich.table import Column, Table
 
-from sixfold import clock, errors
+from sixfold import errors, times
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
@@ -36,7 +36,7 @@ class KeySummary(msgspec.Struct, frozen=True, kw_only=True):
 async def show(process: Process, volume: VolumeOption = placement.DEFAULT_VOLUME) -> Result:
     """List the data keys of an encrypted volume, oldest first.
 
-    Example:  sixfold volume keys
+    Example:  sixfold volume list-keys
     """
     keyring = await _load_keyring(process, volume)
     if not keyring.is_encrypted:
@@ -76,7 +76,7 @@ async def _load_keyring(process: Process, volume: str) -> Keyring:
 
 
 def _summarize(key: VolumeKeyAdded, keyring: Keyring) -> KeySummary:
-    created_at = clock.format_ms(key.created_at_ms)
+    created_at = times.format_time(key.created_at_ms)
     return KeySummary(key_id=key.key_id, kms_key=key.kms_key, created_at=created_at, current=key == keyring.keys[-1])
 
 

@@ -1,4 +1,4 @@
-"""`sixfold runs`: lists, shows, cancels and resumes the runs of workflows, and checks new code against them."""
+"""`sixfold workflows`: lists, shows, cancels and resumes the runs of workflows, and checks new code against them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import typer
 from rich.table import Table
 
 from sixfold import clock as clocks
-from sixfold import errors, user_code
+from sixfold import errors, times, user_code
 from sixfold.cli import base, output, topics
 from sixfold.cli.command import Result, View, command, styled, table
 from sixfold.concurrency.waits import Wait
@@ -50,14 +50,14 @@ async def list_runs(
     workflow: Annotated[str, typer.Argument(help="Only runs of this workflow.", show_default=False)] = "",
     status: Annotated[Status | None, typer.Option("--status", help="Only runs with this status.")] = None,
     prefix: Annotated[str, typer.Option("--prefix", help="Only ids that begin with this text.")] = "",
-    limit: Annotated[int, typer.Option("--limit", min=1, help="Maximum number of runs.")] = 100,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Maximum number of runs.")] = 100,
     after: Annotated[str, typer.Option("--after", metavar="WORKFLOW/RUN", help="Continue after this run.")] = "",
 ) -> Result:
     """List runs, sorted by workflow and id.
 
     With --json, the field `next` is the value of --after for the next page, or null.
 
-    Example:  sixfold runs list fulfil --status stuck
+    Example:  sixfold workflows list fulfil --status stuck
     """
     bus = process.require_bus()
     after_workflow, slash, after_id = after.partition("/")
@@ -81,7 +81,7 @@ async def list_runs(
         "Workflow": "workflow",
         "Run": "id",
         "Status": lambda entry: _style_status(entry["status"]),
-        "Started": lambda entry: clocks.format_second(entry["started_ms"]),
+        "Started": lambda entry: times.format_time(entry["started_ms"], "seconds"),
         "Detail": lambda entry: _shorten(entry["summary"]),
     }
     empty_text = "no runs" if names else "no workflow has run here"
@@ -97,13 +97,13 @@ async def show(
     process: Process,
     workflow: WorkflowArgument,
     run_id: RunArgument,
-    limit: Annotated[int, typer.Option("--limit", min=1, help="Show only the last rows of the timeline.")] = 100,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Show only the last rows of the timeline.")] = 100,
 ) -> Result:
     """Show what a run waits for, and its timeline of steps, attempts, timers, signals, children and events.
 
     With --json, the timeline is complete, and no value is shortened.
 
-    Example:  sixfold runs show fulfil o-1
+    Example:  sixfold workflows show fulfil o-1
     """
     with Wait("reading the run"):
         run = await client.RunControl(await client.open_workflow(process, workflow), run_id).read()
@@ -113,7 +113,7 @@ async def show(
     if len(spans) > limit:
         views.append(f"these are the last {limit:,} of {len(spans):,} rows; raise --limit for more")
     if run.info.failure and run.info.status == "stuck" and run.info.failure.type != OperatorRequiredError.__name__:
-        views.append("fix the code, test it with `sixfold runs check`, and start its workers again")
+        views.append("fix the code, test it with `sixfold workflows check`, and start its workers again")
     rows = [{**msgspec.structs.asdict(span), "data": timeline.decode_value(span.data)} for span in spans]
     return Result({**description, "timeline": rows}, views)
 
@@ -127,7 +127,7 @@ async def cancel(
 ) -> Result:
     """Cancel a run. Its code gets CancelledError, and can undo its steps. Exits with 1 if it has ended or stays stuck.
 
-    Example:  sixfold runs cancel fulfil o-1
+    Example:  sixfold workflows cancel fulfil o-1
     """
     run = client.RunControl(await client.open_workflow(process, workflow), run_id)
     if not await (run.terminate() if force else run.cancel()):
@@ -161,7 +161,7 @@ async def resume(
 
     Exits with 1 if a run cannot continue, or is stuck again.
 
-    Example:  sixfold runs resume fulfil o-1
+    Example:  sixfold workflows resume fulfil o-1
     """
     if bool(run_id) + all_runs + bool(failed_since) != 1:
         raise errors.UsageError("expected either the id of a run, --all or --failed-since")
@@ -218,14 +218,14 @@ async def check(
 
     Exits with 1 if a run would be stuck, or if the code lacks a workflow that has open runs.
 
-    Example:  sixfold runs check app.py
+    Example:  sixfold workflows check app.py
     """
     from sixfold.workflows import check as checks
     from sixfold.workflows.functions import WorkflowFunction
 
     settings = base.get_settings(ctx)
     if not (references := code or settings.apps):
-        raise errors.UsageError("expected the code to check, as in `sixfold runs check app.py`")
+        raise errors.UsageError("expected the code to check, as in `sixfold workflows check app.py`")
     user_code.check_module_names(references)
     functions = [function for reference in references for function in user_code.load_functions(reference)]
     workflows = [function.workflow for function in functions if isinstance(function, WorkflowFunction)]
@@ -297,7 +297,7 @@ def _render_facts(workflow: str, info: RunInfo) -> Table:
     facts = {
         "Run": f"{workflow}/{info.id}, version {info.version}",
         "Status": styled("{}  {}", _style_status(info.status), timeline.format_summary(info)),
-        "Started": clocks.format_ms(info.started_ms),
+        "Started": times.format_optional_time(info.started_ms),
         "Restarts": info.restarts and f"{info.restarts:,} by run.again; the timeline begins at the last one",
         "Parent": info.parent and f"{info.parent.workflow}/{info.parent.run_id}",
         "Trace": info.correlation_id and f"sixfold trace {shlex.quote(info.correlation_id)}",
@@ -314,7 +314,7 @@ def _render_timeline(spans: Sequence[Span], clock: clocks.Clock) -> Table:
     rows = []
     previous_day = ""
     for span in spans:
-        day, _, time = output.format_time(span.start_ms).partition("T")
+        day, _, time = output.format_timestamp(span.start_ms).partition("T")
         if day != previous_day:
             rows.append((styled("[bold]{}[/bold]", day), "", "", "", ""))
             previous_day = day
@@ -325,7 +325,7 @@ def _render_timeline(spans: Sequence[Span], clock: clocks.Clock) -> Table:
         rows.append((styled("{}", time), name, _style_status(span.status), duration, detail))
         failed = [attempt for attempt in span.attempts if attempt.error]
         for attempt in failed[-_ATTEMPTS_MAX:] if len(span.attempts) > 1 or span.end_ms is None else ():
-            time = output.format_time(attempt.start_ms).removeprefix(f"{day}T")
+            time = output.format_timestamp(attempt.start_ms).removeprefix(f"{day}T")
             duration = timeline.format_duration(attempt.end_ms - attempt.start_ms)
             name = f"  attempt {attempt.number}"
             rows.append((styled("{}", time), name, _style_status("failed"), duration, _shorten(attempt.error)))
