@@ -330,7 +330,7 @@ async def check_used_tokens(machine: Machine) -> None:
     """Another token is used while the clock is ahead. The first one is valid again after the correction."""
     async for number in machine.restart_repeatedly():
         async with machine.run_process() as process:
-            await process.require_bus().create_topics(iam_topics.topics)
+            await process.require_bus().create_topics(iam_topics.TOPICS)
             cache = TokenReplayCache(process)
             await cache.use("issuer", f"first {number}", "call 1")
             step_s = machine.rng.choice(DURATIONS_S)

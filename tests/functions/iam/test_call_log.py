@@ -26,6 +26,7 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin, api_call, development_issuer
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.sts.service import StsService
+from sixfold_functions.iam.topics import TOPICS
 from sixfold_functions.shared.root_key import root_key
 
 ASSUME = {
@@ -38,7 +39,7 @@ FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 @contextlib.asynccontextmanager
-async def open_process(directory: Path, specs: Sequence[TopicSpec] = topics) -> AsyncIterator[Process]:
+async def open_process(directory: Path, specs: Sequence[TopicSpec] = TOPICS) -> AsyncIterator[Process]:
     """A process with a bus that has these topics."""
     async with buses.open_bus(buses.BusLocation("embedded:", directory)) as bus:
         await bus.create_topics(specs)

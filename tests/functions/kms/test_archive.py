@@ -111,7 +111,7 @@ async def open_audited(place: buses.BusLocation, *functions: AnyFunction) -> Asy
         await bus.create_topics(TOPICS)
         process = Process(name="test", data_dir=place.data_dir, registry=Catalog(CAPABILITIES).registry, bus=bus)
         try:
-            async with run_workers(process, [checkpoint, *functions], topics):
+            async with run_workers(process, [checkpoint, *functions], TOPICS):
                 yield Audited(process, signer)
         finally:
             if place.is_kafka:

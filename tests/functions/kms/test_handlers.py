@@ -228,7 +228,7 @@ async def test_a_call_without_a_key_service_ends_with_an_error_that_says_what_to
         with pytest.raises(errors.UsageError, match="sixfold up"):
             async with KmsClient(bus, credentials):
                 pass
-        await bus.create_topics(topics.topics)
+        await bus.create_topics(topics.TOPICS)
         async with KmsClient(bus, credentials, timeout_s=0.1) as client:
             with pytest.raises(ReplyTimeoutError, match=r"`kms\.serve` is running"):
                 await client.generate_data_key("alias/payments")

@@ -46,7 +46,7 @@ EVENTS = [
 
 def harness(data_dir: Path, *functions: AnyFunction) -> Harness:
     """The functions on the embedded bus. The clock is the real one, as records older than a year are deleted."""
-    topics = (*TOPICS, *deploy_topics.TOPICS, *iam_topics.topics, catalog.STORE.topic, statuses.TOPIC)
+    topics = (*TOPICS, *deploy_topics.TOPICS, *iam_topics.TOPICS, catalog.STORE.topic, statuses.TOPIC)
     return Harness(*functions, data_dir=data_dir, clock=SystemClock(), events=EVENTS, topics=topics)
 
 
