@@ -110,7 +110,8 @@ async def rewind_function(
     to: Annotated[
         str,
         typer.Option(
-            metavar="TARGET", help="earliest, latest, committed, an offset, or a time such as 2026-03-01T12:00Z."
+            metavar="TARGET",
+            help="earliest, latest, committed, an offset, a time such as 2026-03-01T12:00Z, or 1h (ago).",
         ),
     ],
     topic: Annotated[str | None, typer.Option(help="Only this topic.", show_default=False)] = None,

@@ -7,12 +7,14 @@ worker gives up.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import itertools
 import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import KeyByFunction
 from sixfold.process import Process
@@ -31,6 +33,11 @@ from sixfold.worker.queues import DelayedQueues
 from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.record_processor import RecordProcessor
 from sixfold.worker.settings import WorkerSettings
+
+PROBATION_S = 10.0
+"""After a crash, how long an interrupted record waits for other calls to end, and then how long it runs alone."""
+_DECISIVE_ATTEMPT = 4
+"""From this attempt on, and in the last one, an interrupted record runs alone to its end."""
 
 
 class Dispatcher:
@@ -347,11 +354,35 @@ class Dispatcher:
         """Handles the first record of `queue` while no other record is being handled.
 
         This record may have crashed the previous process. Its attempt count is committed first. If the process dies
-        again, this record must be the cause.
+        again, this record must be the cause. Early attempts are alone only for `PROBATION_S`, so that a long call
+        does not hold up all others after an unrelated crash.
         """
-        async with self._exclusive:
-            while any(other_slot.partitions for other_slot in self._slots if other_slot is not slot):
-                self._slice_ended.clear()
-                await self._slice_ended.wait()
+        clock = self._process.clock
+        async with contextlib.AsyncExitStack() as exclusion:
+            await exclusion.enter_async_context(self._exclusive)
+            if not queue.starts_with_suspect:
+                return  # another slot has taken it from their shared queue
+            first = queue.items[0]
+            attempt = first.partition.attempts.get(first.record.offset, 0) + 1
+            is_on_probation = attempt < min(_DECISIVE_ATTEMPT, self._function.retry.attempts_max)
+
+            async def end_probation() -> None:
+                await clock.sleep(PROBATION_S)
+                await exclusion.aclose()
+
+            if is_on_probation:
+                await race(self._wait_until_alone(slot), clock.sleep(PROBATION_S))
+            else:
+                await self._wait_until_alone(slot)
             await self._committer.commit_now()
-            await self._processor.process_queue(slot, queue, exclusive=True)
+
+            timers = [asyncio.create_task(end_probation())] if is_on_probation else []
+            try:
+                await self._processor.process_queue(slot, queue, exclusive=True)
+            finally:
+                await cancel_and_wait(*timers)
+
+    async def _wait_until_alone(self, slot: executor.WorkerSlot) -> None:
+        while any(other_slot.partitions for other_slot in self._slots if other_slot is not slot):
+            self._slice_ended.clear()
+            await self._slice_ended.wait()

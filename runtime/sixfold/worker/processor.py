@@ -139,7 +139,7 @@ class Processor(abc.ABC):
         """Handles records of `queue` until it is empty, a record must wait, or it is another queue's turn.
 
         If an earlier process died while handling a record, that record is handled only when `exclusive` is True. A
-        caller that sets `exclusive` must make sure that no other handler of the function runs.
+        caller that sets `exclusive` keeps other handlers of the function from running, at least at first.
         """
 
     def _release(self, slot: WorkerSlot) -> None:

@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -38,6 +39,7 @@ from sixfold.errors import DeclarationError
 from sixfold.invocation import request_reply
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
 from sixfold.worker.dead_letters import DeadLetters
+from sixfold.worker.partition import Partition
 
 
 def valid_record(number: int, partition: int | None = None) -> NewRecord:
@@ -433,3 +435,33 @@ asyncio.run(main())
     parent.kill()
     await parent.wait()
     await eventually(lambda: not leftovers.is_alive(pid), "the child has ended", 10)
+
+
+@pytest.mark.parametrize(
+    ("attempts_max", "interrupted_attempt", "starts_s"),
+    [(10, 1, [0, 20, 30]), (10, 3, [0, 1000, 2000]), (2, 1, [0, 1000, 2000])],
+)
+def test_a_long_call_that_a_crash_has_interrupted_holds_up_others_only_in_its_late_attempts(
+    attempts_max: int, interrupted_attempt: int, starts_s: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times_s: list[float] = []
+    track = Partition.track
+
+    def track_after_crash(partition: Partition, *arguments: Any) -> Any:
+        if not times_s:
+            partition.mark_suspects(dict.fromkeys((0, 1), interrupted_attempt))
+        return track(partition, *arguments)
+
+    @function(on=Order, ordering="none", concurrency=3, timeout_s=2000, retry=Retry(attempts_max=attempts_max))
+    async def build(order: Order, ctx: Context) -> None:
+        times_s.append(asyncio.get_running_loop().time())
+        await asyncio.sleep(1000)
+
+    async def run() -> None:
+        async with Harness(build, topics=ONE, limits=LIMITS.fit_to_calls(2000)) as harness:
+            await harness.publish(*orders(3))
+            await harness.until_idle(within_s=4000)
+
+    monkeypatch.setattr(Partition, "track", track_after_crash)
+    simulation.run(run(), seed=0)
+    assert [time_s - times_s[0] for time_s in times_s] == pytest.approx(starts_s, abs=2)
