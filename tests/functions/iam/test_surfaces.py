@@ -224,7 +224,7 @@ def list_command_surfaces(user: User, arn: str) -> Iterator[Surface]:
         names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "SIXFOLD_GIT_URL")
         environment = dict(zip(names, (*user.key, user.url), strict=True))
         with structlog.testing.capture_logs():  # or the log of the gateway would be in the output
-            completed = CliRunner().invoke(app, ["git", "protections", "web"], env=environment)
+            completed = CliRunner().invoke(app, ["git", "protections", "list", "web"], env=environment)
         assert completed.exit_code == 0 or "not authorized" in " ".join(completed.output.split()), completed.output
         return completed.exit_code == 0
 
