@@ -13,7 +13,7 @@ file_exists_behavior: OVERWRITE
 permissions:
   - object: /srv/web-service
     pattern: "*.py"
-    mode: 0644
+    mode: "0644"
     type: [file]
 
 hooks:

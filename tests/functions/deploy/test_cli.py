@@ -176,8 +176,9 @@ async def test_a_directory_has_the_name_of_its_commit_only_without_changes(syste
     commit = "git init -q && git add . && git -c user.name=a -c user.email=a@b commit -qm a && git rev-parse HEAD"
     head = await asyncio.to_thread(subprocess.check_output, ["sh", "-c", commit], cwd=directory, text=True)
     create = ("create", "--group", "copies", "--application", "web", "--no-wait", "--directory", str(directory))
-    assert (await run_json(system, *create))["revision"] == head.strip()
     (directory / "dist").write_text("built")
+    assert (await run_json(system, *create))["revision"] == head.strip()
+    (directory / "new").write_text("not committed")
     assert (await run_json(system, *create))["revision"] != head.strip()
 
 

@@ -166,13 +166,13 @@ async def _store_commit(process: Process, deployment_id: str, repository: str, r
 
 
 def _read_clean_commit(directory: Path) -> str:
-    """Returns the commit that has exactly the files of `directory`; empty if that is not the one checked out."""
+    """Returns the commit that is checked out in `directory`; empty if it has changes. Ignored build output is none."""
 
     def run_git(*arguments: str) -> str:
         return subprocess.check_output(["git", "-C", directory, *arguments], text=True, stderr=subprocess.DEVNULL)
 
     try:
-        has_changes = run_git("status", "--porcelain", "--ignored", "--untracked-files=normal", "--", ".")
+        has_changes = run_git("status", "--porcelain", "--untracked-files=normal", "--", ".")
         return "" if has_changes else run_git("rev-parse", "--verify", "HEAD").strip()
     except (OSError, subprocess.CalledProcessError):
         return ""
