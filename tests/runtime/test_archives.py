@@ -210,6 +210,8 @@ def test_a_zip_archive_gives_the_files_that_unzip_extracts(tmp_path: Path, syste
         for number, name in enumerate(names):
             entry = zipfile.ZipInfo(name)
             entry.create_system = system
+            if system == 0:  # DOS's attributes "directory" and "archive", in place of zipfile's default mode
+                entry.external_attr = 0x10 if name.endswith("\\") else 0x20
             zipped.writestr(entry, "" if name.endswith("\\") else str(number))
     path.write_bytes(path.read_bytes().replace(b"caf??", "café".encode()))
     assert_is_read_as_by("unzip", path)
