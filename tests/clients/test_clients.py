@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 import json
 import shutil
 import subprocess
@@ -60,17 +61,19 @@ def test_tink_seals_by_its_own_aws_client(run_client: RunClient, python_of: Call
 
 @INSTALLING
 @pytest.mark.slow
-def test_sops_keeps_a_file_of_secrets(run_client: RunClient, sops: Path, key: str, tmp_path: Path) -> None:
+def test_sops_keeps_a_file_of_secrets(
+    cloud: Cloud, run_client: RunClient, sops: Path, key: str, tmp_path: Path
+) -> None:
     """Values are sealed and names are not; the file opens again, with the encryption context that it names."""
-    program = sops / "bin" / "sops"
+    run_sops = functools.partial(run_client, sops / "bin" / "sops", AWS_ENDPOINT_URL_STS=cloud.system.url)
     secrets = tmp_path / "secrets.json"
     secrets.write_text('{"user": "alice", "password": "correct horse"}')
-    run_client(program, "--encrypt", "--in-place", "--kms", key, "--encryption-context", "app:web", secrets, text=True)
+    run_sops("--encrypt", "--in-place", "--kms", key, "--encryption-context", "app:web", secrets, text=True)
     stored = json.loads(secrets.read_text())
     assert set(stored) == {"user", "password", "sops"}
     assert "correct horse" not in secrets.read_text()
     assert stored["sops"]["kms"][0]["arn"] == key
-    assert run_client(program, "--decrypt", secrets) == {"user": "alice", "password": "correct horse"}
+    assert run_sops("--decrypt", secrets) == {"user": "alice", "password": "correct horse"}
 
 
 @INSTALLING
