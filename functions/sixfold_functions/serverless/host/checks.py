@@ -9,7 +9,6 @@ from sixfold.process import Process
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.model import FunctionStatus
-from sixfold_functions.serverless.topics import TOPICS
 
 GROUP_DELAY = "group.initial.rebalance.delay.ms"
 
@@ -17,7 +16,8 @@ GROUP_DELAY = "group.initial.rebalance.delay.ms"
 async def check_functions(process: Process) -> AsyncIterator[Problem]:
     """Yields the problems of all released functions."""
     bus = process.require_bus()
-    if len(await bus.topics([topic.name for topic in TOPICS])) < len(TOPICS):
+    names = [STORE.topic.name, STATUS.topic.name]
+    if len(await bus.topics(names)) < len(names):
         return
     workloads = list_workloads(await STORE.read(process))
     for problem in find_problems(workloads, (await STATUS.read(process))[FUNCTIONS]):
