@@ -258,6 +258,7 @@ def list_condition_cases(user: User) -> Iterator[Case]:
         ("Bool", "aws:SecureTransport", "true"),
         ("StringEquals", "aws:RequestedRegion", REGION),
         ("StringEquals", "aws:ResourceTag/tier", "gold"),
+        ("StringEquals", "iam:ResourceTag/tier", "gold"),
         ("DateGreaterThan", "aws:CurrentTime", "2020-01-01T00:00:00Z"),
         ("NumericGreaterThan", "aws:EpochTime", "1"),
         ("ArnEquals", "aws:PrincipalArn", user.entity["Arn"]),
@@ -274,12 +275,12 @@ def list_condition_cases(user: User) -> Iterator[Case]:
         "aws:SecureTransport": lambda surface: surface.is_tls,
         "aws:RequestedRegion": lambda surface: ":kms:" in surface.arn,  # the others are in `local`
         "aws:ResourceTag/tier": lambda surface: surface.has_tags,
+        "iam:ResourceTag/tier": lambda surface: ":role/" in surface.arn,
     }
     for operator, key, value in values:
         statement = {**EVERYTHING, "Condition": {operator: {key: value}}}
         yield from list_effects(key, statement, predicates.get(key, lambda _: True))
     global_keys = {name for name in condition_keys.NAMES if name.startswith("aws:")} | {"aws:RequestTag/tier"}
-    global_keys.add("iam:ResourceTag/tier")  # no resource here is a user or a role with this tag
     absent = dict.fromkeys(sorted(global_keys - {key for _, key, _ in values}), "true")
     yield from list_effects("keys without a value", {**EVERYTHING, "Condition": {"Null": absent}}, lambda _: True)
 
