@@ -13,6 +13,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer
 from aiokafka import TopicPartition as KafkaPartition
 from aiokafka.admin import NewTopic
+from aiokafka.errors import NodeNotReadyError
 from aiokafka.structs import OffsetAndMetadata
 from structlog.testing import capture_logs
 from tests.support import brokers, buses, naming, waiting
@@ -411,7 +412,10 @@ async def test_no_event_is_skipped_after_an_unclean_election(java: None, tmp_pat
 
             async def is_leader_elected() -> bool:
                 async with payments.open_bus() as bus, brokers.administrator(payments.url) as admin:
-                    (topic,) = await admin.describe_topics([payments.partition.topic])
+                    try:
+                        (topic,) = await admin.describe_topics([payments.partition.topic])
+                    except NodeNotReadyError:  # the client has chosen the killed broker, which is not fenced yet
+                        return False
                     return topic["partitions"][0]["leader"] == 2 and (await bus.offsets(payments.partition)).end == 1000
 
             await waiting.eventually(is_leader_elected, "broker 2 leads", 60, every_s=1)
