@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from sixfold_events import models
+from sixfold_events import flat_avro, models
 from sixfold_events.canonical import ENCRYPTED, SYMBOLS, UNKNOWN, qualify
 from sixfold_events.errors import DecodeError, to_data_error
 from sixfold_events.event import (
@@ -373,6 +373,7 @@ class Codec:
             else cls
         )
         """A struct with only the fields that are not encrypted."""
+        self._flat_codec = None if self._has_models or self._encrypted else flat_avro.create_codec(cls)
 
     def encode(self, event: Event, prefix: bytes | None = None) -> bytes:
         """Encodes an event as `prefix` followed by the Avro data.
@@ -380,8 +381,12 @@ class Codec:
         The default prefix is the 5 bytes that contain the class's own schema id. Raises msgspec.ValidationError if a
         field's value has the wrong type. Without this check, fastavro would write 1.9 as 1, and "no" as true.
         """
+        if prefix is None:
+            prefix = self.prefix
+        if self._flat_codec is not None and (data := self._flat_codec.encode(event, prefix)) is not None:
+            return data
         buffer = io.BytesIO()
-        buffer.write(self.prefix if prefix is None else prefix)
+        buffer.write(prefix)
         datum: Any
         if self._has_models:
             datum = _to_datum(event)
@@ -399,9 +404,7 @@ class Codec:
             datum[encoded] = value.encrypted
         self._write(buffer, self._parsed, datum, disable_tuple_notation=True)  # else a tuple names a union's branch
         if self._has_models:
-            models.check_unchanged(
-                event, self.decode(buffer.getvalue(), start=len(self.prefix if prefix is None else prefix))
-            )
+            models.check_unchanged(event, self.decode(buffer.getvalue(), start=len(prefix)))
         return buffer.getvalue()
 
     def decode_current(self, data: bytes) -> Event:
@@ -409,6 +412,8 @@ class Codec:
 
         For a class with only simple, unencrypted fields, this is faster than the method `decode`. Raises DecodeError.
         """
+        if self._flat_codec is not None and (event := self._flat_codec.decode(data, PREFIX_BYTES)) is not None:
+            return event  # type: ignore[no-any-return]
         if not self._flat or self._encrypted:
             return self.decode(data)
         buffer = io.BytesIO(data)

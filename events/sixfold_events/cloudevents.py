@@ -12,7 +12,7 @@ import datetime
 import functools
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -60,7 +60,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     topic: str
     key: bytes | None
     value: bytes | None
-    headers: Sequence[Header]
+    headers: list[Header]
     timestamp_ms: int
 
 
@@ -80,6 +80,34 @@ class StructuredEvent(msgspec.Struct, kw_only=True, omit_defaults=True):
     data: msgspec.Raw = msgspec.Raw(b"")
 
 
+class Encoder:
+    """Encodes the values of one event class. Get it with `get_encoder`, which creates it once per class."""
+
+    def __init__(self, cls: type[Event]) -> None:
+        self._format = cls.__event__.format
+        self._avro = codec(cls) if self._format == "avro" else None
+        self.schema_headers = embedded_schema.build_headers(cls)
+        """Headers that all records of the class have."""
+
+    def encode_value(self, event: Event, schema_prefix: SchemaIdPrefix | None) -> bytes:
+        """Returns the fields of `event` after the schema id. See the function `encode`."""
+        try:
+            if self._avro is not None:
+                return self._avro.encode(event, None if schema_prefix is None else schema_prefix.prefix)
+            format_module = protobuf_format if self._format == "protobuf" else json_format
+            value = format_module.codec(type(event)).encode(event)
+        except msgspec.ValidationError as error:
+            raise _advise_json(to_data_error(error), event) from None
+        except (PlaintextError, EventDefinitionError, EventDataError):
+            raise
+        except (ValueError, TypeError, OverflowError) as error:  # such as too many digits, or half a surrogate pair
+            raise EventDataError(f"a value cannot be written as {self._format}: {error}") from error
+        return value if schema_prefix is None else schema_prefix.prefix + value
+
+
+get_encoder: Callable[[Any], Encoder] = functools.cache(Encoder)
+
+
 def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: SchemaIdPrefix | None = None) -> Message:
     """Encodes `event` with `attributes` as a record.
 
@@ -91,26 +119,13 @@ def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: Sche
     headers = to_headers(attributes, declaration.format)
     if isinstance(event, Tombstone):
         return Message(declaration.topic, get_key(event), None, headers, attributes.time_ms)
-    try:
-        if declaration.format == "avro":
-            value = codec(type(event)).encode(event, None if schema_prefix is None else schema_prefix.prefix)
-            headers += embedded_schema.build_headers(type(event))
-        else:
-            format_module = protobuf_format if declaration.format == "protobuf" else json_format
-            value = format_module.codec(type(event)).encode(event)
-            if declaration.format == "cloudevents":
-                value = _encode_structured(attributes, value)
-                schema_prefix = None
-            elif schema_prefix is not None:
-                value = schema_prefix.prefix + value
-    except msgspec.ValidationError as error:
-        raise _advise_json(to_data_error(error), event) from None
-    except (PlaintextError, EventDefinitionError, EventDataError):
-        raise
-    except (ValueError, TypeError, OverflowError) as error:  # such as too many digits, or half a surrogate pair
-        raise EventDataError(f"a value cannot be written as {declaration.format}: {error}") from error
-    if schema_prefix is not None:
-        headers += schema_prefix.headers
+    encoder = get_encoder(type(event))
+    if declaration.format == "cloudevents":
+        value = _encode_structured(attributes, encoder.encode_value(event, None))
+    else:
+        value = encoder.encode_value(event, schema_prefix)
+        headers += encoder.schema_headers
+        headers += () if schema_prefix is None else schema_prefix.headers
     return Message(declaration.topic, get_key(event), value, headers, attributes.time_ms)
 
 
@@ -284,9 +299,13 @@ def format_rfc3339(time_ms: int) -> bytes:
     return _format_millisecond(time_ms) + b"Z"
 
 
+def format_time_us(time_us: int) -> bytes:
+    """Formats `time_us` as RFC 3339 in UTC with microseconds."""
+    return b"%b.%06dZ" % (_format_second(time_us // 1_000_000), time_us % 1_000_000)
+
+
 def _format_time(attributes: Attributes) -> bytes:
-    """Formats an event's time as RFC 3339 in UTC with microseconds."""
-    return b"%b%03dZ" % (_format_millisecond(attributes.time_ms), attributes.microsecond)
+    return format_time_us(attributes.time_ms * 1000 + attributes.microsecond)
 
 
 @functools.lru_cache(maxsize=64)  # a busy publisher makes many events in one millisecond

@@ -130,7 +130,7 @@ class TypeRegistry:
         """Sets the schema id that is written with events of `cls`. `schema_prefix` holds the id that a schema registry gave."""
         self._schema_prefixes[cls] = schema_prefix
 
-    def get_schema_prefix(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
+    def get_schema_prefix(self, cls: type[Any]) -> avro.SchemaIdPrefix | None:
         """Returns the schema id, assigned by a schema registry, that is written with events of the class `cls`.
 
         Returns None if no id was set with the method `set_schema_prefix`. Avro events then carry the schema's

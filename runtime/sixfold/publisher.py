@@ -100,10 +100,8 @@ def to_record(
     """
     message = cloudevents.encode(event, attributes, schema_prefix)
     topic = topic or message.topic
-    record_headers = [
-        *message.headers,
-        binding.create_header(topic, message.key, message.value, attributes.id.encode()),
-    ]
+    record_headers = message.headers
+    record_headers.append(binding.create_header(topic, message.key, message.value, attributes.id.encode()))
     if headers:
         record_headers += encode_headers(headers)
     return NewRecord(topic, message.value, message.key, record_headers, partition, message.timestamp_ms)

@@ -264,7 +264,7 @@ class DryRun:
             await effects.encrypt()
 
     def _build_result(self, effects: Effects, result: Any, duration_s: float) -> DryRunResult:
-        emitted = tuple(event for event, _ in effects.emitted)
+        emitted = tuple(entry.event for entry in effects.emitted)
         rows = effects.encode_writes()
         return DryRunResult(
             record=effects.record,

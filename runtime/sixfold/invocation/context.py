@@ -110,13 +110,15 @@ class BaseContext(msgspec.Struct, eq=False):
 
         Raises UndeclaredEmitError for an event type that is not listed in `@function(emits=...)`.
         """
+        effects = self._effects
         for event in events:
-            self._check_declared(event)
+            if type(event) not in effects.function.emits:
+                self._check_declared(event)
         if headers:
             publisher.encode_headers(headers)  # raises here for a reserved name
+            headers = dict(headers)
         for event in events:
-            snapshot = event if isinstance(event, Tombstone) else models.snapshot(event)
-            self._effects.emitted.append(EmittedEvent(snapshot, dict(headers) if headers else None))
+            effects.emitted.append(EmittedEvent(models.snapshot(event), headers or None))
 
     def schedule(self, at: datetime.datetime | datetime.timedelta, event: AnyEvent, *, name: str | None = None) -> None:
         """Publishes `event` at a time (with a time zone) or after a delay.

@@ -18,20 +18,20 @@ from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
-from sixfold.invocation import request_reply
+from sixfold.invocation import outputs, request_reply
 from sixfold.process import Process
 from sixfold.state import timers as state_timers
 from sixfold.state.overlay import Overlay
 from sixfold.state.table import Table, TableReader
 from sixfold.telemetry import tracing
-from sixfold_events import Event, Tombstone, cloudevents, is_event
+from sixfold_events import Event, Tombstone, cloudevents
 
 _REPLY_INDEX = -1_000_000
 """Index for the event id of a reply. It is far from the indexes of emitted and scheduled events, so that ids stay
 unique."""
 
 
-class EmittedEvent(NamedTuple):
+class EmittedEvent(msgspec.Struct, frozen=True):
     """An event that a handler emitted, with the headers for its record."""
 
     event: Event | Tombstone
@@ -130,9 +130,9 @@ class Effects(msgspec.Struct, eq=False):
     async def encrypt(self) -> None:
         """Encrypts the encrypted fields of the emitted events, the reply and the scheduled events."""
         encryptor = await self.process.resources.get(encryption.open_encryptor)
-        for index, (event, headers) in enumerate(self.emitted):
-            if isinstance(event, Event):
-                self.emitted[index] = EmittedEvent(await encryptor.encrypt(event), headers)
+        for index, emitted in enumerate(self.emitted):
+            if isinstance(emitted.event, Event):
+                self.emitted[index] = EmittedEvent(await encryptor.encrypt(emitted.event), emitted.headers)
         if self.reply is not None:
             self.reply = await encryptor.encrypt(self.reply)
         for name, scheduled in self.timers.items():
@@ -144,14 +144,12 @@ class Effects(msgspec.Struct, eq=False):
 
         Their ids are derived from the handled event, so a retry gives the same ids.
         """
-        if not self.emitted and self.reply is None and not self.copies:
-            return []
         clock = self.process.clock
-        records = [
-            self._encode(event, index, clocks.next_time_us(clock), headers)
-            for index, (event, headers) in enumerate(self.emitted)
-        ]
-        records += self.copies
+        records: list[NewRecord] = []
+        for emitted in self.emitted:
+            records.append(self._encode(emitted.event, len(records), clocks.next_time_us(clock), emitted.headers))
+        if self.copies:
+            records += self.copies
         if self.record.origin and self.process.topology.forwards_origin(self.function.name):
             records = [self._add_origin(record, index) for index, record in enumerate(records)]
         if self.reply is not None and (partition := request_reply.get_reply_partition(self.record)) is not None:
@@ -190,6 +188,31 @@ class Effects(msgspec.Struct, eq=False):
     def _encode(
         self, event: Event | Tombstone, index: int, time_us: int, headers: publisher.Headers | None = None
     ) -> NewRecord:
+        process = self.process
+        encoder = outputs.get_encoder(type(event), self.function.name)
+        if encoder is None or process.tracing is not None:
+            return self._encode_with_attributes(event, index, time_us, headers)
+        schema_prefix = process.registry.get_schema_prefix(type(event))
+        record = encoder.encode(event, self._read_cause(), index, time_us, schema_prefix)
+        if headers:
+            return msgspec.structs.replace(record, headers=[*record.headers, *publisher.encode_headers(headers)])
+        return record
+
+    def _read_cause(self) -> outputs.Cause:
+        is_unchanged = self._attributes is None and not (self.function.raw_topics or self.function.key_by)
+        if is_unchanged and (cause := outputs.read_cause(self.record)) is not None:
+            return cause
+        attributes = self.attributes
+        event_id = self.event_id.encode()
+        correlation_id = attributes.correlation_id.encode() or event_id
+        return outputs.Cause(
+            self._build_source_key().encode(), event_id, correlation_id, attributes.traceparent.encode()
+        )
+
+    def _encode_with_attributes(
+        self, event: Event | Tombstone, index: int, time_us: int, headers: publisher.Headers | None
+    ) -> NewRecord:
+        """Encodes a tombstone, or an event whose attributes a span or its own value also needs."""
         attributes = self.attributes
         process = self.process
         event_id = self.event_id
@@ -207,17 +230,20 @@ class Effects(msgspec.Struct, eq=False):
             system = tracing.get_messaging_system(process.bus_url)
             traceparent = process.tracing.record_create_span(event.__event__.topic, system, output_attributes)
             output_attributes = msgspec.structs.replace(output_attributes, traceparent=traceparent)
-        schema_prefix = process.registry.get_schema_prefix(type(event)) if is_event(event) else None
+        schema_prefix = process.registry.get_schema_prefix(type(event))
         return publisher.to_record(event, output_attributes, schema_prefix=schema_prefix, headers=headers)
 
     def _derive_id(self, index: int) -> str:
+        return cloudevents.derive_event_id(self.function.name, self._build_source_key(), index)
+
+    def _build_source_key(self) -> str:
         record = self.record
-        cause = cloudevents.build_source_key(
+        key = cloudevents.build_source_key(
             record.topic, record.partition, record.offset, self.attributes, timestamp_ms=record.timestamp_ms
         )
         if self.function.key_by and key_by.is_broadcast(self.function, record):
-            cause += f"\0{record.partition}"  # each partition handles this event, and emits events of its own
-        return cloudevents.derive_event_id(self.function.name, cause, index)
+            key += f"\0{record.partition}"  # each partition handles this event, and emits events of its own
+        return key
 
 
 class AssignedPartition(Protocol):

@@ -25,12 +25,13 @@ from sixfold.bus.partitioner import select_partition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.state import timers
-from sixfold_events import Event
+from sixfold.telemetry.skipped_records import SkipReason
+from sixfold_events import Tombstone
 
 _REBUILD = "publish the events again, by key, to a new topic, and read that one under another name= (docs/guides/co-partitioning.md shows how)"
 
-_HANDLED = (Event, Record)
-"""Types of decoded records that are not skipped."""
+_UNCHECKED = (SkipReason, Tombstone)
+"""Types of decoded records whose partition is not checked."""
 
 
 class CopartitioningError(errors.DeclarationError):
@@ -73,7 +74,7 @@ class Copartitioning:
 
         def decode_and_check(record: Record) -> Any:
             event = decode(record)
-            if isinstance(event, _HANDLED):
+            if type(event) not in _UNCHECKED:
                 self._check(record)
             return event
 

@@ -16,7 +16,7 @@ import zlib
 from array import array
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from sixfold import errors
 from sixfold.bus.base import BusError, Record, Rows
@@ -40,6 +40,10 @@ LEAD_AGE_MS_MAX = 1000
 """The clock guard is asked at this interval, because it is too slow for each record."""
 _KEY = struct.Struct(">QQ")
 _EMPTY = array("Q")
+_EMPTY_HASH = hashlib.blake2b(digest_size=8)
+
+Digests = tuple[int, int] | tuple[()]
+"""The digest of an event's identity, and that of its content. They always differ. An event without an id has none."""
 
 
 def compute_digest(record: Record) -> int | None:
@@ -47,21 +51,27 @@ def compute_digest(record: Record) -> int | None:
     identity = cloudevents.get_identity(record.headers, record.value)
     if identity is None:
         return None
-    return int.from_bytes(hashlib.blake2b(identity, digest_size=8).digest(), "big")
+    state = _EMPTY_HASH.copy()  # cheaper than a new one
+    state.update(identity)
+    return int.from_bytes(state.digest())
 
 
-def compute_content_digest(record: Record, digest: int, *, has_ciphertext: bool) -> int:
-    """Returns a hash of the topic, key and value of the event with `digest`. It never equals `digest`.
+def compute_digests(record: Record, *, has_ciphertext: bool) -> Digests:
+    """Returns the result of `compute_digest`, and a hash of that with the record's topic, key and value.
 
-    It omits what differs each time that an event is encoded: a value with ciphertext, and a structured event's time.
+    The latter omits what differs each time that an event is encoded: a value with ciphertext, and a structured event's
+    time.
     """
+    digest = compute_digest(record)
+    if digest is None:
+        return ()
     value = b"" if has_ciphertext else record.value or b""
     if value.startswith(b'{"specversion"'):
         value = value.partition(b'"data":')[2] or value
     checksum = zlib.crc32(record.topic.encode())
     checksum = zlib.crc32(record.key or b"", checksum)
     checksum = zlib.crc32(value, checksum)
-    return digest ^ (1 << 32 | checksum)
+    return digest, digest ^ (1 << 32 | checksum)
 
 
 class Deduplicator:
@@ -95,7 +105,7 @@ class Deduplicator:
         self._recent: set[int] = set()
         """New digests of the current generation; its older ones are sorted in `_sorted`."""
         self._sorted = _EMPTY
-        self._generation_start_ms = self._last_ms = 0
+        self._generation_start_ms = self._last_ms = self._expired_ms = 0
         self._generations: deque[tuple[int, array[int]]] = deque()
         """Earlier generations, oldest first: end time and sorted digests."""
         self._unwritten = array("Q")
@@ -127,19 +137,20 @@ class Deduplicator:
 
     def has(self, digest: int, now_ms: int) -> bool:
         """Whether the event with the hash `digest` was handled recently."""
-        self._expire(now_ms)
-        if digest in self._recent or _contains(self._sorted, digest):
+        if now_ms != self._expired_ms:
+            self._expire(now_ms)
+        if digest in self._recent or (self._sorted and _contains(self._sorted, digest)):
             return True
-        return any(_contains(digests, digest) for _, digests in self._generations)
+        return bool(self._generations) and any(_contains(digests, digest) for _, digests in self._generations)
 
-    def add(self, digest: int, now_ms: int) -> None:
-        """Remembers that the event with the hash `digest` was handled.
+    def add(self, digests: Collection[int], now_ms: int) -> None:
+        """Remembers that the events with these `digests` were handled.
 
-        The caller must first pass the event's outputs and table rows to the method `PartitionState.add_outputs`.
-        Otherwise the hash could be committed before those results.
+        The caller must first pass their outputs and table rows to the method `PartitionState.add_outputs`. Otherwise a
+        digest could be committed before those results.
         """
-        self._unwritten.append(digest)
-        self._remember((digest,), now_ms)
+        self._unwritten.extend(digests)
+        self._remember(digests, now_ms)
 
     def pop_writes(self) -> Rows:
         """Returns the table writes for the next commit.
@@ -194,6 +205,7 @@ class Deduplicator:
 
         Hashes are grouped by time, and each group expires as a whole.
         """
+        self._expired_ms = now_ms
         if self._read_certain_ms is not None and not 0 <= now_ms - self._lead_read_ms < LEAD_AGE_MS_MAX:
             self._lead_ms = max(0, now_ms - self._read_certain_ms())
             self._lead_read_ms = now_ms

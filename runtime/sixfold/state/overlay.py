@@ -6,6 +6,8 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Protocol
 
+import msgspec
+
 from sixfold.bus.base import SyncRowReader
 
 PAGE_ROWS_MAX = 4_096
@@ -26,22 +28,19 @@ class TableReader(Protocol):
     ) -> list[tuple[bytes, bytes]]: ...
 
 
-class Overlay:
+class Overlay(msgspec.Struct, eq=False):
     """The uncommitted writes to one partition of a table. They hide the stored rows with the same keys.
 
     The time of a scan depends on the rows that it returns, not on the number of writes.
     """
 
-    __slots__ = ("_hidden", "_sorted_keys", "rows")
-
-    def __init__(self) -> None:
-        self.rows: dict[bytes, bytes | None] = {}
-        """The newest value of each written key. None deletes a row. Change it only with `write` and `update`."""
-        self._sorted_keys: list[bytes] | None = None
-        """The keys of `rows` that have a value. None until the first scan."""
-        self._hidden = (b"", b"")
-        """A range of keys in which `rows` hides all stored rows. Without it, a loop that scans for the first row and
-        deletes it would read all deleted rows again each time."""
+    rows: dict[bytes, bytes | None] = {}
+    """The newest value of each written key. None deletes a row. Change it only with `write` and `update`."""
+    _sorted_keys: list[bytes] | None = None
+    """The keys of `rows` that have a value. None until the first scan."""
+    _hidden: tuple[bytes, bytes] = (b"", b"")
+    """A range of keys in which `rows` hides all stored rows. Without it, a loop that scans for the first row and deletes
+    it would read all deleted rows again each time."""
 
     def write(self, key: bytes, value: bytes | None) -> None:
         """Sets the value of `key`. None deletes the row."""

@@ -60,11 +60,8 @@ class Tables:
         self._overlays: dict[tuple[str, int], Overlay] = {}
         """All uncommitted writes of the table partitions that were scanned since their last commit."""
         self._get_stored_row = reader.get_row_nowait
-
-    @property
-    def get_row_nowait(self) -> SyncRowReader | None:
+        self.get_row_nowait: SyncRowReader | None = None if self._get_stored_row is None else self._get_row_nowait
         """A synchronous version of the method `get_row`; None if the bus cannot read rows synchronously."""
-        return None if self._get_stored_row is None else self._get_row_nowait
 
     def _get_row_nowait(self, table: str, partition: int, key: bytes) -> bytes | None:
         assert self._get_stored_row is not None

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import operator
 from collections.abc import Sequence
 from typing import cast
 
@@ -23,8 +24,9 @@ from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import executor, handler_call, queues, retry
 from sixfold.worker.partition import Partition
-from sixfold.worker.processor import ATTEMPT_ERRORS, NO_RESULTS, Processor, to_attempt_error
+from sixfold.worker.processor import ATTEMPT_ERRORS, Processor, to_attempt_error
 from sixfold.worker.rate_limiter import PermitCancelledError
+from sixfold.worker.run import NO_RESULTS
 from sixfold_events import DecodeError, Event
 from sixfold_events.type_registry import UnknownSchemaError
 
@@ -32,9 +34,7 @@ from sixfold_events.type_registry import UnknownSchemaError
 class BatchProcessor(Processor):
     """Calls a handler with batches of records."""
 
-    async def process_queue(
-        self, slot: executor.WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool = False
-    ) -> None:
+    async def _process_queue(self, slot: executor.WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool) -> None:
         """Takes one batch of records from `queue`, calls the handler, and completes or retries the records."""
         count = self._plan_next_chunk(queue, exclusive=exclusive)
         items, has_failed = self._mark_started(self._queues.take(queue, count))
@@ -45,7 +45,7 @@ class BatchProcessor(Processor):
             self._retry_later(queue, items, [len(items)], open_until_s)
             return
         items, decoded = self._postpone_undecodable(queue, items, await self._decode_batch(items), now)
-        deliverable, events = await self._select_deliverable(items, decoded, now) if items else ((), ())
+        deliverable, events = self._select_deliverable(items, decoded, now) if items else ((), ())
         if not deliverable:
             self._cancel_breaker_call()
             return
@@ -61,7 +61,8 @@ class BatchProcessor(Processor):
         if error is not None:
             self._fail_batch(queue, deliverable, effects.attempts, error, now)
         elif effects.is_empty() and deliverable[0].partition.deduplicator is None:
-            self._complete_all(deliverable)
+            for partition, own_items in itertools.groupby(deliverable, operator.attrgetter("partition")):
+                self._run.add_without_results(partition, [item.record for item in own_items])
         else:
             await self._complete_batch(queue, deliverable, effects, now)
 
@@ -203,7 +204,7 @@ class BatchProcessor(Processor):
             queue.chunks.appendleft(len(postponed))
         return [items[index] for index in readable], [decoded[index] for index in readable]
 
-    async def _select_deliverable(
+    def _select_deliverable(
         self,
         items: Sequence[queues.QueuedRecord],
         decoded: Sequence[Event | Exception | SkipReason],
@@ -223,7 +224,7 @@ class BatchProcessor(Processor):
             return items, cast("Sequence[Event]", decoded)
         deliverable: list[queues.QueuedRecord] = []
         events: list[Event] = []
-        digests: set[int] = set()
+        pending: set[int] = set()
         for item, event in zip(items, decoded, strict=True):
             record = item.record
             partition = item.partition
@@ -232,17 +233,17 @@ class BatchProcessor(Processor):
                 if isinstance(event, Exception):
                     raise event
                 if not isinstance(event, SkipReason) and partition.deduplicator is not None:
-                    digest = self._compute_digest(record)
-                    if reason := await self._find_duplicate(item, digest, digests):
+                    item.digests = self._compute_digests(self._get_original(record))
+                    if reason := self._find_duplicate(partition, item.digests, pending):
                         event = reason
-                    elif digest is not None:
-                        digests.update((digest, self._compute_content_digest(record, digest)))
+                    else:
+                        pending.update(item.digests)
             except Exception as error:
                 self._handle_failure(item, self._compute_attempt_number(item), error, now_s)
                 continue
             if isinstance(event, SkipReason):
                 self._count_skipped(event, self._get_original(record))
-                self._complete(partition, record, 0)
+                self._run.add(partition, record, NO_RESULTS)
                 continue
             deliverable.append(item)
             events.append(event)
@@ -330,14 +331,12 @@ class BatchProcessor(Processor):
 
     async def _complete_record(self, item: queues.QueuedRecord, effects: Effects | None) -> Exception | None:
         """Adds one record of a batch and its effects to the next commit. Returns the error if they cannot be stored."""
-        record = item.record
-        partition = item.partition
         try:
             results = NO_RESULTS if effects is None or effects.is_empty() else await self._encode_results(effects)
         except Exception as error:
             return error
-        digest = None if partition.deduplicator is None else self._compute_digest(record)
-        self._succeed(record, partition, results, digest)
+        self._counters.emitted += len(results.outputs)
+        self._run.add(item.partition, item.record, results, item.digests)
         return None
 
     def _compute_attempt_number(self, item: queues.QueuedRecord) -> int:

@@ -7,7 +7,6 @@ A function with `extension` has no handler. Its extension handles the records, l
 from __future__ import annotations
 
 import asyncio
-import functools
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, Protocol
@@ -15,15 +14,14 @@ from typing import Any, NamedTuple, Protocol
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation.effects import Effects
 from sixfold.process import Process
-from sixfold.schema_registry import resolver
 from sixfold.telemetry.metrics import Counters
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.committer import Committer
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.partition import Partition, PartitionState
-from sixfold.worker.processor import NO_RESULTS, Results
 from sixfold.worker.queues import QueuedRecord
 from sixfold.worker.record_processor import RecordProcessor
+from sixfold.worker.run import NO_RESULTS, Results
 from sixfold.worker.settings import WorkerSettings
 
 Encode = Callable[[Effects], Awaitable[Results]]
@@ -89,10 +87,8 @@ class ExtensionProcessor(RecordProcessor):
         super().__init__(*arguments, **options)
         self._extension = extension
 
-    async def _handle(
-        self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, digest: int | None, now_s: float
-    ) -> Results:
-        event = await resolver.decode_with_lookup(self._process, functools.partial(self._decode, effects.record))
+    async def _handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, now_s: float) -> Results:
+        event = item.event if item.event is not None else await self._decode_in_attempt(item, effects)
         if type(event) is SkipReason:
             self._count_skipped(event, effects.record)
             return NO_RESULTS

@@ -186,10 +186,11 @@ class OriginPartition(Partition):
                     self._floors.append((record.offset, self._origins.floor_us))
         return super().track(stamped)
 
-    def complete(self, record: Record) -> None:
+    def complete_all(self, records: Sequence[Record]) -> None:
         if self._serial is not None:
-            self._serial.complete(record)
-        super().complete(record)
+            for record in records:
+                self._serial.complete(record)
+        super().complete_all(records)
 
     def encode_metadata(self) -> str:
         while self._floors and self._floors[0][0] < self.position:

@@ -95,7 +95,7 @@ class OutputValidator:
                 )
 
     def _check_output(self, function: AnyFunction, output: NewRecord) -> int:
-        size = record_bytes(output)
+        size = validation.compute_size_bytes(output.key, output.value, output.headers)
         limit = self._limits.get(output.topic)
         if limit is not None and size > limit:
             raise OutputTooLargeError(
@@ -181,6 +181,15 @@ class OffsetTracker:
     def start(self, offsets: Iterable[int]) -> None:
         """Marks `offsets` as in progress. They must be in ascending order, and higher than all earlier offsets."""
         self._started.extend(offsets)
+
+    def finish_first(self, offsets: list[int]) -> bool:
+        """Finishes `offsets` if they are the lowest ones in progress, and no later one is finished. Returns whether so."""
+        started = self._started
+        if self._finished or offsets != list(itertools.islice(started, len(offsets))):
+            return False
+        for _ in offsets[1:]:
+            started.popleft()
+        return self.finish(offsets[-1])
 
     def finish(self, offset: int) -> bool:
         """Marks the record at `offset` as finished. Returns whether the offset to commit has advanced."""
@@ -287,6 +296,8 @@ class PartitionState:
         for them."""
         self.skipped_keys: set[bytes] = set()
         """Keys of the merged records that were left to the next owner, while the partitions are being released."""
+        self.on_closing_batch: Callable[[], None] = lambda: None
+        """Must complete all records whose results were added, so that the batch also has their offsets (`run.py`)."""
         self._batch_bytes_max = batch_bytes_max
         self._on_timer = on_timer
         self._on_expiry = on_expiry
@@ -366,6 +377,7 @@ class PartitionState:
 
         A batch with table rows always gets an offset, because the bus stores rows only together with an offset.
         """
+        self.on_closing_batch()
         batch = self._open_batch
         batch.state = self.tables.pop_writes()
         if self.unstored_declarations:
@@ -526,25 +538,26 @@ class Partition:
     def add_output(
         self, outputs: Sequence[NewRecord], rows: State, size_bytes: int, on_stored: Callable[[], None] | None = None
     ) -> None:
-        """Adds the outputs and table rows of one record to the next commit. Call `complete` for the record afterwards.
+        """Adds the outputs and table rows of one record to the next commit. Call `complete_all` afterwards.
 
         `on_stored` is called after that commit.
         """
         self.state.add_outputs(outputs, rows, size_bytes, on_stored)
 
-    def complete(self, record: Record) -> None:
-        """Marks `record` as finished. Its offset can be committed once all earlier records are finished."""
-        value = record.value
-        self.backlog_records -= 1
-        self.backlog_bytes -= (
-            RECORD_BYTES if value is None else len(value) + RECORD_BYTES
-        )  # as in `estimate_backlog_bytes`
-        if self.offset_tracker.finish(record.offset):
+    def complete_all(self, records: Sequence[Record]) -> None:
+        """Marks `records` as finished. An offset can be committed once all earlier records are finished."""
+        self.backlog_records -= len(records)
+        self.backlog_bytes -= RECORD_BYTES * len(records) + sum([len(record.value or b"") for record in records])
+        offsets = [record.offset for record in records]
+        if self.offset_tracker.finish_first(offsets):
             self.offset_advanced = True
         else:
-            self.is_note_outdated = True
-        if self.attempts and self.attempts.pop(record.offset, 0):
-            self.suspects.discard(record.offset)
+            for offset in offsets:
+                self._finish(offset)
+        if self.attempts:
+            for offset in offsets:
+                if self.attempts.pop(offset, 0):
+                    self.suspects.discard(offset)
 
     def fail(self, record: Record, attempt: int) -> None:
         """Notes that attempt number `attempt` to handle `record` failed, and that the record will be retried.

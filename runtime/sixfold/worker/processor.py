@@ -1,7 +1,7 @@
 """What all processors do around a handler call: store its results, or retry the record, or store a dead letter.
 
 `record_processor.py` and `batch_processor.py` have the loops that call the handler.
-`retry.py` decides what happens after each attempt. `dispatcher.py` keeps records that wait for a retry.
+`run.py` marks records as finished. `retry.py` decides what happens after each attempt. `dispatcher.py` keeps records that wait for a retry.
 """
 
 from __future__ import annotations
@@ -10,15 +10,14 @@ import abc
 import asyncio
 import datetime
 import random
-from collections.abc import Callable, Container, Sequence
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Container, Sequence
 
 import structlog
 
 from sixfold import clock as clocks
 from sixfold import encryption, errors, tracebacks
-from sixfold.bus import base, binding, validation
-from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record
+from sixfold.bus import binding, validation
+from sixfold.bus.base import ROW_BYTES_MAX, Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import KeyByFunction
 from sixfold.invocation import request_reply
@@ -34,6 +33,7 @@ from sixfold.worker.executor import HandlerExecutor, WorkerSlot
 from sixfold.worker.partition import OutputValidator, Partition, compute_record_bytes
 from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.retry import BreakerState, CircuitBreaker
+from sixfold.worker.run import NO_RESULTS, Results, Run
 from sixfold.worker.settings import WorkerSettings
 
 HALF_OPEN_WAIT_S = 0.1
@@ -49,18 +49,6 @@ LONG_WAIT_S = 10.0
 class ExpiredError(errors.PermanentError):
     """A record is older than the function's `Retry.age_max_s`."""
 
-
-class Results(NamedTuple):
-    """The effects of a handler call for one record, encoded for the commit."""
-
-    outputs: Sequence[NewRecord]
-    rows: base.State
-    size_bytes: int
-    on_stored: Callable[[], None] | None = None
-    """Called after their commit."""
-
-
-NO_RESULTS = Results((), {}, 0)
 
 ATTEMPT_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
 """The exceptions that fail an attempt, and not the worker."""
@@ -106,6 +94,7 @@ class Processor(abc.ABC):
         self._outputs = outputs
         self._committer = committer
         self._counters = counters
+        self._run = Run(committer, counters, process.clock)
         self._settings = settings
         self._rng = rng
         self._executor = handler_executor
@@ -134,13 +123,17 @@ class Processor(abc.ABC):
         """State of the circuit breaker; empty if there is none."""
         return "" if self._circuit is None else self._circuit.state.value
 
-    @abc.abstractmethod
-    async def process_queue(self, slot: WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool = False) -> None:
+    def process_queue(self, slot: WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool = False) -> Awaitable[None]:
         """Handles records of `queue` until it is empty, a record must wait, or it is another queue's turn.
 
         If an earlier process died while handling a record, that record is handled only when `exclusive` is True. A
         caller that sets `exclusive` keeps other handlers of the function from running, at least at first.
         """
+        return self._run.complete_before_waits(self._process_queue(slot, queue, exclusive=exclusive))
+
+    @abc.abstractmethod
+    async def _process_queue(self, slot: WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool) -> None:
+        """Does the work of `process_queue`, and adds each record that it has finished with to `_run`."""
 
     def _release(self, slot: WorkerSlot) -> None:
         """Notes that `slot` no longer handles records of its partitions, so that the worker may give them up."""
@@ -157,25 +150,10 @@ class Processor(abc.ABC):
         rows = effects.encode_writes()
         if not outputs and not rows:
             return NO_RESULTS
-        if rows:
+        if effects.timers:
             await self._outputs.copartitioning.admit(effects.record, rows)
         size_bytes = self._outputs.measure(self._function, outputs, rows)
         return Results(outputs, rows, size_bytes)
-
-    def _succeed(self, record: Record, partition: Partition, results: Results, digest: int | None) -> None:
-        """Adds a handled record and its results to the next commit.
-
-        The event's `digest` is stored with them, so that the delivery mode "effectively-once" skips duplicates.
-        """
-        size_bytes = results.size_bytes
-        if size_bytes:
-            partition.add_output(results.outputs, results.rows, size_bytes, results.on_stored)
-            self._counters.emitted += len(results.outputs)
-        if digest is not None and partition.deduplicator is not None:
-            now_ms = clocks.now_ms(self._process.clock)
-            partition.deduplicator.add(digest, now_ms)
-            partition.deduplicator.add(self._compute_content_digest(record, digest), now_ms)
-        self._complete(partition, record, size_bytes)
 
     def _get_breaker_open_until(self, now_s: float) -> float | None:
         """When the circuit breaker allows the next call; None if it allows one now."""
@@ -238,32 +216,24 @@ class Processor(abc.ABC):
             )
         return retry.compute_backoff_s(self._function.retry, 1, self._rng) if error.delay_s is None else error.delay_s
 
-    def _compute_digest(self, record: Record) -> int | None:
-        """Returns the digest of the event in `record`, which may come from the retry topic; None if it has no id."""
-        original = self._get_original(record)
-        return deduplication.compute_digest(binding.verify(original) if self._function.raw_topics else original)
+    def _compute_digests(self, original: Record) -> deduplication.Digests:
+        """Returns the digests of the event in a record that is not from the retry topic."""
+        record = binding.verify(original) if self._function.raw_topics else original
+        return deduplication.compute_digests(record, has_ciphertext=self._decrypts_input)
 
-    def _compute_content_digest(self, record: Record, digest: int) -> int:
-        original = self._get_original(record)
-        return deduplication.compute_content_digest(original, digest, has_ciphertext=self._decrypts_input)
-
-    async def _find_duplicate(
-        self, item: queues.QueuedRecord, digest: int | None, pending: Container[int] = ()
+    def _find_duplicate(
+        self, partition: Partition, digests: deduplication.Digests, pending: Container[int] = ()
     ) -> SkipReason | None:
-        """Returns why to skip `item` if an event with its digest was handled before. Only for "effectively-once".
+        """Returns why to skip an event if one with its identity was handled before. The deduplicator must be loaded.
 
         `pending` has the digests of the earlier records of the same batch.
         """
-        deduplicator = item.partition.deduplicator
-        if deduplicator is None or digest is None:
+        if not digests:
             return None
-        if not deduplicator.loaded:
-            await deduplicator.load()
-        now_ms = clocks.now_ms(self._process.clock)
-        if digest not in pending and not deduplicator.has(digest, now_ms):
+        identity_digest, content_digest = digests
+        if identity_digest not in pending and not self._run.has_digest(partition, identity_digest):
             return None
-        content_digest = self._compute_content_digest(item.record, digest)
-        has_same_content = content_digest in pending or deduplicator.has(content_digest, now_ms)
+        has_same_content = content_digest in pending or self._run.has_digest(partition, content_digest)
         return SkipReason.DUPLICATE if has_same_content else SkipReason.CONFLICT
 
     def _record_breaker_result(self, error: BaseException | None, now_s: float) -> None:
@@ -296,20 +266,6 @@ class Processor(abc.ABC):
 
     def _count_skipped(self, reason: SkipReason, record: Record) -> None:
         self._counters.skips.add(reason, record.topic, record.partition, record.offset)
-
-    def _complete(self, partition: Partition, record: Record, size_bytes: int) -> None:
-        self._counters.records += 1
-        partition.complete(record)
-        self._committer.add(partition, size_bytes)
-
-    def _complete_all(self, items: Sequence[queues.QueuedRecord]) -> None:
-        """Marks `items` as finished without results."""
-        self._counters.records += len(items)
-        for item in items:
-            item.partition.complete(item.record)
-        for partition in dict.fromkeys(item.partition for item in items):
-            self._committer.add(partition, 0, records=0)
-        self._committer.count(len(items))
 
     def _handle_failure(
         self, item: queues.QueuedRecord, attempt: int, error: BaseException, now_s: float
@@ -390,9 +346,7 @@ class Processor(abc.ABC):
             reason = f"too large to store for a retry ({row_bytes} bytes, limit {ROW_BYTES_MAX})"
             self._send_to_dead_letters(item, attempt - 1, error, f"{reason}: {retry.describe(error)}")
             return
-        size = compute_record_bytes(timer.record())
-        partition.add_output((), rows, size)
-        self._complete(partition, record, size)
+        self._run.add(partition, record, Results((), rows, compute_record_bytes(timer.record())))
 
     def _get_original(self, record: Record) -> Record:
         """Returns the original record that a record of the retry topic contains. Returns other records unchanged."""
@@ -446,6 +400,5 @@ class Processor(abc.ABC):
                 where=location,
             )
 
-        size = sum(map(compute_record_bytes, outputs))
-        partition.add_output(outputs, {}, size, on_stored)
-        self._complete(partition, record, size)
+        size_bytes = sum(map(compute_record_bytes, outputs))
+        self._run.add(partition, record, Results(outputs, {}, size_bytes, on_stored))

@@ -17,23 +17,29 @@ import itertools
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Record
 from sixfold.declaration.functions import Batch, Ordering
+from sixfold.state.deduplication import Digests
 from sixfold.worker.partition import Partition, PartitionState, estimate_backlog_bytes
 
 QUEUES_PER_SLOT = 16
 """Queues per slot. With many queues, a key that waits for a retry blocks only a sixteenth of a slot's keys."""
 
 
-class QueuedRecord(msgspec.Struct, frozen=True, gc=False):
+class QueuedRecord(msgspec.Struct, eq=False, gc=False):
     """A record that waits for its handler, and the partition from which it was read."""
 
     record: Record
     partition: Partition
+    event: Any = None
+    """The decoded event or a `SkipReason`, if the record was decoded ahead of its next attempt."""
+    digests: Digests = ()
+    """Set when it is decoded, if the function deduplicates events."""
 
 
 Submit = Callable[[Sequence[QueuedRecord]], None]

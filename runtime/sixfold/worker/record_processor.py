@@ -1,12 +1,14 @@
 """The loop that calls a handler with one record at a time.
 
-For each record: decode it, call the handler, and add the handler's effects to the next commit. If a step fails, the
-record is retried or becomes a dead letter.
+It works on runs of records, in three short phases: decode them, call the handler with each, and complete them together
+(`run.py`). Short loops suit a CPU's caches, and a run asks most questions only once. The handler's effects are encoded
+and checked after each call, so a record fails before the next one starts. It is then retried, or becomes a dead letter.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 from typing import Any
 
 from sixfold import encryption, errors
@@ -17,17 +19,20 @@ from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry
 from sixfold.worker.executor import WorkerSlot
-from sixfold.worker.processor import ATTEMPT_ERRORS, NO_RESULTS, Processor, Results, to_attempt_error
+from sixfold.worker.processor import ATTEMPT_ERRORS, Processor, to_attempt_error
 from sixfold.worker.queues import QueuedRecord, RecordQueue
 from sixfold.worker.rate_limiter import PermitCancelledError
+from sixfold.worker.run import NO_RESULTS, Results
 from sixfold_events import Event
-from sixfold_events.type_registry import UnknownSchemaError
+
+DECODED_BYTES_MAX = 128 * 1024
+"""Records are decoded ahead until their values have this size, so that decoding does not block the event loop."""
 
 
 class RecordProcessor(Processor):
     """Calls a handler with one record at a time."""
 
-    async def process_queue(self, slot: WorkerSlot, queue: RecordQueue, *, exclusive: bool = False) -> None:
+    async def _process_queue(self, slot: WorkerSlot, queue: RecordQueue, *, exclusive: bool) -> None:
         """Handles the records of `queue` in order, until it is empty, must wait, or has used up its time slice."""
         now_s = self._monotonic()
         deadline_s = now_s + self._settings.time_slice_s
@@ -39,6 +44,9 @@ class RecordProcessor(Processor):
             partition = item.partition
             if record.offset in partition.suspects and not exclusive:
                 return  # it may have crashed the previous process, so it must run alone
+            if item.event is None and records_left > 1:
+                self._decode_ahead(queue, records_left)
+                now_s = self._monotonic()
             queue.items.popleft()
             attempt = partition.attempts.get(record.offset, 0) + 1
             is_leaving = not partition.accepting or self.stopped()
@@ -55,6 +63,27 @@ class RecordProcessor(Processor):
                 may_continue = await self._run_attempt(slot, queue, item, attempt, now_s)
                 now_s = self._monotonic()
 
+    def _decode_ahead(self, queue: RecordQueue, count: int) -> None:
+        """Decodes up to `count` records at the front of `queue`.
+
+        It stops at a record that has failed before or fails now. That one is decoded in its attempt, which counts.
+        """
+        size_bytes = 0
+        for item in itertools.islice(queue.items, count):
+            record = item.record
+            partition = item.partition
+            if item.event is not None or record.offset in partition.attempts or record.topic == self._retry_topic:
+                return
+            try:
+                item.event = self._decode(record)
+            except ATTEMPT_ERRORS:
+                return
+            if partition.deduplicator is not None:
+                item.digests = self._compute_digests(record)
+            size_bytes += len(record.value or b"")
+            if size_bytes >= DECODED_BYTES_MAX:
+                return
+
     async def _run_attempt(
         self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, attempt: int, now_s: float
     ) -> bool:
@@ -66,15 +95,15 @@ class RecordProcessor(Processor):
         effects = Effects(self._function, record, self._process, partition.tables, attempt)
         if record.topic == self._retry_topic:
             self._restore_original(effects)
-        digest = None if partition.deduplicator is None else self._compute_digest(record)
         results = NO_RESULTS
         error: BaseException | None = None
 
         slot.partitions = (partition,)
         try:
-            results = await self._handle(slot, item, effects, digest, now_s)
+            results = await self._handle(slot, item, effects, now_s)
         except ATTEMPT_ERRORS as raised:
             error = to_attempt_error(slot, raised)
+        item.event = None  # the handler may have changed it
         was_called = slot.started_s is not None
         if slot.started_s is not None:
             self._counters.observe(self._monotonic() - slot.started_s)
@@ -87,8 +116,8 @@ class RecordProcessor(Processor):
             self._report_to_breaker(error, was_called=was_called)
         if error is not None:
             return self._fail(queue, item, effects.attempt, error, was_called=was_called)
-        self._succeed(record, partition, results, digest if was_called else None)
-        return results is NO_RESULTS or not self._committer.is_full
+        self._counters.emitted += len(results.outputs)
+        return self._run.add(partition, record, results, item.digests if was_called else ())
 
     def _restore_original(self, effects: Effects) -> None:
         """Makes the effects for a record of the retry topic refer to the original record and its attempt number."""
@@ -97,18 +126,13 @@ class RecordProcessor(Processor):
         effects.record = retried.record
         effects.attempt = max(effects.attempt, retried.attempt)
 
-    async def _handle(
-        self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, digest: int | None, now_s: float
-    ) -> Results:
-        """Decodes a record, calls the handler, and returns its encoded effects. The time limit counts from `now_s`."""
+    async def _handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, now_s: float) -> Results:
+        """Calls the handler with a record's event, and returns its encoded effects. The time limit counts from `now_s`."""
         if self._function.retry.age_max_s is not None:
             self._check_age(item.record)
-        try:
-            event: Any = self._decode(effects.record)
-        except UnknownSchemaError:
-            event = await resolver.decode_with_lookup(self._process, functools.partial(self._decode, effects.record))
-        if digest is not None or self._decrypts_input:
-            event = await self._deduplicate_and_decrypt(event, item, digest)
+        event = item.event if item.event is not None else await self._decode_in_attempt(item, effects)
+        if item.digests or self._decrypts_input:
+            event = await self._deduplicate_and_decrypt(event, item)
         if type(event) is SkipReason:  # isinstance is slow for an Enum
             self._count_skipped(event, effects.record)
             return NO_RESULTS
@@ -133,10 +157,20 @@ class RecordProcessor(Processor):
             handler_call.apply_worker_result(effects, result)
         return NO_RESULTS if effects.is_empty() else await self._encode_results(effects)
 
-    async def _deduplicate_and_decrypt(self, event: Any, item: QueuedRecord, digest: int | None) -> Any:
+    async def _decode_in_attempt(self, item: QueuedRecord, effects: Effects) -> Any:
+        """Returns the event of a record that was not decoded ahead, or a `SkipReason`. Fetches an unknown schema."""
+        if item.partition.deduplicator is not None:
+            item.digests = self._compute_digests(effects.record)
+        return await resolver.decode_with_lookup(self._process, functools.partial(self._decode, effects.record))
+
+    async def _deduplicate_and_decrypt(self, event: Any, item: QueuedRecord) -> Any:
         """Returns `event` with decrypted fields, or a `SkipReason` if the handler must not see it."""
-        if not isinstance(event, SkipReason) and (reason := await self._find_duplicate(item, digest)):
-            return reason
+        deduplicator = item.partition.deduplicator
+        if deduplicator is not None and item.digests and type(event) is not SkipReason:
+            if not deduplicator.loaded:
+                await deduplicator.load()
+            if (reason := self._find_duplicate(item.partition, item.digests)) is not None:
+                return reason
         if self._decrypts_input and isinstance(event, Event):
             return await encryption.decrypt(self._process, self._function, event)
         return event

@@ -50,9 +50,10 @@ class RowLocks:
         self._waiting.extend(items)
         self._submit_waiting()
 
-    def release(self, partition: Partition, record: Record) -> None:
-        """Notes that `record` is finished, and submits the records that have waited for it."""
-        self._count(partition, _to_path(record.key), -1)
+    def release(self, partition: Partition, records: Sequence[Record]) -> None:
+        """Notes that `records` are finished, and submits the records that have waited for them."""
+        for record in records:
+            self._count(partition, _to_path(record.key), -1)
         self._submit_waiting()
 
     def _submit_waiting(self) -> None:
@@ -123,8 +124,8 @@ class LockingPartition(Partition):
         """
         return self._is_saturated
 
-    def complete(self, record: Record) -> None:
-        super().complete(record)
+    def complete_all(self, records: Sequence[Record]) -> None:
+        super().complete_all(records)
         if self.backlog_records <= self.locks.unfinished_max // 2:
             self._is_saturated = False
-        self.locks.release(self, record)
+        self.locks.release(self, records)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+import msgspec
+
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError
@@ -12,7 +14,7 @@ from sixfold.invocation.effects import Effects
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.extension import Encode, WorkerParts
 from sixfold.worker.partition import Partition, PartitionState
-from sixfold.worker.processor import Results
+from sixfold.worker.run import Results
 from sixfold.workflows import failures, history, inbox, store
 from sixfold.workflows.cache import ExecutionCache
 from sixfold.workflows.declaration import RUN_ID_BYTES_MAX, AnyWorkflow
@@ -110,7 +112,7 @@ class Owner:
             scheduler.note_queued(state, transition.queued_ms)
         if not transition.started_tasks:
             return results
-        return results._replace(on_stored=scheduler.reserve(state, transition.started_tasks))
+        return msgspec.structs.replace(results, on_stored=scheduler.reserve(state, transition.started_tasks))
 
     async def run(self, stopping: asyncio.Event) -> None:
         try:

@@ -226,7 +226,7 @@ def test_each_commit_notes_the_finished_records_of_earlier_owners_too() -> None:
     owner = Partition(tp, StoredRows(), state=state, metadata=offset_metadata.encode(0, [(3, 5), (7, 9)]))
     for tracked_record in owner.track([record(0, offset) for offset in range(4)])[1:]:
         owner.add_output([NewRecord("out", b"v")], {}, 1)
-        owner.complete(tracked_record)
+        owner.complete_all([tracked_record])
     finished_ranges = [
         offset_metadata.decode(batch.offsets[tp], batch.metadata.get(tp, "")) for batch in state.pop_batches()
     ]

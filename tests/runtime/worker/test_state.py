@@ -145,7 +145,7 @@ async def test_handled_events_are_recognized_for_keep_s_by_every_owner(seed: int
             assert age_ms <= keep_ms * 1.5, "what is forgotten must make room"
         else:
             assert age_ms > keep_ms, "it was handled a moment ago"
-            deduplicator.add(digest, now_ms)
+            deduplicator.add([digest], now_ms)
             handled_ms[digest] = now_ms
         if rng.random() < 0.3:
             rows.rows.update(deduplicator.pop_writes())
@@ -163,7 +163,7 @@ async def test_the_number_of_remembered_events_has_a_limit(monkeypatch: pytest.M
     await deduplicator.load()
     for digest in range(5_000):
         assert not deduplicator.has(digest, digest)
-        deduplicator.add(digest, digest)
+        deduplicator.add([digest], digest)
         if digest % 70 == 69:
             rows.rows.update(deduplicator.pop_writes())
     rows.rows.update(deduplicator.pop_writes())

@@ -170,6 +170,10 @@ class TimeOrderedPartition(Partition):
         self.backlog_records += len(records)
         self.backlog_bytes += sum(map(estimate_backlog_bytes, records))
 
+    def complete_all(self, records: Sequence[Record]) -> None:
+        for record in records:
+            self.complete(record)
+
     def complete(self, record: Record) -> None:
         self.backlog_records -= 1
         self.backlog_bytes -= estimate_backlog_bytes(record)

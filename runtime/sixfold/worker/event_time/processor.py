@@ -10,9 +10,9 @@ from sixfold.invocation.effects import Effects
 from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.executor import WorkerSlot
-from sixfold.worker.processor import Results
 from sixfold.worker.queues import QueuedRecord
 from sixfold.worker.record_processor import RecordProcessor
+from sixfold.worker.run import Results
 
 
 class TimeOrderedProcessor(RecordProcessor):
@@ -22,9 +22,7 @@ class TimeOrderedProcessor(RecordProcessor):
         super().__init__(*arguments, **options)
         self._triggers = triggers
 
-    async def _handle(
-        self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, digest: int | None, now_s: float
-    ) -> Results:
+    async def _handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, now_s: float) -> Results:
         sequencer = item.partition.state.progress
         assert isinstance(sequencer, Sequencer)
         time_ms = origin.get_time_us(item.record.origin) // 1000
@@ -34,10 +32,11 @@ class TimeOrderedProcessor(RecordProcessor):
             while (due_ms := await self._triggers.find_next_due_ms(sequencer)) is not None and due_ms <= time_ms:
                 if not item.partition.accepting or self.stopped():
                     raise errors.TemporaryError("the worker releases the partition")
+                self._run.complete()
                 await self._triggers.fire(sequencer, due_ms)
         except BusError as error:  # this is no fault of the record, so it must cost no attempt
             raise errors.TemporaryError(f"cannot read the windows that are due: {error}") from error
-        results = await super()._handle(slot, item, effects, digest, self._monotonic())
+        results = await super()._handle(slot, item, effects, self._monotonic())
         for table, _ in results.rows:
             sequencer.windows_due_ms.pop(table, None)
         return results

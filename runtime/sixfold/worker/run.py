@@ -1,0 +1,122 @@
+"""`Run`: handled records that are marked as finished together, which costs much less than one by one.
+
+The rows and outputs of a record join the commit at once, so that the next handler sees its rows. Its offset and its
+digests follow when the run is completed. In between, the commit is inconsistent, so nothing else may see it: the run is
+completed before its task waits for anything, and before a batch of results is closed.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from typing import Any
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold.bus.base import NewRecord, Record, State
+from sixfold.telemetry.metrics import Counters
+from sixfold.worker.committer import Committer
+from sixfold.worker.partition import Partition
+
+RUN_BYTES_MAX = 64 * 1024
+"""A run is completed when its results have this size, so that they count toward the limits of the committer."""
+
+
+class Results(msgspec.Struct, frozen=True):
+    """The effects of a handler call for one record, encoded for the commit."""
+
+    outputs: Sequence[NewRecord]
+    rows: State
+    size_bytes: int
+    on_stored: Callable[[], None] | None = None
+    """Called after their commit."""
+
+
+NO_RESULTS = Results((), {}, 0)
+
+
+class Run:
+    """Consecutive handled records of one partition. All tasks of a worker share it, because it never outlasts a wait."""
+
+    def __init__(self, committer: Committer, counters: Counters, clock: clocks.Clock) -> None:
+        self._committer = committer
+        self._counters = counters
+        self._clock = clock
+        self._partition: Partition | None = None
+        self._started_ms = 0
+        self._records: list[Record] = []
+        self._size_bytes = 0
+        self._digests: set[int] = set()
+
+    def add(self, partition: Partition, record: Record, results: Results, digests: Sequence[int] = ()) -> bool:
+        """Adds a handled record, and its results to the next commit. Returns False if that commit is now full.
+
+        `digests` are stored with them, so that the delivery mode "effectively-once" skips duplicates of the event.
+        """
+        if partition is not self._partition:
+            self._start(partition)
+        if results.size_bytes:
+            partition.state.add_outputs(results.outputs, results.rows, results.size_bytes, results.on_stored)
+            self._partition = partition  # `add_outputs` completes the run if it closes a batch
+            self._size_bytes += results.size_bytes
+        self._records.append(record)
+        if digests:
+            self._digests.update(digests)
+        if self._size_bytes < RUN_BYTES_MAX:
+            return True
+        self.complete()
+        return not self._committer.is_full
+
+    def add_without_results(self, partition: Partition, records: Sequence[Record]) -> None:
+        """Adds handled records that have neither results nor digests."""
+        if partition is not self._partition:
+            self._start(partition)
+        self._records += records
+
+    def has_digest(self, partition: Partition, digest: int) -> bool:
+        """Whether a recently handled event of `partition` has `digest`, in this run or before it."""
+        assert partition.deduplicator is not None
+        if partition is not self._partition:
+            self._start(partition)
+        return digest in self._digests or partition.deduplicator.has(digest, self._started_ms)
+
+    def complete(self) -> None:
+        """Marks the records as finished, so that their offsets are committed with their results."""
+        partition, self._partition = self._partition, None
+        if partition is None or not self._records:
+            return
+        records, self._records = self._records, []
+        size_bytes, self._size_bytes = self._size_bytes, 0
+        if self._digests:
+            assert partition.deduplicator is not None
+            partition.deduplicator.add(self._digests, clocks.now_ms(self._clock))
+            self._digests.clear()
+        partition.complete_all(records)
+        self._counters.records += len(records)
+        self._committer.add(partition, size_bytes, records=len(records))
+
+    @types.coroutine
+    def complete_before_waits(self, coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
+        """Does the same as `await coroutine`, but completes the run whenever `coroutine` waits or ends."""
+        resume: Callable[[Any], Any] = coroutine.send
+        argument = None
+        while True:
+            try:
+                awaited = resume(argument)
+            except StopIteration:
+                return
+            finally:
+                self.complete()
+            try:
+                argument = yield awaited
+                resume = coroutine.send
+            except BaseException as error:  # such as a cancellation
+                argument = error
+                resume = coroutine.throw
+
+    def _start(self, partition: Partition) -> None:
+        self.complete()
+        self._partition = partition
+        self._started_ms = clocks.now_ms(self._clock)
+        partition.state.on_closing_batch = self.complete
