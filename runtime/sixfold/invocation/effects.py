@@ -15,7 +15,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import encryption, origin, publisher, topics
 from sixfold.bus import binding
-from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
+from sixfold.bus.base import Header, NewRecord, Record, Rows, State, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation import outputs, request_reply
@@ -55,6 +55,8 @@ class Effects(msgspec.Struct, eq=False):
     process: Process
     table_reader: TableReader
     attempt: int = 1
+    cause: outputs.Cause | None = None
+    """What emitted events take from `record`. It is built at first use, unless the caller has read it."""
     timer_partition: int | None = None
     """The partition that stores the timers, if it is not that of `record`, which came back through the retry topic."""
     emitted: list[EmittedEvent] = []
@@ -121,11 +123,13 @@ class Effects(msgspec.Struct, eq=False):
     def continue_trace(self, traceparent: str) -> None:
         """Adds all emitted events to the trace that `traceparent` names, not to the handled record's trace."""
         self._attributes = msgspec.structs.replace(self.attributes, traceparent=traceparent)
+        self.cause = None
 
     def set_correlation_id(self, correlation_id: str) -> None:
         """Gives all emitted events this correlation id, not that of the handled record."""
         if self.attributes.correlation_id != correlation_id:
             self._attributes = msgspec.structs.replace(self.attributes, correlation_id=correlation_id)
+            self.cause = None
 
     async def encrypt(self) -> None:
         """Encrypts the encrypted fields of the emitted events, the reply and the scheduled events."""
@@ -144,20 +148,26 @@ class Effects(msgspec.Struct, eq=False):
 
         Their ids are derived from the handled event, so a retry gives the same ids.
         """
+        return outputs.build_records(self.draft_outputs())
+
+    def draft_outputs(self) -> list[outputs.Output]:
+        """Does the same as `encode_outputs`, but may leave the headers to `outputs.build_records`."""
         clock = self.process.clock
-        records: list[NewRecord] = []
+        has_origins = self.record.origin and self.process.topology.forwards_origin(self.function.name)
+        drafts: list[outputs.Output] = []
         for emitted in self.emitted:
-            records.append(self._encode(emitted.event, len(records), clocks.next_time_us(clock), emitted.headers))
-        if self.copies:
-            records += self.copies
-        if self.record.origin and self.process.topology.forwards_origin(self.function.name):
-            records = [self._add_origin(record, index) for index, record in enumerate(records)]
+            headers = publisher.encode_headers(emitted.headers) if emitted.headers else ()
+            if has_origins:
+                headers = [*headers, self._create_origin_header(len(drafts))]
+            drafts.append(self._draft(emitted.event, len(drafts), clocks.next_time_us(clock), headers))
+        for copy in self.copies:
+            drafts.append(_add_headers(copy, [self._create_origin_header(len(drafts))]) if has_origins else copy)
         if self.reply is not None and (partition := request_reply.get_reply_partition(self.record)) is not None:
             reply = self._encode(self.reply, _REPLY_INDEX, clocks.next_time_us(clock))
             key = self.event_id.encode()
             reply = msgspec.structs.replace(reply, topic=topics.REPLIES.name, key=key, partition=partition)
-            records.append(binding.rebind(reply))
-        return records
+            drafts.append(binding.rebind(reply))
+        return drafts
 
     def encode_writes(self) -> State:
         """Returns the changes to tables and timers, as rows."""
@@ -169,9 +179,8 @@ class Effects(msgspec.Struct, eq=False):
             state.update(self._encode_timers())
         return state
 
-    def _add_origin(self, record: NewRecord, index: int) -> NewRecord:
-        header = origin.HEADER, origin.add_hop(self.record.origin, self.function.name, index)
-        return msgspec.structs.replace(record, headers=[*record.headers, header])
+    def _create_origin_header(self, index: int) -> Header:
+        return origin.HEADER, origin.add_hop(self.record.origin, self.function.name, index)
 
     def _get_batch_writes(self, table: str) -> Overlay | None:
         return None
@@ -185,34 +194,22 @@ class Effects(msgspec.Struct, eq=False):
         partition = self.record.partition if self.timer_partition is None else self.timer_partition
         return state_timers.to_writes(partition, timers)
 
-    def _encode(
-        self, event: Event | Tombstone, index: int, time_us: int, headers: publisher.Headers | None = None
-    ) -> NewRecord:
+    def _draft(self, event: Event | Tombstone, index: int, time_us: int, headers: Sequence[Header]) -> outputs.Output:
         process = self.process
         encoder = outputs.get_encoder(type(event), self.function.name)
         if encoder is None or process.tracing is not None:
-            return self._encode_with_attributes(event, index, time_us, headers)
-        schema_prefix = process.registry.get_schema_prefix(type(event))
-        record = encoder.encode(event, self._read_cause(), index, time_us, schema_prefix)
-        if headers:
-            return msgspec.structs.replace(record, headers=[*record.headers, *publisher.encode_headers(headers)])
-        return record
+            return _add_headers(self._encode(event, index, time_us), headers)
+        if self.cause is None:
+            self.cause = self._build_cause()
+        return encoder.draft(event, self.cause, index, time_us, process.registry.get_schema_prefix(type(event)), headers)
 
-    def _read_cause(self) -> outputs.Cause:
-        is_unchanged = self._attributes is None and not (self.function.raw_topics or self.function.key_by)
-        if is_unchanged and (cause := outputs.read_cause(self.record)) is not None:
-            return cause
+    def _build_cause(self) -> outputs.Cause:
         attributes = self.attributes
         event_id = self.event_id.encode()
         correlation_id = attributes.correlation_id.encode() or event_id
-        return outputs.Cause(
-            self._build_source_key().encode(), event_id, correlation_id, attributes.traceparent.encode()
-        )
+        return outputs.Cause(self._build_source_key().encode(), event_id, correlation_id, attributes.traceparent.encode())
 
-    def _encode_with_attributes(
-        self, event: Event | Tombstone, index: int, time_us: int, headers: publisher.Headers | None
-    ) -> NewRecord:
-        """Encodes a tombstone, or an event whose attributes a span or its own value also needs."""
+    def _encode(self, event: Event | Tombstone, index: int, time_us: int) -> NewRecord:
         attributes = self.attributes
         process = self.process
         event_id = self.event_id
@@ -231,7 +228,7 @@ class Effects(msgspec.Struct, eq=False):
             traceparent = process.tracing.record_create_span(event.__event__.topic, system, output_attributes)
             output_attributes = msgspec.structs.replace(output_attributes, traceparent=traceparent)
         schema_prefix = process.registry.get_schema_prefix(type(event))
-        return publisher.to_record(event, output_attributes, schema_prefix=schema_prefix, headers=headers)
+        return publisher.to_record(event, output_attributes, schema_prefix=schema_prefix)
 
     def _derive_id(self, index: int) -> str:
         return cloudevents.derive_event_id(self.function.name, self._build_source_key(), index)
@@ -244,6 +241,10 @@ class Effects(msgspec.Struct, eq=False):
         if self.function.key_by and key_by.is_broadcast(self.function, record):
             key += f"\0{record.partition}"  # each partition handles this event, and emits events of its own
         return key
+
+
+def _add_headers(record: NewRecord, headers: Sequence[Header]) -> NewRecord:
+    return msgspec.structs.replace(record, headers=[*record.headers, *headers])
 
 
 class AssignedPartition(Protocol):
@@ -296,7 +297,7 @@ class BatchEffects:
                 self.process,
                 partition.tables,
                 self.attempts[index],
-                partition.tp.partition,
+                timer_partition=partition.tp.partition,
                 pending_rows=pending_rows,
             )
         return self.by_index[index]

@@ -1,19 +1,22 @@
-"""`OutputEncoder`: turns the events that a function emits into records.
+"""Turns the events that a function emits into records, in two steps.
 
-Its records equal those of `publisher.to_record`, which takes twice the time: most headers are the same for all events
-of a class and a function, and the others are copied from the handled record without being decoded.
+The first step encodes an event as a `Draft`, and is the only one that can fail. The second builds the headers, which is
+faster for many drafts in one loop. The records equal those of `publisher.to_record`, which takes twice the time: most
+headers are the same for all events of a class and a function, and the others are copied without being decoded.
 """
 
 from __future__ import annotations
 
 import functools
 import hashlib
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgspec
 
 from sixfold.bus import binding
-from sixfold.bus.base import NewRecord, Record
+from sixfold.bus.base import Header, NewRecord, Record
+from sixfold.bus.validation import compute_size_bytes
 from sixfold_events import Tombstone, cloudevents
 from sixfold_events.avro import SchemaIdPrefix
 from sixfold_events.event import get_key
@@ -26,7 +29,9 @@ class Cause(msgspec.Struct, frozen=True, gc=False):
     """See `cloudevents.build_source_key`."""
     id: bytes
     correlation_id: bytes
-    traceparent: bytes | None
+    traceparent: bytes
+    identity: bytes | None = None
+    """See `cloudevents.get_identity`. Only `read_cause` sets it."""
 
 
 def read_cause(record: Record) -> Cause | None:
@@ -35,12 +40,38 @@ def read_cause(record: Record) -> Cause | None:
     event_id = headers.get("ce_id")
     if not event_id:
         return None
-    source_key = b"\0".join((b"event", record.topic.encode(), headers.get("ce_source") or b"", event_id))
+    identity = (headers.get("ce_source") or b"") + b"\0" + event_id
+    source_key = b"\0".join((b"event", record.topic.encode(), identity))
     correlation_id = headers.get("ce_correlationid") or event_id
-    traceparent = headers.get("traceparent")
-    if source_key.isascii() and correlation_id.isascii() and (traceparent is None or traceparent.isascii()):
-        return Cause(source_key, event_id, correlation_id, traceparent)
+    traceparent = headers.get("traceparent") or b""
+    if source_key.isascii() and correlation_id.isascii() and traceparent.isascii():
+        return Cause(source_key, event_id, correlation_id, traceparent, identity)
     return None
+
+
+class Draft(msgspec.Struct, frozen=True, gc=False):
+    """An emitted event whose record still lacks its headers."""
+
+    topic: str
+    key: bytes | None
+    value: bytes
+    size_bytes: int
+    """The size that the record will have; see `validation.compute_size_bytes`."""
+    encoder: OutputEncoder
+    cause: Cause
+    index: int
+    """The event's position among those that are emitted for `cause`."""
+    time_us: int
+    schema_headers: Sequence[Header]
+    last_headers: Sequence[Header]
+
+
+Output = NewRecord | Draft
+
+
+def build_records(outputs: Iterable[Output]) -> list[NewRecord]:
+    """Returns `outputs` with records in place of drafts."""
+    return [output.encoder.build_record(output) if isinstance(output, Draft) else output for output in outputs]
 
 
 class OutputEncoder:
@@ -56,34 +87,53 @@ class OutputEncoder:
         self._content_type = "content-type", cloudevents.CONTENT_TYPES[declaration.format]
         self._id_hash = hashlib.blake2b(f"{function}\0".encode(), digest_size=16)
         """The first step of `cloudevents.derive_event_id`. A copy is cheaper than a new hash."""
+        empty = Draft(self._topic, None, b"", 0, self, Cause(b"", b"", b"", b""), 0, 0, (), ())
+        self._fixed_bytes = compute_size_bytes(None, None, self.build_record(empty).headers)
 
-    def encode(
-        self, event: Any, cause: Cause, index: int, time_us: int, schema_prefix: SchemaIdPrefix | None
-    ) -> NewRecord:
-        """Returns the record of the `index`-th event that is emitted for `cause`. Raises as `cloudevents.encode`."""
+    def draft(
+        self,
+        event: Any,
+        cause: Cause,
+        index: int,
+        time_us: int,
+        schema_prefix: SchemaIdPrefix | None,
+        last_headers: Sequence[Header],
+    ) -> Draft:
+        """Encodes the `index`-th event that is emitted for `cause`. Raises the errors of `cloudevents.encode`."""
         value = self._encoder.encode_value(event, schema_prefix)
         key = get_key(event, self._key_field)
+        schema_headers = self._encoder.schema_headers
+        if schema_prefix is not None:
+            schema_headers += schema_prefix.headers
+        size_bytes = self._fixed_bytes + len(key or b"") + len(value) + len(cause.id) + len(cause.correlation_id)
+        if cause.traceparent:
+            size_bytes += len("traceparent") + len(cause.traceparent)
+        if schema_headers or last_headers:
+            size_bytes += compute_size_bytes(None, None, [*schema_headers, *last_headers])
+        return Draft(self._topic, key, value, size_bytes, self, cause, index, time_us, schema_headers, last_headers)
+
+    def build_record(self, draft: Draft) -> NewRecord:
+        """Returns the record of `draft`."""
+        cause = draft.cause
         id_hash = self._id_hash.copy()
-        id_hash.update(b"%b\0%d" % (cause.source_key, index))
+        id_hash.update(b"%b\0%d" % (cause.source_key, draft.index))
         event_id = id_hash.hexdigest().encode()
-        headers: list[cloudevents.Header] = [
+        headers: list[Header] = [
             ("ce_specversion", b"1.0"),
             ("ce_id", event_id),
             self._type,
             self._source,
-            ("ce_time", cloudevents.format_time_us(time_us)),
+            ("ce_time", cloudevents.format_time_us(draft.time_us)),
             self._content_type,
             ("ce_correlationid", cause.correlation_id),
             ("ce_causationid", cause.id),
         ]
         if cause.traceparent:
             headers.append(("traceparent", cause.traceparent))
-        if self._encoder.schema_headers:
-            headers += self._encoder.schema_headers
-        if schema_prefix is not None:
-            headers += schema_prefix.headers
-        headers.append(binding.create_header(self._topic, key, value, event_id))
-        return NewRecord(self._topic, value, key, headers, None, time_us // 1000)
+        headers += draft.schema_headers
+        headers.append(binding.create_header(self._topic, draft.key, draft.value, event_id))
+        headers += draft.last_headers
+        return NewRecord(self._topic, draft.value, draft.key, headers, None, draft.time_us // 1000)
 
 
 @functools.cache

@@ -49,22 +49,18 @@ Digests = tuple[int, int] | tuple[()]
 def compute_digest(record: Record) -> int | None:
     """Returns a 64-bit BLAKE2b hash of the source and id of a record's event; None for an event without an id."""
     identity = cloudevents.get_identity(record.headers, record.value)
-    if identity is None:
-        return None
-    state = _EMPTY_HASH.copy()  # cheaper than a new one
-    state.update(identity)
-    return int.from_bytes(state.digest())
+    return None if identity is None else _hash(identity)
 
 
-def compute_digests(record: Record, *, has_ciphertext: bool) -> Digests:
+def compute_digests(record: Record, identity: bytes | None, *, has_ciphertext: bool) -> Digests:
     """Returns the result of `compute_digest`, and a hash of that with the record's topic, key and value.
 
-    The latter omits what differs each time that an event is encoded: a value with ciphertext, and a structured event's
-    time.
+    `identity` is the result of `cloudevents.get_identity`. The second hash omits what differs each time that an event
+    is encoded: a value with ciphertext, and a structured event's time.
     """
-    digest = compute_digest(record)
-    if digest is None:
+    if identity is None:
         return ()
+    digest = _hash(identity)
     value = b"" if has_ciphertext else record.value or b""
     if value.startswith(b'{"specversion"'):
         value = value.partition(b'"data":')[2] or value
@@ -72,6 +68,12 @@ def compute_digests(record: Record, *, has_ciphertext: bool) -> Digests:
     checksum = zlib.crc32(record.key or b"", checksum)
     checksum = zlib.crc32(value, checksum)
     return digest, digest ^ (1 << 32 | checksum)
+
+
+def _hash(identity: bytes) -> int:
+    state = _EMPTY_HASH.copy()  # cheaper than a new one
+    state.update(identity)
+    return int.from_bytes(state.digest())
 
 
 class Deduplicator:

@@ -16,6 +16,7 @@ from sixfold import errors
 from sixfold.bus import offset_metadata, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record, Rows, State, TopicPartition, TopicSpec
 from sixfold.declaration.functions import NAMED_TIMERS_TABLE, PROGRESS_TABLE, SEEN_TABLE, AnyFunction
+from sixfold.invocation.outputs import Draft, Output
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.expiry import Expiry
@@ -59,7 +60,7 @@ class OutputValidator:
         """Number of partitions of `topic` at the last update; 0 if it did not exist."""
         return self._partitions.get(topic, 0)
 
-    def measure(self, function: AnyFunction, outputs: Sequence[NewRecord], rows: State) -> int:
+    def measure(self, function: AnyFunction, outputs: Sequence[Output], rows: State) -> int:
         """Returns the total size in bytes of the outputs and table rows that a handler produced for one record.
 
         Raises OutputTooLargeError if an output or a scheduled event exceeds its topic's limit, or if the total is too
@@ -94,8 +95,8 @@ class OutputValidator:
                     f"{ROW_BYTES_MAX}; store large data elsewhere and schedule a reference to it"
                 )
 
-    def _check_output(self, function: AnyFunction, output: NewRecord) -> int:
-        size = validation.compute_size_bytes(output.key, output.value, output.headers)
+    def _check_output(self, function: AnyFunction, output: Output) -> int:
+        size = output.size_bytes if isinstance(output, Draft) else record_bytes(output)
         limit = self._limits.get(output.topic)
         if limit is not None and size > limit:
             raise OutputTooLargeError(
@@ -296,8 +297,8 @@ class PartitionState:
         for them."""
         self.skipped_keys: set[bytes] = set()
         """Keys of the merged records that were left to the next owner, while the partitions are being released."""
-        self.on_closing_batch: Callable[[], None] = lambda: None
-        """Must complete all records whose results were added, so that the batch also has their offsets (`run.py`)."""
+        self.complete_run: Callable[[], None] = lambda: None
+        """Adds the outputs and offsets of the records for which only `add_rows` was called so far (`run.py`)."""
         self._batch_bytes_max = batch_bytes_max
         self._on_timer = on_timer
         self._on_expiry = on_expiry
@@ -324,6 +325,12 @@ class PartitionState:
 
         Later handlers see the rows at once; `on_stored` is called after the commit.
         """
+        self.complete_run()
+        self.add_rows(rows, size_bytes, on_stored)
+        self._open_batch.outputs += outputs
+
+    def add_rows(self, rows: State, size_bytes: int, on_stored: Callable[[], None] | None = None) -> None:
+        """Does the same as `add_outputs` for a record of a run. `size_bytes` includes its outputs, which follow later."""
         if rows and (timer_rows := rows.get((timers.TABLE, self.number))):
             if NAMED_TIMERS_TABLE in self.unstored_declarations and timers.has_named(timer_rows):
                 self.store_declaration(NAMED_TIMERS_TABLE)
@@ -337,13 +344,16 @@ class PartitionState:
             self._close_batch()
             batch = self._open_batch
         batch.size_bytes += size_bytes
-        batch.outputs += outputs
         if on_stored is not None:
             batch.on_stored.append(on_stored)
         if rows:
             self.tables.stage_writes(rows)
             if self.expiry.note_writes(rows):
                 self._on_expiry()
+
+    def add_run_outputs(self, outputs: Sequence[NewRecord]) -> None:
+        """Adds the outputs of the records for which `add_rows` was called."""
+        self._open_batch.outputs += outputs
 
     def store_declaration(self, table: str) -> None:
         """Adds the declaration of `table` to the next commit, also if that has no other rows of the table."""
@@ -377,7 +387,7 @@ class PartitionState:
 
         A batch with table rows always gets an offset, because the bus stores rows only together with an offset.
         """
-        self.on_closing_batch()
+        self.complete_run()
         batch = self._open_batch
         batch.state = self.tables.pop_writes()
         if self.unstored_declarations:

@@ -35,6 +35,7 @@ from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.retry import BreakerState, CircuitBreaker
 from sixfold.worker.run import NO_RESULTS, Results, Run
 from sixfold.worker.settings import WorkerSettings
+from sixfold_events import cloudevents
 
 HALF_OPEN_WAIT_S = 0.1
 """Interval between checks whether the trial call of a half-open circuit breaker has ended."""
@@ -146,7 +147,7 @@ class Processor(abc.ABC):
         """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""
         if self._encrypts_output:
             await effects.encrypt()
-        outputs = effects.encode_outputs()
+        outputs = effects.draft_outputs()
         rows = effects.encode_writes()
         if not outputs and not rows:
             return NO_RESULTS
@@ -219,7 +220,8 @@ class Processor(abc.ABC):
     def _compute_digests(self, original: Record) -> deduplication.Digests:
         """Returns the digests of the event in a record that is not from the retry topic."""
         record = binding.verify(original) if self._function.raw_topics else original
-        return deduplication.compute_digests(record, has_ciphertext=self._decrypts_input)
+        identity = cloudevents.get_identity(record.headers, record.value)
+        return deduplication.compute_digests(record, identity, has_ciphertext=self._decrypts_input)
 
     def _find_duplicate(
         self, partition: Partition, digests: deduplication.Digests, pending: Container[int] = ()

@@ -24,6 +24,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold.bus.base import Record
 from sixfold.declaration.functions import Batch, Ordering
+from sixfold.invocation.outputs import Cause
 from sixfold.state.deduplication import Digests
 from sixfold.worker.partition import Partition, PartitionState, estimate_backlog_bytes
 
@@ -38,6 +39,8 @@ class QueuedRecord(msgspec.Struct, eq=False, gc=False):
     partition: Partition
     event: Any = None
     """The decoded event or a `SkipReason`, if the record was decoded ahead of its next attempt."""
+    cause: Cause | None = None
+    """Set when it is decoded ahead, if the function needs it and the headers have it."""
     digests: Digests = ()
     """Set when it is decoded, if the function deduplicates events."""
 

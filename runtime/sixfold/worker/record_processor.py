@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import functools
 import itertools
+from collections.abc import Sequence
 from typing import Any
 
 from sixfold import encryption, errors
+from sixfold.declaration.functions import ALL
+from sixfold.invocation import outputs
 from sixfold.invocation.effects import Effects
 from sixfold.schema_registry import resolver
+from sixfold.state.deduplication import compute_digests
 from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
@@ -64,25 +68,39 @@ class RecordProcessor(Processor):
                 now_s = self._monotonic()
 
     def _decode_ahead(self, queue: RecordQueue, count: int) -> None:
-        """Decodes up to `count` records at the front of `queue`.
+        """Decodes up to `count` records at the front of `queue`, and reads their headers.
 
         It stops at a record that has failed before or fails now. That one is decoded in its attempt, which counts.
         """
+        decoded = []
         size_bytes = 0
         for item in itertools.islice(queue.items, count):
             record = item.record
-            partition = item.partition
-            if item.event is not None or record.offset in partition.attempts or record.topic == self._retry_topic:
-                return
+            if item.event is not None or record.offset in item.partition.attempts or record.topic == self._retry_topic:
+                break
             try:
                 item.event = self._decode(record)
             except ATTEMPT_ERRORS:
-                return
-            if partition.deduplicator is not None:
-                item.digests = self._compute_digests(record)
+                break
+            decoded.append(item)
             size_bytes += len(record.value or b"")
             if size_bytes >= DECODED_BYTES_MAX:
-                return
+                break
+        self._read_headers(decoded)
+
+    def _read_headers(self, items: Sequence[QueuedRecord]) -> None:
+        """Sets the causes and the digests of `items`, as far as the function needs them."""
+        function = self._function
+        if function.emits and not (function.raw_topics or ALL in function.key_by.values()):
+            for item in items:
+                item.cause = outputs.read_cause(item.record)
+        if function.delivery != "effectively-once":
+            return
+        for item in items:
+            if item.cause is None:
+                item.digests = self._compute_digests(item.record)
+            else:
+                item.digests = compute_digests(item.record, item.cause.identity, has_ciphertext=self._decrypts_input)
 
     async def _run_attempt(
         self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, attempt: int, now_s: float
@@ -92,7 +110,7 @@ class RecordProcessor(Processor):
         partition = item.partition
         if record.offset > partition.highest:
             partition.highest = record.offset
-        effects = Effects(self._function, record, self._process, partition.tables, attempt)
+        effects = Effects(self._function, record, self._process, partition.tables, attempt, item.cause)
         if record.topic == self._retry_topic:
             self._restore_original(effects)
         results = NO_RESULTS

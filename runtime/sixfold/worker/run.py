@@ -1,7 +1,7 @@
 """`Run`: handled records that are marked as finished together, which costs much less than one by one.
 
-The rows and outputs of a record join the commit at once, so that the next handler sees its rows. Its offset and its
-digests follow when the run is completed. In between, the commit is inconsistent, so nothing else may see it: the run is
+The rows of a record join the commit at once, so that the next handler sees them. Its outputs, its digests and its
+offset follow when the run is completed. In between, the commit is inconsistent, so nothing else may see it: the run is
 completed before its task waits for anything, and before a batch of results is closed.
 """
 
@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold.bus.base import NewRecord, Record, State
+from sixfold.bus.base import Record, State
+from sixfold.invocation.outputs import Output, build_records
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
 from sixfold.worker.partition import Partition
@@ -26,7 +27,7 @@ RUN_BYTES_MAX = 64 * 1024
 class Results(msgspec.Struct, frozen=True):
     """The effects of a handler call for one record, encoded for the commit."""
 
-    outputs: Sequence[NewRecord]
+    outputs: Sequence[Output]
     rows: State
     size_bytes: int
     on_stored: Callable[[], None] | None = None
@@ -46,6 +47,7 @@ class Run:
         self._partition: Partition | None = None
         self._started_ms = 0
         self._records: list[Record] = []
+        self._outputs: list[Output] = []
         self._size_bytes = 0
         self._digests: set[int] = set()
 
@@ -57,8 +59,9 @@ class Run:
         if partition is not self._partition:
             self._start(partition)
         if results.size_bytes:
-            partition.state.add_outputs(results.outputs, results.rows, results.size_bytes, results.on_stored)
-            self._partition = partition  # `add_outputs` completes the run if it closes a batch
+            partition.state.add_rows(results.rows, results.size_bytes, results.on_stored)
+            self._partition = partition  # `add_rows` completes the run if it closes a batch
+            self._outputs += results.outputs
             self._size_bytes += results.size_bytes
         self._records.append(record)
         if digests:
@@ -82,12 +85,15 @@ class Run:
         return digest in self._digests or partition.deduplicator.has(digest, self._started_ms)
 
     def complete(self) -> None:
-        """Marks the records as finished, so that their offsets are committed with their results."""
+        """Builds the records of the outputs, and marks the handled ones as finished."""
         partition, self._partition = self._partition, None
         if partition is None or not self._records:
             return
         records, self._records = self._records, []
         size_bytes, self._size_bytes = self._size_bytes, 0
+        if self._outputs:
+            partition.state.add_run_outputs(build_records(self._outputs))
+            self._outputs.clear()
         if self._digests:
             assert partition.deduplicator is not None
             partition.deduplicator.add(self._digests, clocks.now_ms(self._clock))
@@ -119,4 +125,4 @@ class Run:
         self.complete()
         self._partition = partition
         self._started_ms = clocks.now_ms(self._clock)
-        partition.state.on_closing_batch = self.complete
+        partition.state.complete_run = self.complete
