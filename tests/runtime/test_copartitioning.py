@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime
 import zlib
 from collections.abc import Callable
@@ -15,7 +16,7 @@ from tests.runtime.sample_events import Bill, Order, Payment, batched, create_re
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, Retry, function, topics, user_code
+from sixfold import Context, Event, Retry, event_type, function, topics, user_code
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Cleanup
 from sixfold.bus.partitioner import select_partition
@@ -81,6 +82,20 @@ async def test_added_partitions_stop_a_running_function_with_keyed_state(make: C
         with pytest.raises(DeclarationError, match=r"grown: shop.orders has 4 partitions, but had 3 .*orders:3:0"):
             await harness.until_idle()
         await eventually(lambda: harness.worker(other).counters.records == 2, "the other function goes on")
+
+
+@event_type(topic="shop.orders", key="number")
+@dataclasses.dataclass
+class OrderModel:
+    number: int
+
+
+async def test_a_model_in_the_partition_of_another_key_stops_a_function_with_keyed_state() -> None:
+    model: Any = OrderModel(number=1)
+    async with Harness(KEYED["join"](name="misplaced", on=OrderModel), topics=topic_pair(3, 3)) as harness:
+        await harness.publish_records(create_record(model, partition=(select_partition(b"1", 3) + 1) % 3))
+        with pytest.raises(DeclarationError, match="has the key '1', which belongs to partition"):
+            await harness.until_idle()
 
 
 @pytest.mark.parametrize("name", ["join", "window", "named timer", "deduplication"])

@@ -201,13 +201,17 @@ class Effects(msgspec.Struct, eq=False):
             return _add_headers(self._encode(event, index, time_us), headers)
         if self.cause is None:
             self.cause = self._build_cause()
-        return encoder.draft(event, self.cause, index, time_us, process.registry.get_schema_prefix(type(event)), headers)
+        return encoder.draft(
+            event, self.cause, index, time_us, process.registry.get_schema_prefix(type(event)), headers
+        )
 
     def _build_cause(self) -> outputs.Cause:
         attributes = self.attributes
         event_id = self.event_id.encode()
         correlation_id = attributes.correlation_id.encode() or event_id
-        return outputs.Cause(self._build_source_key().encode(), event_id, correlation_id, attributes.traceparent.encode())
+        return outputs.Cause(
+            self._build_source_key().encode(), event_id, correlation_id, attributes.traceparent.encode()
+        )
 
     def _encode(self, event: Event | Tombstone, index: int, time_us: int) -> NewRecord:
         attributes = self.attributes

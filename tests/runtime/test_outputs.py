@@ -1,0 +1,74 @@
+"""The records of emitted events."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+import uuid
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from tests.runtime.sample_events import Order
+
+from sixfold import Context, Event, event_type, function
+from sixfold.bus import validation
+from sixfold.bus.base import Record
+from sixfold.invocation import outputs
+from sixfold.invocation.effects import Effects
+from sixfold.process import Process
+from sixfold.testing import ManualClock
+from sixfold_events import avro
+from sixfold_events.type_registry import TypeRegistry
+
+
+class Flat(Event, topic="out", key="text"):
+    text: str
+
+
+class Keyless(Event, topic="out", format="json"):
+    text: str
+
+
+@event_type(topic="out", key="text")
+@dataclasses.dataclass
+class Model:
+    text: str
+
+
+CLASSES: list[Any] = [Flat, Keyless, Model]
+
+
+@function(on=Order, emits=CLASSES)
+async def emit(order: Order, ctx: Context) -> None: ...
+
+
+def encode_outputs(seed: int, directory: Path, *, reads_cause: bool) -> list[outputs.Output]:
+    rng = random.Random(seed)
+    names = ["ce_id", "ce_id", "ce_source", "ce_correlationid", "traceparent"]
+    values = [None, b"", b"a", b"bb", b"ccc", b"dddd", "é".encode(), b"\xff"]
+    headers = [(name, rng.choice(values)) for name in names if rng.random() < 0.8]
+    record = Record("shop.orders", 1, 2, 3, b"key", b"value", headers)
+    registry = TypeRegistry(CLASSES)
+    for cls in CLASSES:
+        if prefix := rng.choice([None, avro.build_id_prefix(7), avro.build_guid_prefix(uuid.UUID(int=7))]):
+            registry.set_schema_prefix(cls, prefix)
+    process = Process(name="test", data_dir=directory, registry=registry, clock=ManualClock(rng.uniform(0, 2e9)))
+    effects = Effects(emit, record, process, mock.Mock(), cause=outputs.read_cause(record) if reads_cause else None)
+    if rng.random() < 0.2:
+        effects.set_correlation_id("other")
+    for cls in rng.choices(CLASSES, k=3):
+        Context(effects).emit(cls(text=rng.choice(["", "ü"])), headers=rng.choice([None, {"größe": "1"}]))
+    return effects.draft_outputs()
+
+
+@pytest.mark.parametrize("reads_cause", [False, True])
+def test_drafts_become_the_records_of_a_publisher_and_know_their_size(reads_cause: bool, tmp_path: Path) -> None:
+    for seed in range(200):
+        drafts: list[Any] = encode_outputs(seed, tmp_path, reads_cause=reads_cause)
+        with mock.patch.object(outputs, "get_encoder", return_value=None):
+            expected: list[Any] = encode_outputs(seed, tmp_path, reads_cause=False)
+        assert outputs.build_records(drafts) == expected
+        sizes = [validation.compute_size_bytes(record.key, record.value, record.headers) for record in expected]
+        assert [draft.size_bytes for draft in drafts] == sizes

@@ -1,0 +1,86 @@
+"""Runs of records, which are decoded ahead and completed together."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+import pytest
+from tests.runtime.sample_events import ONE, Bill, Order, batched, orders
+from tests.support.waiting import deliver
+
+from sixfold import Context, Event, PermanentError, Retry, TemporaryError, function
+from sixfold.bus import NewRecord
+from sixfold.bus.embedded import consumer
+from sixfold.declaration.functions import SEEN_TABLE
+from sixfold.testing import LIMITS, Harness
+
+COUNT = 300
+DIGESTS_BYTES = 16
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_each_commit_has_the_rows_outputs_and_digests_of_exactly_its_offsets(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Handlers wait, fail and emit large events in the middle of runs, and commits end there."""
+    rng = random.Random(seed)
+    rejected = set(rng.sample(range(COUNT), 5))
+    waiting = set(rng.sample(range(COUNT), rng.choice([0, 10, 100])))
+    large = set(rng.sample(range(COUNT), 10))
+
+    @function(on=Order, emits=Bill, shared_tables={"handled": int})
+    async def bill(order: Order, ctx: Context) -> None:
+        ctx.table("handled", int).put(str(order.number), order.number)
+        ctx.emit(Bill(number=order.number, text="x" * 40_000 * (order.number in large)))
+        for _ in range(20 * (order.number in waiting)):
+            await asyncio.sleep(0)  # the committer runs meanwhile
+        if order.number in rejected:
+            raise PermanentError("rejected")
+
+    stored = {"offset": 0, "rows": 0, "bills": 0, "digests": 0}
+    commits: list[dict[str, int]] = []
+    commit: Callable[..., Any] = consumer.BaseConsumer.commit
+
+    async def commit_and_count(
+        self: Any, *, records: Sequence[NewRecord], state: Any, offsets: Any, **more: Any
+    ) -> None:
+        stored["offset"] = max([stored["offset"], *offsets.values()])
+        stored["rows"] += sum(key.isdigit() for key in state.get(("handled", 0), {}))
+        stored["bills"] += sum(record.topic == Bill.__event__.topic for record in records)
+        stored["digests"] += sum(map(len, state.get((SEEN_TABLE, 0), {}).values())) // DIGESTS_BYTES
+        commits.append(dict(stored))
+        await commit(self, records=records, state=state, offsets=offsets, **more)
+
+    monkeypatch.setattr(consumer.BaseConsumer, "commit", commit_and_count)
+    limits = dataclasses.replace(LIMITS, commit_bytes_max=rng.choice([3_000, LIMITS.commit_bytes_max]))
+    async with Harness(batched(bill) if seed % 4 == 3 else bill, topics=ONE, limits=limits) as harness:
+        await deliver(harness, *orders(COUNT))
+        assert len(await harness.dead_letters("bill")) == len(rejected)
+        numbers = [event.number for event in await harness.emitted(Bill)]
+    assert numbers == sorted(set(range(COUNT)) - rejected)
+    for counts in commits:
+        handled_count = len(set(range(counts["offset"])) - rejected)
+        assert (counts["rows"], counts["bills"], counts["digests"]) == (handled_count,) * 3
+
+
+class Basket(Event, topic="shop.orders"):
+    items: list[str] = msgspec.field(default_factory=list)
+
+
+async def test_each_attempt_gets_the_event_as_it_was_published() -> None:
+    seen = []
+
+    @function(on=Basket, retry=Retry(attempts_max=2, backoff_s=0))
+    async def empty(basket: Basket, ctx: Context) -> None:
+        seen.append(basket.items.pop())
+        if ctx.attempt == 1:
+            raise TemporaryError("once more")
+
+    async with Harness(empty, topics=ONE) as harness:
+        await deliver(harness, Basket(items=["a"]), Basket(items=["b"]))
+    assert seen == ["a", "a", "b", "b"]
