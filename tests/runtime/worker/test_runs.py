@@ -60,7 +60,7 @@ async def test_each_commit_has_the_rows_outputs_and_digests_of_exactly_its_offse
     limits = dataclasses.replace(LIMITS, commit_bytes_max=rng.choice([3_000, LIMITS.commit_bytes_max]))
     async with Harness(batched(bill) if seed % 4 == 3 else bill, topics=ONE, limits=limits) as harness:
         await deliver(harness, *orders(COUNT))
-        assert len(await harness.dead_letters("bill")) == len(rejected)
+        assert len(await harness.dead_letters(bill)) == len(rejected)
         numbers = [event.number for event in await harness.emitted(Bill)]
     assert numbers == sorted(set(range(COUNT)) - rejected)
     for counts in commits:
