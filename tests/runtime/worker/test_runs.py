@@ -14,11 +14,12 @@ from tests.runtime.sample_events import ONE, Bill, Order, batched, orders
 from tests.support.waiting import deliver
 
 from sixfold import Context, Event, PermanentError, Retry, TemporaryError, function
-from sixfold.bus import NewRecord
+from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
 from sixfold.declaration.functions import SEEN_TABLE
 from sixfold.testing import LIMITS, Harness
 
+TOPICS = [*ONE, TopicSpec(name="shop.bills", partitions=1)]
 COUNT = 300
 DIGESTS_BYTES = 16
 
@@ -58,7 +59,7 @@ async def test_each_commit_has_the_rows_outputs_and_digests_of_exactly_its_offse
 
     monkeypatch.setattr(consumer.BaseConsumer, "commit", commit_and_count)
     limits = dataclasses.replace(LIMITS, commit_bytes_max=rng.choice([3_000, LIMITS.commit_bytes_max]))
-    async with Harness(batched(bill) if seed % 4 == 3 else bill, topics=ONE, limits=limits) as harness:
+    async with Harness(batched(bill) if seed % 4 == 3 else bill, topics=TOPICS, limits=limits) as harness:
         await deliver(harness, *orders(COUNT))
         assert len(await harness.dead_letters(bill)) == len(rejected)
         numbers = [event.number for event in await harness.emitted(Bill)]
