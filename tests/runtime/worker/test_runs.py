@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.runtime.sample_events import ONE, Bill, Order, batched, orders
-from tests.support.waiting import deliver
+from tests.runtime.sample_events import ONE, Bill, Order, batched, orders, read_billed_numbers
+from tests.support.waiting import deliver, wait_until_equal
 
 from sixfold import Context, Event, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import NewRecord, TopicSpec
@@ -67,6 +67,21 @@ async def test_each_commit_has_the_rows_outputs_and_digests_of_exactly_its_offse
     for counts in commits:
         handled_count = len(set(range(counts["offset"])) - rejected)
         assert (counts["rows"], counts["bills"], counts["digests"]) == (handled_count,) * 3
+
+
+async def test_a_handler_that_waits_does_not_hold_back_the_outputs_before_it() -> None:
+    released = asyncio.Event()
+
+    @function(on=Order, emits=Bill)
+    async def bill(order: Order, ctx: Context) -> None:
+        ctx.emit(Bill(number=order.number))
+        if order.number == 2:
+            await released.wait()
+
+    async with Harness(bill, topics=TOPICS) as harness:
+        await harness.publish(*orders(4))
+        await wait_until_equal(lambda: read_billed_numbers(harness), [0, 1])
+        released.set()
 
 
 class Basket(Event, topic="shop.orders"):
