@@ -501,6 +501,9 @@ class Consumer(Protocol):
 
     def resume(self, partitions: Sequence[TopicPartition]) -> None: ...
 
+    def pace_fetches(self, interval_s: float) -> None:
+        """Lets records wait up to `interval_s` after a small fetch, so that fewer requests fetch them. 0 ends that."""
+
 
 class Bus(Protocol):
     """A connection to a bus. All tasks of one event loop may share it. Use it as an async context manager."""

@@ -3,7 +3,12 @@
 Results collect while a commit is running. So a busy worker commits large groups, and an idle one commits at once. A
 call has up to `commit_bytes_max`, or more if a single record has more. Outputs and rows are committed no later than the
 offsets of their records. Handlers wait while more is uncommitted than the bus takes in `uncommitted_s` at its measured
-rate, so commits become smaller under a quota or on a slow connection. After a failed commit:
+rate, so commits become smaller under a quota or on a slow connection.
+
+A commit of everything that is finished is a checkpoint. On Kafka, its rows take one transaction for each partition. So
+for `checkpoint_s` after a checkpoint with rows, only outputs are published, unless something needs the rest earlier.
+
+After a failed commit:
 
 - Bus unavailable or disk full: retried with growing waits, and the bus skips what it has stored. Logged once at the
   beginning and once at the end.
@@ -59,6 +64,8 @@ REJECTION_ERRORS = (
 """Errors by which a working bus rejects a record."""
 LOG_EVERY_REJECTIONS = 60
 """The log repeats that a partition waits after this many rejections, about every five minutes."""
+IDLE_TURNS_MAX = 3
+"""Handlers wait for something if no record finishes in this many turns of the event loop."""
 
 
 @dataclass
@@ -79,10 +86,16 @@ class Committer:
     """Whether to use transactions on a bus that does not commit atomically by default."""
     commits_separately: bool = False
     """Whether each partition number needs a commit of its own; see `_commit_separately`."""
+    collect_s: float = 0.0
+    """How long results may wait for those of further records, as long as handlers finish records without a pause."""
+    checkpoint_s: float = 0.0
+    """Time from the start of a checkpoint with rows to the next checkpoint. With 0, each commit is a checkpoint."""
+    defers_checkpoints: bool = False
+    """Whether the last checkpoint had rows, so that the next one waits for `checkpoint_s`."""
     uncommitted_records: int = 0
-    """Number of finished records that are not committed yet, including those in a running commit."""
+    """Number of finished records that wait for the next commit, or are in a running one."""
     uncommitted_bytes: int = 0
-    """Size of their outputs and rows."""
+    """Size of the outputs and rows that no checkpoint has covered yet."""
     commit_count: int = 0
     """Number of commits that the bus accepted or rejected."""
     is_bus_unavailable: bool = False
@@ -91,9 +104,13 @@ class Committer:
     """The error with which `run` has ended. Nothing is committed after it."""
     _dirty: dict[PartitionState, None] = field(default_factory=dict)
     _sending: list[CommitBatch] = field(default_factory=list)
-    _rounds_started: int = 0
-    """Number of commit rounds that were started."""
-    _rounds_ended: int = 0
+    _checkpoints_started: int = 0
+    _checkpoints_ended: int = 0
+    _checkpoint_timer: asyncio.TimerHandle | None = None
+    """Requests the next checkpoint. None if that need not wait."""
+    _is_checkpoint_requested: bool = False
+    _sending_s: float = 0.0
+    """Time that the commits since the last checkpoint have taken."""
     _rejected: dict[PartitionState, list[CommitBatch]] = field(default_factory=dict)
     """By partition state: results that wait because the bus rejects a dead letter among them, and the results after
     them."""
@@ -172,50 +189,112 @@ class Committer:
         ):
             if self.error is not None:
                 return False
-            self._commit_requested.set()
+            self._request_checkpoint()
             self._committed.clear()
             await self._committed.wait()
         return True
 
     async def commit_now(self) -> None:
         """Waits until everything finished so far is committed."""
-        target_round = self._rounds_started + 1
-        while self._rounds_ended < target_round and not self.is_idle():
-            self._commit_requested.set()
+        checkpoint = self._checkpoints_started + 1
+        while self._checkpoints_ended < checkpoint and not self.is_idle():
+            self._request_checkpoint()
             self._committed.clear()
             await self._committed.wait()
+
+    def _request_checkpoint(self) -> None:
+        self._is_checkpoint_requested = True
+        self._commit_requested.set()
 
     async def run(self) -> None:
         """Commits until cancelled. Raises the errors of `Consumer.commit` that a retry cannot fix."""
         while True:
             await self._commit_requested.wait()
+            await self._collect()
             self._commit_requested.clear()
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
-            self._rounds_started += 1
-            record_count, self.uncommitted_records = self.uncommitted_records, 0
-            self._sending = [batch for state in self._due for batch in self._rejected.pop(state)]
-            self._sending += [batch for state in self._dirty if state.owned for batch in state.pop_batches()]
-            self._due.clear()
-            self._dirty.clear()
-            self.uncommitted_bytes = sum(batch.size_bytes for batch in self._sending)
-            self.uncommitted_records += record_count
+            record_count = self.uncommitted_records
             try:
-                await self._commit_round()
+                if self._is_checkpoint_due:
+                    await self._checkpoint()
+                else:
+                    await self._publish_outputs()
             except Exception as error:
                 self.error = error
                 self._committed.set()
                 raise
             self.uncommitted_records -= record_count
             self._capacity_freed.set()
-            self._rounds_ended = self._rounds_started
             self._committed.set()
             self.on_committed()
 
-    async def _commit_round(self) -> None:
-        """Commits `_sending`, and adapts the limit of uncommitted results to the time that this took."""
-        size_bytes = self.uncommitted_bytes
+    async def _collect(self) -> None:
+        """Waits up to `collect_s` while handlers finish further records, so that these share the requests of a commit."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self.collect_s
+        idle_turns = 0
+        while self.uncommitted_bytes and idle_turns < IDLE_TURNS_MAX and loop.time() < deadline_s:
+            record_count = self.uncommitted_records
+            if self._is_checkpoint_urgent or 2 * record_count >= self.settings.uncommitted_records_max:
+                return
+            await asyncio.sleep(0)
+            idle_turns = idle_turns + 1 if self.uncommitted_records == record_count else 0
+
+    @property
+    def _is_checkpoint_urgent(self) -> bool:
+        """Whether a checkpoint was requested, or handlers will soon wait for one. They continue while it runs."""
+        return self._is_checkpoint_requested or 2 * self.uncommitted_bytes >= self._budget.size_bytes
+
+    @property
+    def _is_checkpoint_due(self) -> bool:
+        if self._checkpoint_timer is None or self._is_checkpoint_urgent or self._rejected:
+            return True
+        return any(state.needs_checkpoint for state in self._dirty)
+
+    async def _publish_outputs(self) -> None:
+        """Commits the waiting outputs. Their rows and offsets stay for the next checkpoint."""
+        self._sending = [state.pop_outputs() for state in self._dirty if state.owned and state.has_outputs]
+        await self._commit_sending()
+
+    async def _checkpoint(self) -> None:
+        """Commits all results, and adapts the limit of uncommitted results to the time that they took."""
+        self._is_checkpoint_requested = False
+        self._checkpoints_started += 1
+        self._sending = [batch for state in self._due for batch in self._rejected.pop(state)]
+        self._sending += [batch for state in self._dirty if state.owned for batch in state.pop_batches()]
+        self._due.clear()
+        self._dirty.clear()
+        self._schedule_checkpoint()
+        size_bytes = self.uncommitted_bytes = sum(batch.size_bytes for batch in self._sending)
+        await self._commit_sending()
+        if size_bytes:
+            was_full = 2 * (size_bytes + self.uncommitted_bytes) >= self._budget.size_bytes
+            self._budget.observe(size_bytes, self._sending_s, was_full=was_full)
+        self._sending_s = 0.0
+        self._checkpoints_ended = self._checkpoints_started
+
+    def _schedule_checkpoint(self) -> None:
+        """Defers the checkpoint after the one that starts now, if this one has rows.
+
+        The interval includes this checkpoint's duration. So if both take equally long, rows are stored at most
+        `checkpoint_s` after their outputs. On a bus that is slower than that, nothing is deferred.
+        """
+        if self._checkpoint_timer is not None:
+            self._checkpoint_timer.cancel()
+            self._checkpoint_timer = None
+        self.defers_checkpoints = self.checkpoint_s > 0 and any(batch.state for batch in self._sending)
+        if self.defers_checkpoints:
+            self._checkpoint_timer = asyncio.get_running_loop().call_later(self.checkpoint_s, self._on_checkpoint_due)
+
+    def _on_checkpoint_due(self) -> None:
+        self._checkpoint_timer = None
+        if self._dirty:
+            self._request_checkpoint()
+
+    async def _commit_sending(self) -> None:
+        """Commits the batches in `_sending`, and measures how long that takes."""
         started_s = self.clock.monotonic()
         throttled_s = self.consumer.throttled_s
         if self.commits_separately:
@@ -226,11 +305,8 @@ class Committer:
             del self._sending[: len(batches)]
             self.uncommitted_bytes -= sum(batch.size_bytes for batch in batches)
             self._capacity_freed.set()
-        if size_bytes:
-            # A broker accepts a commit at once, and then delays the next one.
-            elapsed_s = self.clock.monotonic() - started_s + self.consumer.throttled_s - throttled_s
-            was_full = size_bytes + self.uncommitted_bytes >= self._budget.size_bytes
-            self._budget.observe(size_bytes, elapsed_s, was_full=was_full)
+        # A broker accepts a commit at once, and then delays the next one.
+        self._sending_s += self.clock.monotonic() - started_s + self.consumer.throttled_s - throttled_s
 
     async def _commit_separately(self) -> None:
         """Commits the pending results concurrently, with a separate transaction for each partition number.
@@ -352,7 +428,8 @@ class Committer:
         if wait_count:
             self._log.info("bus available again; commit succeeded", action="commit.resumed", attempts=wait_count + 1)
         for batch in batches:
-            batch.owner.tables.mark_committed()
+            if not batch.is_early:
+                batch.owner.tables.mark_committed()
             self._on_batch_committed(batch)
 
     @property

@@ -236,6 +236,8 @@ class CommitBatch:
     """The records among `outputs` that timers published. Their topics may have changed since the timers were set."""
     on_stored: list[Callable[[], None]] = field(default_factory=list)
     """Callbacks after the batch was stored."""
+    is_early: bool = False
+    """Whether it has only outputs. Their rows, their offsets and their size are in a later batch."""
 
 
 class Progress(Protocol):
@@ -349,10 +351,30 @@ class PartitionState:
         return bool(
             self._closed_batches
             or batch.outputs
+            or batch.size_bytes
             or self._due_declarations
             or self.tables.has_staged_writes
             or any(partition.offset_advanced or partition.is_note_outdated for partition in self.partitions)
         )
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether rows and offsets must not be deferred: after a full batch, a callback, a timer or a failed attempt."""
+        batch = self._open_batch
+        if self._closed_batches or batch.on_stored or batch.timer_outputs:
+            return True
+        return any(partition.attempts and partition.is_note_outdated for partition in self.partitions)
+
+    @property
+    def has_outputs(self) -> bool:
+        """Whether the current batch has outputs."""
+        return bool(self._open_batch.outputs)
+
+    def pop_outputs(self) -> CommitBatch:
+        """Removes the outputs of the current batch, and returns them as a batch. Not allowed while `needs_checkpoint`."""
+        batch = CommitBatch(self, self._open_batch.outputs, is_early=True)
+        self._open_batch.outputs = []
+        return batch
 
     def pop_batches(self) -> list[CommitBatch]:
         """Removes and returns all results that wait to be committed, as batches in the order of their commits."""

@@ -235,17 +235,8 @@ class Worker:
         )
         self._takeover = Takeover(function, process, self._consumer, settings.start_offsets)
         self._topic_monitor = TopicMonitor(function, process, self.topics, bus_clock, settings.topics_s)
-        self._committer = Committer(
-            function.name,
-            self._consumer,
-            FailureTopics(bus, function, bus_clock, self.counters, settings),
-            bus_clock,
-            settings,
-            self.counters,
-            on_change,
-        )
-        self._committer.atomic = function.delivery == "exactly-once"
-        self._committer.commits_separately = self._committer.atomic and has_transactions(bus.url)
+        self._on_change = on_change
+        self._committer = self._create_committer()
         self._fetcher = Fetcher(
             function.name,
             self._consumer,
@@ -323,6 +314,30 @@ class Worker:
             self._partition_class = LockingPartition
         elif process.topology.forwards_origin(function.name):
             self._partition_class = OriginPartition
+
+    def _create_committer(self) -> Committer:
+        function = self.function
+        settings = self._settings
+        failures = FailureTopics(self._bus, function, self._bus_clock, self.counters, settings)
+        committer = Committer(
+            function.name, self._consumer, failures, self._bus_clock, settings, self.counters, self._on_committed
+        )
+        committer.atomic = function.delivery == "exactly-once"
+        if not has_transactions(self._bus.url):
+            return committer
+        committer.commits_separately = committer.atomic
+        if function.replies or function.has_small_buffers:  # a client or a workflow waits for each commit
+            return committer
+        committer.collect_s = settings.collect_s
+        if not committer.atomic:
+            committer.checkpoint_s = settings.checkpoint_s
+        if self._process.topology.forwards_origin(function.name):  # a time-ordered function waits for its offsets
+            committer.checkpoint_s = min(committer.checkpoint_s, settings.round_s)
+        return committer
+
+    def _on_committed(self) -> None:
+        self._consumer.pace_fetches(self._settings.fetch_interval_s if self._committer.defers_checkpoints else 0.0)
+        self._on_change()
 
     @property
     def has_started(self) -> bool:

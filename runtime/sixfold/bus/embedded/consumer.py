@@ -251,6 +251,9 @@ class BaseConsumer:
         for buffer in list(self._buffers.values()):
             self._remove_buffer(buffer)
 
+    def pace_fetches(self, interval_s: float) -> None:
+        """Has no effect, because a fetch from the embedded bus is cheap."""
+
     @property
     def standby_lag(self) -> None:
         """Always returns None. The embedded bus has no standby replicas, because all members read the same log."""

@@ -747,6 +747,26 @@ def fetch_with_leader_epochs(
     _tolerate_late_errors(consumer)
 
 
+SendFetch = Callable[[], Awaitable[Any]]
+"""Sends one fetch request and returns its response."""
+
+
+def wrap_fetches(consumer: AIOKafkaConsumer, wrapper: Callable[[int, SendFetch], Awaitable[Any]]) -> None:
+    """Makes a started consumer send each fetch through `wrapper`, which also gets the broker's id.
+
+    aiokafka sends the next fetch as soon as the last response was read, and does not report the size of responses.
+    """
+    network = consumer._client
+    send = network.send
+
+    def send_wrapped(node_id: int, request: Request, **options: Any) -> Any:
+        if not isinstance(request, FetchRequest):
+            return send(node_id, request, **options)
+        return wrapper(node_id, functools.partial(send, node_id, request, **options))
+
+    network.send = send_wrapped
+
+
 def _tolerate_late_errors(consumer: AIOKafkaConsumer) -> None:
     """Ignores a fetch error for a partition that has an unread result. If its cause remains, the next fetch gets it.
 
@@ -782,6 +802,22 @@ def defer_decoding(consumer: AIOKafkaConsumer, build_record: RecordBuilder) -> N
     no partitions yet.
     """
     consumer._fetcher._records = _FetchResults(build_record)
+
+
+def take_fetched(consumer: AIOKafkaConsumer) -> dict[TopicPartition, list[PartitionRecords]]:
+    """Returns the further results that have arrived, up to the first error. Call it directly after `getmany`.
+
+    A second `getmany` could wait for a rebalance or raise an error, and the first one's records would be lost.
+    """
+    results = consumer._fetcher._records
+    taken = {}
+    for partition, result in list(results.items()):
+        if not isinstance(result, FetchResult):
+            break
+        del results[partition]
+        if records := result.getall():
+            taken[partition] = records
+    return taken
 
 
 class _FetchResults(OrderedDict[TopicPartition, FetchResult | FetchError]):

@@ -129,6 +129,7 @@ class KafkaConsumer:
         """Cached results of `_get_store`, by table and partition. Valid until the assignment changes."""
         self._stores_assignment = self._membership.owned
         self._truncation_detector = offsets.LogTruncationDetector()
+        self._fetch_pacer = pacing.FetchPacer()
 
     async def __aenter__(self) -> Self:
         for name in self._names or sorted({partition.topic for partition in self._pinned}):
@@ -149,6 +150,7 @@ class KafkaConsumer:
                 aiokafka_internals.fetch_with_leader_epochs(
                     self._client, self._epochs.get_epoch, self._epochs.check_response
                 )
+                aiokafka_internals.wrap_fetches(self._client, self._fetch_pacer.fetch)
                 self._context.fetch_tuner.add(self._client)
                 if self._group is not None:
                     aiokafka_internals.check_offset_responses(self._client)
@@ -378,9 +380,7 @@ class KafkaConsumer:
         return bool(batches)
 
     async def fetch_batches(self, wait_s: float) -> list[FetchedBatches]:
-        """Fetches the next record batches of one partition, without decoding them.
-
-        Returns an empty list if nothing arrives within `wait_s`.
+        """Fetches the next record batches, without decoding them. Returns none if nothing arrives within `wait_s`.
         """
         deadline = self._context.clock.monotonic() + wait_s
         client = self._require_client()
@@ -399,7 +399,7 @@ class KafkaConsumer:
                 self._raise_failure()
                 remaining_s = max(0.0, deadline - self._context.clock.monotonic())
                 with self._translate_errors("fetching"):
-                    fetched = await client.getmany(timeout_ms=int(remaining_s * 1000), max_records=1)
+                    fetched = await self._take_responses(client, remaining_s)
         except TimeoutError:
             return []
         except BusError as error:
@@ -415,6 +415,19 @@ class KafkaConsumer:
             for partition, partition_records in fetched.items()
             for records in partition_records
         ]
+
+    async def _take_responses(self, client: Any, wait_s: float) -> dict[Any, list[Any]]:
+        """Returns the fetched batches of all partitions if they are small, otherwise those of one partition.
+
+        aiokafka fetches again as soon as all are taken, so taking large ones together would double the memory.
+        """
+        fetched: dict[Any, list[Any]] = await client.getmany(timeout_ms=int(wait_s * 1000), max_records=1)
+        if fetched and not self._fetch_pacer.has_backlog:
+            fetched.update(aiokafka_internals.take_fetched(client))
+        return fetched
+
+    def pace_fetches(self, interval_s: float) -> None:
+        self._fetch_pacer.interval_s = interval_s
 
     async def _validate_positions(self) -> None:
         """Continues in the current version of each log, where it diverges from the version that was read.
