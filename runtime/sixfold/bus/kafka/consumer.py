@@ -380,8 +380,7 @@ class KafkaConsumer:
         return bool(batches)
 
     async def fetch_batches(self, wait_s: float) -> list[FetchedBatches]:
-        """Fetches the next record batches, without decoding them. Returns none if nothing arrives within `wait_s`.
-        """
+        """Fetches the next record batches, without decoding them. Returns none if nothing arrives within `wait_s`."""
         deadline = self._context.clock.monotonic() + wait_s
         client = self._require_client()
         self._context.admin.connector.check_cluster()

@@ -40,7 +40,7 @@ class Outbox:
             await self._collect_stored()
             records, skipped = self._take_stored(records)
         try:
-            await self._publisher.publish(records, appends, check_owned)
+            await self._publisher.store(records, appends, check_owned)
             yield
         except BaseException:
             self._failed_appends += appends

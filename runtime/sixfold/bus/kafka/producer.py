@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from aiokafka import AIOKafkaProducer
@@ -121,21 +122,21 @@ class KafkaProducer:
             finally:
                 await close_sender(sender)
 
-    async def assign_partitions(self, records: Sequence[NewRecord]) -> list[tuple[NewRecord, int]]:
-        """Returns each record with its target partition. Stores nothing; raises an error for an invalid record."""
+    async def assign_partitions(self, records: Sequence[NewRecord]) -> list[int]:
+        """Returns the target partition of each record. Stores nothing; raises an error for an invalid record."""
         names = {record.topic for record in records}
         if len(names) > 1:
             await self._admin.confirm(names)
         elif names:
             await self._wait_for_partition_count(*names)
-        assigned = []
+        topics = {name: self._admin.get_cached(name) or await self._admin.find(name) for name in sorted(names)}
+        numbers = []
         for record in records:
-            topic = self._admin.get_cached(record.topic) or await self._admin.find(record.topic)
-            if record.partition is not None and record.partition >= topic.partitions:
-                topic = await self._admin.refresh(record.topic)  # it may have more partitions meanwhile
+            topic = topics[record.topic]
             size = validation.compute_size_bytes(record.key, record.value, record.headers)
-            if size > topic.record_bytes_max:
-                topic = await self._admin.refresh(record.topic)  # its limit may have been raised meanwhile
+            if size > topic.record_bytes_max or (record.partition or 0) >= topic.partitions:
+                # It may have a higher limit or more partitions meanwhile.
+                topic = topics[record.topic] = await self._admin.refresh(record.topic)
             if size > topic.record_bytes_max:
                 raise RecordTooLargeError(
                     f"a record for topic {record.topic!r} has {size} bytes, the topic allows "
@@ -143,8 +144,8 @@ class KafkaProducer:
                 )
             if record.key is None and topic.compacted:
                 raise validation.missing_key_error(record.topic)
-            assigned.append((record, self._select_partition(record, topic.partitions)))
-        return assigned
+            numbers.append(self._select_partition(record, topic.partitions))
+        return numbers
 
     async def _wait_for_partition_count(self, name: str) -> None:
         """Checks the cached partition count of a topic if it is old. No error tells a producer of new partitions."""
@@ -165,14 +166,14 @@ class KafkaProducer:
         finally:
             del self._confirmations[name]
 
-    def to_appends(self, assigned: Sequence[tuple[NewRecord, int]], check_owned: OwnershipCheck | None) -> list[Append]:
-        """Groups the result of `assign_partitions` by partition."""
-        by_partition: dict[tuple[str, int], list[NewRecord]] = {}
-        for record, partition in assigned:
-            by_partition.setdefault((record.topic, partition), []).append(record)
-        return [
-            self._create_append(TopicPartition(*key), records, check_owned) for key, records in by_partition.items()
-        ]
+    def to_appends(
+        self, records: Sequence[NewRecord], numbers: Sequence[int], check_owned: OwnershipCheck | None
+    ) -> list[Append]:
+        """Groups `records` by partition. `numbers` is their result of `assign_partitions`."""
+        by_partition: defaultdict[tuple[str, int], list[NewRecord]] = defaultdict(list)
+        for record, number in zip(records, numbers, strict=True):
+            by_partition[record.topic, number].append(record)
+        return [self._create_append(TopicPartition(*key), own, check_owned) for key, own in by_partition.items()]
 
     def to_row_append(self, write: changelog.ChangelogWrite) -> Append:
         """Returns the table rows of `write` as records of their changelog."""
@@ -199,13 +200,20 @@ class KafkaProducer:
         self._round_robin[record.topic] = counter + 1
         return counter % partitions
 
-    async def publish(
-        self,
-        records: Sequence[NewRecord],
-        started: list[Append] | None = None,
-        check_owned: OwnershipCheck | None = None,
-    ) -> list[Position]:
-        """Stores records durably, in the given order within each partition. Returns the position of each record.
+    async def publish(self, records: Sequence[NewRecord]) -> list[Position]:
+        """Stores records durably, in the given order within each partition. Returns the position of each record."""
+        appends: list[Append] = []
+        numbers = await self.store(records, appends)
+        offsets: dict[tuple[str, int], Iterator[int]] = {append.partition: iter(append.offsets) for append in appends}
+        return [
+            Position(record.topic, number, next(offsets[record.topic, number]))
+            for record, number in zip(records, numbers, strict=True)
+        ]
+
+    async def store(
+        self, records: Sequence[NewRecord], started: list[Append], check_owned: OwnershipCheck | None = None
+    ) -> list[int]:
+        """Stores records as `publish` does, but returns only their partitions.
 
         Adds its appends to `started`, from which the caller can learn after an error which records are stored.
         No record is sent while `check_owned` raises FencedError; the call then raises that.
@@ -214,17 +222,15 @@ class KafkaProducer:
             return []
         if self._closed:
             raise errors.UsageError("the bus is not open while publishing; use it inside `async with`")
-        assigned = await self.assign_partitions(records)
+        numbers = await self.assign_partitions(records)
         sender = await self._get_sender()
-        appends = self.to_appends(assigned, check_owned)
-        if started is not None:
-            started += appends
+        appends = self.to_appends(records, numbers, check_owned)
+        started += appends
         try:
             await sender.append(appends)
         except (kafka.KafkaError, TimeoutError, UnknownTopicError, BusRejectedError) as error:
             raise self._publish_error(appends, error) from error
-        offsets = {append.partition: iter(append.offsets) for append in appends}
-        return [Position(record.topic, index, next(offsets[record.topic, index])) for record, index in assigned]  # type: ignore[index]  # a plain tuple is faster
+        return numbers
 
     def _publish_error(self, appends: Sequence[Append], cause: Exception) -> Exception:
         failed = next((append for append in appends if append.error is cause), appends[0])

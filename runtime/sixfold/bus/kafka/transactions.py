@@ -634,7 +634,7 @@ class CommitCoordinator:
         publisher = self._context.publisher
         # otherwise the publish would wait for a deleted topic
         await self._context.admin.confirm({record.topic for record in records})
-        outputs = publisher.to_appends(await publisher.assign_partitions(records), check_owned)
+        outputs = publisher.to_appends(records, await publisher.assign_partitions(records), check_owned)
         await self._transactions.fit_timeout(min(offsets), _count_bytes(outputs, writes))
         await self._fence(client, offsets, writes)
         check_owned()
