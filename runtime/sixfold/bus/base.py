@@ -424,6 +424,7 @@ class Consumer(Protocol):
         metadata: Mapping[TopicPartition, str] | None = None,
         atomic: bool = False,
         sources: Collection[TopicPartition] = (),
+        state_first: bool = False,
     ) -> None:
         """Appends `records`, stores `state` and commits `offsets` (the next offsets to read).
 
@@ -435,6 +436,9 @@ class Consumer(Protocol):
         text.
 
         `sources` are partitions that `records` result from, and that the member must own like those in `offsets`.
+
+        With `state_first`, `Bus.read_row` reflects `state` as soon as one of `records` can be read, unless the commit
+        fails or stalls. Atomic commits always guarantee that. On Kafka, it delays the records by two requests.
         """
 
     async def metadata(self, partition: TopicPartition) -> str:

@@ -31,7 +31,7 @@ from itertools import islice
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, topics
 from sixfold.bus.base import (
     BusRejectedError,
     BusUnavailableError,
@@ -365,13 +365,16 @@ class Committer:
         for batch in batches:
             if batch.failures:
                 await self.failures.store(batch.failures, functools.partial(self._publish, _list_sources([batch])))
+        outputs = [output for batch in batches for output in batch.outputs]
+        state = _merge_state(batches)
         await self.consumer.commit(
-            records=[output for batch in batches for output in batch.outputs],
-            state=_merge_state(batches),
+            records=outputs,
+            state=state,
             offsets=_merge_offsets(batches),
             metadata=_merge_offset_metadata(batches),
             atomic=self.atomic,
             sources=_list_sources([batch for batch in batches if not batch.offsets]),
+            state_first=bool(state) and any(output.topic == topics.REPLIES.name for output in outputs),
         )
 
     async def _publish(self, sources: Collection[TopicPartition], record: NewRecord) -> None:

@@ -399,6 +399,7 @@ class BaseConsumer:
         metadata: Mapping[TopicPartition, str] | None = None,
         atomic: bool = False,
         sources: Collection[TopicPartition] = (),
+        state_first: bool = False,
     ) -> None:
         self._check_open()
         if self._group is None and (state or offsets):

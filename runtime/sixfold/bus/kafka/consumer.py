@@ -555,6 +555,7 @@ class KafkaConsumer:
         metadata: Mapping[TopicPartition, str] | None = None,
         atomic: bool = False,
         sources: Collection[TopicPartition] = (),
+        state_first: bool = False,
     ) -> None:
         state = state or {}
         offsets = offsets or {}
@@ -562,7 +563,7 @@ class KafkaConsumer:
         if self._group is None and (offsets or state):
             raise errors.UsageError("offsets and state belong to a group; give `assign` one")
         await self._commit_coordinator.commit(
-            client, records, state, offsets, metadata or {}, atomic=atomic, sources=sources
+            client, records, state, offsets, metadata or {}, atomic=atomic, sources=sources, state_first=state_first
         )
 
     async def metadata(self, partition: TopicPartition) -> str:

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -188,10 +188,12 @@ class Transactions:
         offsets: Mapping[TopicPartition, int],
         metadata: Mapping[TopicPartition, str],
         context: ClientContext,
+        before_commit: Callable[[], Awaitable[None]] | None = None,
     ) -> list[int]:
         """Writes `outputs`, table rows (`writes`) and input `offsets` in one Kafka transaction.
 
         Each entry of `writes` is for one changelog partition. Returns the offset of each entry's last row.
+        `before_commit` is awaited when the records and rows are written.
 
         Raises FencedError if another member has taken over the partition, or if an input topic was deleted. Raises
         BusUnavailableError after a timeout. In that case, open the partition again (method `open`) to learn whether the
@@ -204,6 +206,8 @@ class Transactions:
             await sender.append([*rows, *outputs])
             last_offsets = [append.offsets[-1] for append in rows]
             _check_appended(writes, last_offsets)
+            if before_commit is not None:
+                await before_commit()
             async with pacing.timeout(sender.producer, self._settings.publish_timeout_s):
                 if offsets:
                     committing = {
@@ -562,6 +566,7 @@ class CommitCoordinator:
         *,
         atomic: bool,
         sources: Collection[TopicPartition] = (),
+        state_first: bool = False,
     ) -> None:
         """Implements `Consumer.commit`: publishes `records`, stores `state`, and commits `offsets`.
 
@@ -585,7 +590,14 @@ class CommitCoordinator:
             await self._commit_atomically(client, records, writes, offsets, metadata, check_owned)
         else:
             await self._commit_in_steps(
-                client, records, writes, offsets, metadata, check_owned, unfinished.stored_numbers
+                client,
+                records,
+                writes,
+                offsets,
+                metadata,
+                check_owned,
+                unfinished.stored_numbers,
+                state_first=state_first,
             )
         self._unfinished = None
         self._committed.update(offsets)
@@ -650,16 +662,31 @@ class CommitCoordinator:
         metadata: Mapping[TopicPartition, str],
         check_owned: OwnershipCheck,
         stored_numbers: set[int],
+        *,
+        state_first: bool,
     ) -> None:
-        """Stores outputs, then rows, then offsets. Adds the partition numbers of stored rows to `stored_numbers`."""
+        """Stores outputs, then rows, then offsets. Adds the partition numbers of stored rows to `stored_numbers`.
+
+        With `state_first`, the outputs are published while the transactions with the rows are open. A read of a table
+        waits for these. The rows are still committed after the outputs, so a crash loses no output.
+        """
         writers = _group_by_writer(writes, offsets)
         for writer, rows in writers.items():
             await self._transactions.fit_timeout(writer, _count_bytes([], rows))
         await self._fence(client, writers.keys(), writes)
         with self._count_sending():
-            async with self._outbox.publish(records, check_owned):
-                check_owned()
-                await self._store_concurrently(writers, offsets, stored_numbers)
+            async with contextlib.AsyncExitStack() as stack:
+
+                async def publish() -> None:
+                    await stack.enter_async_context(self._outbox.publish(records, check_owned))
+                    check_owned()
+
+                if state_first and writers:
+                    check_owned()
+                    await self._store_concurrently(writers, offsets, stored_numbers, before_commits=publish)
+                else:
+                    await publish()
+                    await self._store_concurrently(writers, offsets, stored_numbers)
                 check_owned()
                 await self._commit(client, offsets, metadata)
 
@@ -737,19 +764,34 @@ class CommitCoordinator:
         writers: Mapping[TopicPartition, Sequence[changelog.ChangelogWrite]],
         offsets: Mapping[TopicPartition, int],
         stored_numbers: set[int],
+        before_commits: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Stores table rows in concurrent Kafka transactions, one for each input partition in `writers`.
 
         The transactions are separate because a rebalance may give each partition to a different member.
+        `before_commits` is awaited once, when all have written their rows. Until it returns, an error aborts them all.
         """
+        if not writers:
+            return
+        barrier = asyncio.Barrier(len(writers))
+
+        async def before_commit() -> None:
+            if before_commits is not None:
+                if await barrier.wait() == 0:
+                    await before_commits()
+                await barrier.wait()
 
         async def store(writer: TopicPartition) -> None:
-            await self._store([writer], [], writers[writer], offsets)
+            try:
+                await self._store([writer], [], writers[writer], offsets, before_commit=before_commit)
+            except asyncio.BrokenBarrierError:
+                return  # the transaction that has failed raises its error
+            except BaseException:
+                await barrier.abort()
+                raise
             stored_numbers.add(writer.partition)
 
-        for failure in await asyncio.gather(*map(store, writers), return_exceptions=True):
-            if isinstance(failure, BaseException):
-                raise failure
+        await _gather_all([store(writer) for writer in writers])
 
     async def _store(
         self,
@@ -759,6 +801,7 @@ class CommitCoordinator:
         offsets: Mapping[TopicPartition, int],
         *,
         committing: tuple[Mapping[TopicPartition, int], Mapping[TopicPartition, str]] = ({}, {}),
+        before_commit: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Writes output records and table rows in one Kafka transaction, then updates the local replicas.
 
@@ -766,7 +809,9 @@ class CommitCoordinator:
         """
         writes = [self.tables.locate(write) for write in writes]
         try:
-            last_offsets = await self._transactions.run(partitions, outputs, writes, *committing, self._context)
+            last_offsets = await self._transactions.run(
+                partitions, outputs, writes, *committing, self._context, before_commit
+            )
         except InputDeletedError:
             self._rejoin()
             raise
