@@ -6,7 +6,7 @@ offsets of their records. Handlers wait while more is uncommitted than the bus t
 rate, so commits become smaller under a quota or on a slow connection.
 
 A commit of everything that is finished is a checkpoint. On Kafka, its rows take one transaction for each partition. So
-for `checkpoint_s` after a checkpoint with rows, only outputs are published, unless something needs the rest earlier.
+after a checkpoint with rows, only outputs are published for a while, unless something needs the rest earlier.
 
 After a failed commit:
 
@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
@@ -64,6 +65,8 @@ REJECTION_ERRORS = (
 """Errors by which a working bus rejects a record."""
 LOG_EVERY_REJECTIONS = 60
 """The log repeats that a partition waits after this many rejections, about every five minutes."""
+MEASURED_CHECKPOINTS = 8
+"""The next checkpoint is expected to take as long as the slowest of this many recent ones."""
 IDLE_TURNS_MAX = 3
 """Handlers wait for something if no record finishes in this many turns of the event loop."""
 
@@ -89,9 +92,9 @@ class Committer:
     collect_s: float = 0.0
     """How long results may wait for those of further records, as long as handlers finish records without a pause."""
     checkpoint_s: float = 0.0
-    """Time from the start of a checkpoint with rows to the next checkpoint. With 0, each commit is a checkpoint."""
+    """The longest pause after a checkpoint with rows. With 0, each commit is a checkpoint."""
     defers_checkpoints: bool = False
-    """Whether the last checkpoint had rows, so that the next one waits for `checkpoint_s`."""
+    """Whether the last checkpoint had rows, so that the next one may wait."""
     uncommitted_records: int = 0
     """Number of finished records that wait for the next commit, or are in a running one."""
     uncommitted_bytes: int = 0
@@ -108,7 +111,10 @@ class Committer:
     _checkpoints_ended: int = 0
     _checkpoint_timer: asyncio.TimerHandle | None = None
     """Requests the next checkpoint. None if that need not wait."""
-    _is_checkpoint_requested: bool = False
+    _checkpoint_requested_s: float | None = None
+    """When the next checkpoint was first requested."""
+    _checkpoint_durations_s: deque[float] = field(default_factory=lambda: deque(maxlen=MEASURED_CHECKPOINTS))
+    """From the request to the end, so they include the wait for a running commit."""
     _sending_s: float = 0.0
     """Time that the commits since the last checkpoint have taken."""
     _rejected: dict[PartitionState, list[CommitBatch]] = field(default_factory=dict)
@@ -203,7 +209,8 @@ class Committer:
             await self._committed.wait()
 
     def _request_checkpoint(self) -> None:
-        self._is_checkpoint_requested = True
+        if self._checkpoint_requested_s is None:
+            self._checkpoint_requested_s = self.clock.monotonic()
         self._commit_requested.set()
 
     async def run(self) -> None:
@@ -245,7 +252,7 @@ class Committer:
     @property
     def _is_checkpoint_urgent(self) -> bool:
         """Whether a checkpoint was requested, or handlers will soon wait for one. They continue while it runs."""
-        return self._is_checkpoint_requested or 2 * self.uncommitted_bytes >= self._budget.size_bytes
+        return self._checkpoint_requested_s is not None or 2 * self.uncommitted_bytes >= self._budget.size_bytes
 
     @property
     def _is_checkpoint_due(self) -> bool:
@@ -260,13 +267,17 @@ class Committer:
 
     async def _checkpoint(self) -> None:
         """Commits all results, and adapts the limit of uncommitted results to the time that they took."""
-        self._is_checkpoint_requested = False
+        requested_s = self._checkpoint_requested_s or self.clock.monotonic()
+        self._checkpoint_requested_s = None
+        if self._checkpoint_timer is not None:
+            self._checkpoint_timer.cancel()
+            self._checkpoint_timer = None
         self._checkpoints_started += 1
         self._sending = [batch for state in self._due for batch in self._rejected.pop(state)]
         self._sending += [batch for state in self._dirty if state.owned for batch in state.pop_batches()]
         self._due.clear()
         self._dirty.clear()
-        self._schedule_checkpoint()
+        has_rows = any(batch.state for batch in self._sending)
         size_bytes = self.uncommitted_bytes = sum(batch.size_bytes for batch in self._sending)
         await self._commit_sending()
         if size_bytes:
@@ -274,19 +285,16 @@ class Committer:
             self._budget.observe(size_bytes, self._sending_s, was_full=was_full)
         self._sending_s = 0.0
         self._checkpoints_ended = self._checkpoints_started
-
-    def _schedule_checkpoint(self) -> None:
-        """Defers the checkpoint after the one that starts now, if this one has rows.
-
-        The interval includes this checkpoint's duration. So if both take equally long, rows are stored at most
-        `checkpoint_s` after their outputs. On a bus that is slower than that, nothing is deferred.
-        """
-        if self._checkpoint_timer is not None:
-            self._checkpoint_timer.cancel()
-            self._checkpoint_timer = None
-        self.defers_checkpoints = self.checkpoint_s > 0 and any(batch.state for batch in self._sending)
+        self.defers_checkpoints = has_rows and self.checkpoint_s > 0
         if self.defers_checkpoints:
-            self._checkpoint_timer = asyncio.get_running_loop().call_later(self.checkpoint_s, self._on_checkpoint_due)
+            self._defer_checkpoint(self.clock.monotonic() - requested_s)
+
+    def _defer_checkpoint(self, last_duration_s: float) -> None:
+        """Schedules the next checkpoint so that it ends within `table_lag_s`. On a slow bus, it does not wait."""
+        self._checkpoint_durations_s.append(last_duration_s)
+        delay_s = min(self.checkpoint_s, self.settings.table_lag_s - max(self._checkpoint_durations_s))
+        if delay_s > 0:
+            self._checkpoint_timer = asyncio.get_running_loop().call_later(delay_s, self._on_checkpoint_due)
 
     def _on_checkpoint_due(self) -> None:
         self._checkpoint_timer = None

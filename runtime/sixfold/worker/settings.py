@@ -120,12 +120,15 @@ class WorkerSettings:
     """Commit earlier after this many records. Most handlers finish fewer during the delay."""
     collect_s: float = 0.05
     """On Kafka, results wait up to this long for further ones, but only while handlers finish records without a pause."""
-    checkpoint_s: float = 0.35
-    """On Kafka without "exactly-once", the interval at which a busy function stores rows and offsets. Outputs do not
-    wait for it. A table must not lag an output by more than 0.5 s; the rest is a reserve for slower commits."""
-    fetch_interval_s: float = 0.02
+    checkpoint_s: float = 0.3
+    """On Kafka without "exactly-once", a busy function pauses this long between two commits of rows. Outputs do not
+    wait for them."""
+    table_lag_s: float = 0.45
+    """That pause is shorter if it and the slowest recent commit would take longer than this. The guarantee is that a
+    table lags an output by at most 0.5 s; the difference is a reserve."""
+    fetch_interval_s: float = 0.03
     """While checkpoints are deferred, small fetches are this far apart. A fetch and the publish of its outputs cost as
-    much CPU time as fifty records. The wait is shorter than the transactions that no longer delay outputs."""
+    much CPU time as fifty records. Without deferral, outputs would wait about as long for the running transactions."""
     time_slice_s: float = 0.005
     """How long the records of one queue are handled before the next queue. A running handler is not interrupted."""
     time_slice_records: int = 100
