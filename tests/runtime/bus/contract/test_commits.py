@@ -55,6 +55,23 @@ async def test_a_commit_stores_records_rows_and_offsets(
     assert rows == [[(b"step", b"3")]] * 8
 
 
+async def test_rows_that_are_written_first_are_not_stored_without_their_records(bus: Bus, names: naming.Names) -> None:
+    topic = await create_topic(bus, names("t"), 3)
+    output = await create_topic(bus, names("out"), record_bytes_max=1000)
+    state = {("table", number): {b"key": b"value"} for number in range(3)}
+    offsets = {TopicPartition(topic, number): 1 for number in range(3)}
+    async with waiting.member(bus, names("g"), [topic], 3) as consumer:
+        with pytest.raises(RecordTooLargeError):
+            await consumer.commit(
+                records=[NewRecord(output, bytes(5000))], state=state, offsets=offsets, state_first=True
+            )
+        assert [await bus.read_row(names("g"), "table", number, b"key") for number in range(3)] == [None] * 3
+        assert await bus.committed(names("g")) == {}
+        await consumer.commit(records=[NewRecord(output, b"1")], state=state, offsets=offsets, state_first=True)
+        assert [await bus.read_row(names("g"), "table", number, b"key") for number in range(3)] == [b"value"] * 3
+    assert values(await read_records(bus, output, 1)) == [1]
+
+
 @pytest.mark.parametrize("defect", ["too large", "unknown topic"])
 async def test_a_failed_atomic_commit_stores_nothing(bus: Bus, names: naming.Names, *, defect: str) -> None:
     topic = await create_topic(bus, names("t"))
