@@ -29,6 +29,9 @@ from sixfold.telemetry import tracing
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 
+_GC_THRESHOLDS = (10_000, 20, 50)
+_BACKLOG_GC_THRESHOLDS = (40_000, 5, 50)
+
 
 def tune_gc() -> None:
     """Tunes Python's garbage collector for processes that handle many records.
@@ -38,7 +41,17 @@ def tune_gc() -> None:
     volume's writer with a thousand clients.
     """
     gc.freeze()
-    gc.set_threshold(10_000, 20, 50)
+    gc.set_threshold(*_GC_THRESHOLDS)
+
+
+def tune_gc_for_backlog() -> None:
+    """Collects young objects less often from now on, if `tune_gc` was called.
+
+    The headers of thousands of uncommitted outputs would start a collection for each commit, which costs 3 µs per
+    event. Other processes keep the lower threshold, because they would hold more garbage.
+    """
+    if gc.get_threshold() == _GC_THRESHOLDS:
+        gc.set_threshold(*_BACKLOG_GC_THRESHOLDS)
 
 
 class IncompleteViewError(SixfoldError):

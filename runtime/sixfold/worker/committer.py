@@ -49,6 +49,7 @@ from sixfold.bus.base import (
     UnknownTopicError,
 )
 from sixfold.concurrency.rate_budget import RateBudget
+from sixfold.process import tune_gc_for_backlog
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.dead_letters import FailureTopics
 from sixfold.worker.partition import CommitBatch, Partition, PartitionState
@@ -65,6 +66,8 @@ REJECTION_ERRORS = (
 """Errors by which a working bus rejects a record."""
 LOG_EVERY_REJECTIONS = 60
 """The log repeats that a partition waits after this many rejections, about every five minutes."""
+BACKLOG_RECORDS = 1_000
+"""A commit of this many records shows that the worker has a backlog."""
 MEASURED_CHECKPOINTS = 8
 """The next checkpoint is expected to take as long as the slowest of this many recent ones."""
 IDLE_TURNS_MAX = 3
@@ -223,6 +226,8 @@ class Committer:
                 self._timer.cancel()
                 self._timer = None
             record_count = self.uncommitted_records
+            if record_count >= BACKLOG_RECORDS:
+                tune_gc_for_backlog()
             try:
                 if self._is_checkpoint_due:
                     await self._checkpoint()
