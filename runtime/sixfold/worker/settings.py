@@ -123,7 +123,7 @@ class WorkerSettings:
     checkpoint_s: float = 0.3
     """On Kafka without "exactly-once", a busy function pauses this long between two commits of rows. Outputs do not
     wait for them."""
-    table_lag_s: float = 0.45
+    table_lag_s: float = 0.4
     """That pause is shorter if it and the slowest recent commit would take longer than this. The guarantee is that a
     table lags an output by at most 0.5 s; the difference is a reserve."""
     fetch_interval_s: float = 0.03
