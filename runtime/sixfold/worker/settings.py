@@ -118,6 +118,17 @@ class WorkerSettings:
     twenty times, because the client's thread needs the interpreter's lock."""
     linger_records: int = 4_000
     """Commit earlier after this many records. Most handlers finish fewer during the delay."""
+    collect_s: float = 0.05
+    """On Kafka, results wait up to this long for further ones, but only while handlers finish records without a pause."""
+    checkpoint_s: float = 0.3
+    """On Kafka without "exactly-once", a busy function pauses this long between two commits of rows. Outputs do not
+    wait for them."""
+    table_lag_s: float = 0.4
+    """That pause is shorter if it and the slowest recent commit would take longer than this. The guarantee is that a
+    table lags an output by at most 0.5 s; the difference is a reserve."""
+    fetch_interval_s: float = 0.03
+    """While checkpoints are deferred, small fetches are this far apart. A fetch and the publish of its outputs cost as
+    much CPU time as fifty records. Without deferral, outputs would wait about as long for the running transactions."""
     time_slice_s: float = 0.005
     """How long the records of one queue are handled before the next queue. A running handler is not interrupted."""
     time_slice_records: int = 100

@@ -251,6 +251,9 @@ class BaseConsumer:
         for buffer in list(self._buffers.values()):
             self._remove_buffer(buffer)
 
+    def pace_fetches(self, interval_s: float) -> None:
+        """Has no effect, because a fetch from the embedded bus is cheap."""
+
     @property
     def standby_lag(self) -> None:
         """Always returns None. The embedded bus has no standby replicas, because all members read the same log."""
@@ -396,6 +399,7 @@ class BaseConsumer:
         metadata: Mapping[TopicPartition, str] | None = None,
         atomic: bool = False,
         sources: Collection[TopicPartition] = (),
+        state_first: bool = False,
     ) -> None:
         self._check_open()
         if self._group is None and (state or offsets):

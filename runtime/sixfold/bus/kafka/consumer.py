@@ -129,6 +129,7 @@ class KafkaConsumer:
         """Cached results of `_get_store`, by table and partition. Valid until the assignment changes."""
         self._stores_assignment = self._membership.owned
         self._truncation_detector = offsets.LogTruncationDetector()
+        self._fetch_pacer = pacing.FetchPacer()
 
     async def __aenter__(self) -> Self:
         for name in self._names or sorted({partition.topic for partition in self._pinned}):
@@ -149,6 +150,7 @@ class KafkaConsumer:
                 aiokafka_internals.fetch_with_leader_epochs(
                     self._client, self._epochs.get_epoch, self._epochs.check_response
                 )
+                aiokafka_internals.wrap_fetches(self._client, self._fetch_pacer.fetch)
                 self._context.fetch_tuner.add(self._client)
                 if self._group is not None:
                     aiokafka_internals.check_offset_responses(self._client)
@@ -378,10 +380,7 @@ class KafkaConsumer:
         return bool(batches)
 
     async def fetch_batches(self, wait_s: float) -> list[FetchedBatches]:
-        """Fetches the next record batches of one partition, without decoding them.
-
-        Returns an empty list if nothing arrives within `wait_s`.
-        """
+        """Fetches the next record batches, without decoding them. Returns none if nothing arrives within `wait_s`."""
         deadline = self._context.clock.monotonic() + wait_s
         client = self._require_client()
         self._context.admin.connector.check_cluster()
@@ -399,7 +398,7 @@ class KafkaConsumer:
                 self._raise_failure()
                 remaining_s = max(0.0, deadline - self._context.clock.monotonic())
                 with self._translate_errors("fetching"):
-                    fetched = await client.getmany(timeout_ms=int(remaining_s * 1000), max_records=1)
+                    fetched = await self._take_responses(client, remaining_s)
         except TimeoutError:
             return []
         except BusError as error:
@@ -415,6 +414,19 @@ class KafkaConsumer:
             for partition, partition_records in fetched.items()
             for records in partition_records
         ]
+
+    async def _take_responses(self, client: Any, wait_s: float) -> dict[Any, list[Any]]:
+        """Returns the fetched batches of all partitions if they are small, otherwise those of one partition.
+
+        aiokafka fetches again as soon as all are taken, so taking large ones together would double the memory.
+        """
+        fetched: dict[Any, list[Any]] = await client.getmany(timeout_ms=int(wait_s * 1000), max_records=1)
+        if fetched and not self._fetch_pacer.has_backlog:
+            fetched.update(aiokafka_internals.take_fetched(client))
+        return fetched
+
+    def pace_fetches(self, interval_s: float) -> None:
+        self._fetch_pacer.interval_s = interval_s
 
     async def _validate_positions(self) -> None:
         """Continues in the current version of each log, where it diverges from the version that was read.
@@ -543,6 +555,7 @@ class KafkaConsumer:
         metadata: Mapping[TopicPartition, str] | None = None,
         atomic: bool = False,
         sources: Collection[TopicPartition] = (),
+        state_first: bool = False,
     ) -> None:
         state = state or {}
         offsets = offsets or {}
@@ -550,7 +563,7 @@ class KafkaConsumer:
         if self._group is None and (offsets or state):
             raise errors.UsageError("offsets and state belong to a group; give `assign` one")
         await self._commit_coordinator.commit(
-            client, records, state, offsets, metadata or {}, atomic=atomic, sources=sources
+            client, records, state, offsets, metadata or {}, atomic=atomic, sources=sources, state_first=state_first
         )
 
     async def metadata(self, partition: TopicPartition) -> str:
