@@ -159,6 +159,7 @@ class Cluster:
             round_s=KAFKA_ROUND_S if self._is_kafka else self._options.round_ms * TICK_S,
             topics_s=600,  # no topic is added, and listing those of a shared Kafka is expensive
             buffer_bytes_max=self._options.buffer_bytes_max,
+            window_bytes_max=self._rng.choice([0, 500, WorkerSettings.window_bytes_max]),
         )
 
     async def check(self, within_s: float) -> object:

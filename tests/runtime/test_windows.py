@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import datetime
 import operator
 import random
 from decimal import Decimal
 from typing import Any, NamedTuple
+from unittest import mock
 
 import msgspec
 import pytest
@@ -16,14 +18,17 @@ from tests.runtime.sample_events import Bill, Order, StoredRows
 
 from sixfold import ClosedWindow, Context, Event, Hopping, LateEventError, Session, Sliding, Tumbling, function
 from sixfold.bus import TopicSpec
+from sixfold.bus.base import ROW_BYTES_MAX, Record, Rows, TopicPartition
 from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.declaration.window_specs import WindowError
-from sixfold.errors import DeclarationError
 from sixfold.row_codec import RowValueError
-from sixfold.state import windows
-from sixfold.state.table import RowKeyError, Table
+from sixfold.state import window_store, windows
+from sixfold.state.table import RowKeyError, RowTooLargeError, Table
+from sixfold.state.window_store import WindowBudget, WindowChanges, WindowedTables, WindowStore, open_store
 from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window
 from sixfold.testing import Harness, ManualClock
+from sixfold.worker import partition as worker_partition
+from sixfold.worker.partition import OutputValidator, PartitionState
 
 NOW_MS = 1_700_000_000_000
 LATE = "late"
@@ -37,36 +42,63 @@ class Arrival(NamedTuple):
 
 
 class Partition:
-    """Calls the windows as the worker does, and commits after each call."""
+    """Calls the windows as the worker does. By default, it commits after each call."""
 
-    def __init__(self, spec: Spec, limit: int = 100) -> None:
+    def __init__(
+        self, spec: Spec, limit: int = 100, *, budget: WindowBudget | None = None, stored: StoredRows | None = None
+    ) -> None:
         self.spec = spec
         self.limit = limit
-        self.stored = StoredRows()
+        self.stored = stored or StoredRows()
+        self.budget = budget or WindowBudget(10**6)
         self.closed: list[tuple[int, ClosedWindow]] = []
         """Each closed window with the origin time at which it was due."""
+        self.commits_each_call = True
+        self.tables = WindowedTables(self.stored, self.budget, rows_max=4)
+
+    @property
+    def store(self) -> WindowStore:
+        return self.tables.open_store(self.spec, 0)
+
+    def reload(self) -> None:
+        """Continues with the committed rows, as a new owner does."""
+        self.tables.evict_windows()
+        self.tables = WindowedTables(self.stored, self.budget, rows_max=4)
+
+    def commit(self) -> Rows:
+        rows = self.tables.pop_writes().get((self.spec.name, 0), {})
+        self.stored.rows.update(rows)
+        self.tables.mark_committed()
+        return rows
+
+    def list_rows(self) -> dict[bytes, bytes]:
+        return {row: data for row, data in self.stored.rows.items() if data is not None}
+
+    def apply(self, changes: WindowChanges) -> None:
+        self.store.apply(changes)
+        if self.commits_each_call:
+            self.commit()
 
     async def advance(self, now_ms: int) -> None:
-        while True:
-            table = windows.open_table(self.spec, 0, self.stored)
-            due_ms = await windows.find_next_due_ms(self.spec, table)
-            if due_ms is None or due_ms > now_ms:
-                return
-            closed = await windows.close_due(self.spec, table, due_ms, self.limit)
+        await self.store.load_progress()
+        while (due_ms := self.store.due_ms) is not None and due_ms <= now_ms:
+            changes = WindowChanges(self.store)
+            closed = await windows.close_due(changes, due_ms, self.limit)
             assert len(closed) <= self.limit
             self.closed += [(due_ms, window) for window in closed]
-            self.stored.rows.update(table.writes())
+            self.apply(changes)
 
     async def add(self, origin_ms: int, key: str, at_ms: Any, value: Any) -> Any:
         await self.advance(origin_ms)
-        table = windows.open_table(self.spec, 0, self.stored)
+        changes = WindowChanges(self.store)
         try:
-            return await Window(self.spec, table, origin_ms).add(key, at_ms, value)
+            return await Window(changes, origin_ms).add(key, at_ms, value)
         finally:  # a handler may catch the error
-            self.stored.rows.update(table.writes())
+            self.apply(changes)
 
     async def list_open(self, key: str | None = None) -> list[OpenWindow]:
-        table = windows.open_table(self.spec, 0, self.stored)
+        """Returns the committed windows."""
+        table: Table[Any] = Table(self.spec.name, 0, self.stored)
         if key is not None:
             return await windows.list_open(self.spec, table, key)
         open_windows = await windows.scan_open(self.spec, table, "", None)
@@ -270,6 +302,7 @@ async def test_a_longer_grace_period_reopens_no_window() -> None:
     await partition.add(NOW_MS, "oslo", NOW_MS, Decimal(1))
     await partition.advance(NOW_MS + 40_000)
     partition.spec = Tumbling(size_s=60, grace_s=3600, **SUM)
+    partition.reload()
     message = r"'sums'.* 'oslo' at 2023-11-14T22:13:20.000Z is late.* ended at 2023-11-14T22:14:00.000Z.*grace_s=3600"
     with pytest.raises(LateEventError, match=message + r".*origin="):
         await partition.add(NOW_MS + 50_000, "oslo", NOW_MS, Decimal(1))
@@ -309,8 +342,124 @@ async def test_a_value_of_another_type_is_rejected(spec: Spec) -> None:
     assert not partition.stored.rows
 
 
+@each_kind
+async def test_a_row_that_is_too_large_is_rejected(spec: Spec) -> None:
+    partition = Partition(dataclasses.replace(spec, initial=""))
+    for key, value in (("a", "x" * ROW_BYTES_MAX), ("x" * (ROW_BYTES_MAX - 40), "")):
+        with pytest.raises(RowTooLargeError):
+            await partition.add(NOW_MS, key, NOW_MS, value)
+    assert not partition.stored.rows
+
+
+def merge_baskets(earlier: Basket, later: Basket) -> Basket:
+    earlier.prices += later.prices
+    return earlier
+
+
+def add_valid_price(basket: Basket, price: Decimal) -> Basket:
+    """Mutates `basket`. Then fails for a negative price in a small basket, so often in a later hopping window only."""
+    basket.prices.append(price)
+    if price < 0 and len(basket.prices) <= 2:
+        raise ArithmeticError
+    return basket
+
+
+def to_baskets(spec: Spec, grace_s: float) -> Spec:
+    options: dict[str, Any] = {"initial": Basket(), "add": add_valid_price, "grace_s": grace_s}
+    if isinstance(spec, Sliding):
+        options["input_type"] = Decimal
+    if isinstance(spec, Session):
+        options["merge"] = merge_baskets
+    return dataclasses.replace(spec, **options)
+
+
+def sum_prices(window: OpenWindow | ClosedWindow) -> tuple[str, int, int, Any]:
+    return window.key, window.start_ms, window.end_ms, sum(window.value.prices)
+
+
+async def try_add(window: Window, event: Arrival) -> Any:
+    """Adds an event as a handler that mutates the aggregate. Returns the sum, or `LATE`."""
+    try:
+        basket = await window.add(event.key, event.at_ms, event.value)
+    except LateEventError:
+        return LATE
+    total = sum(basket.prices)
+    basket.prices.clear()
+    return total
+
+
+async def run_failing_calls(partition: Partition, event: Arrival) -> None:
+    """Makes an attempt that fails, one in which the handler catches an error of `add=`, and a close that fails."""
+    changes = WindowChanges(partition.store)
+    await try_add(Window(changes, event.origin_ms), event)
+    await windows.close_due(WindowChanges(partition.store), event.origin_ms + 20, limit=3)
+    changes = WindowChanges(partition.store)
+    try:
+        await try_add(Window(changes, event.origin_ms), event._replace(value=Decimal(-1)))
+    except ArithmeticError:
+        assert not changes.rows
+        partition.apply(changes)
+
+
+async def check_commit(partition: Partition, uncached: Partition, model: Model) -> None:
+    """Commits, and compares the stored rows with the model and with those of a partition without a cache."""
+    before = partition.list_rows()
+    written = partition.commit()
+    assert all(row in before for row, data in written.items() if data is None), "it deleted a row that was not stored"
+    assert partition.list_rows() == uncached.list_rows()
+    if not isinstance(model.spec, Sliding):
+        expected = model.list_open()
+        assert list(map(sum_prices, await partition.list_open())) == expected
+        index = {f"due/{end_ms:016d}/window/{key}/{start_ms}/{end_ms}" for key, start_ms, end_ms, _ in expected}
+        assert {row.decode() for row in partition.list_rows() if b"/window/" in row} == index
+
+
+@each_kind
+async def test_the_cache_changes_no_result_and_no_stored_row(spec: Spec, monkeypatch: pytest.MonkeyPatch) -> None:
+    for seed in range(80):
+        rng = random.Random(seed)
+        monkeypatch.setattr(window_store, "INDEX_KEYS_MAX", rng.choice([1, 3, 512]))
+        spec = to_baskets(spec, grace_s=rng.choice([0, 0.003, 0.015]))
+        budget = WindowBudget(rng.choice([0, 500, 10**6]))
+        partition = Partition(spec, rng.choice([1, 2, 100]), budget=budget, stored=StoredRows(now=rng.random() < 0.5))
+        partition.commits_each_call = False
+        commit_rate = rng.choice([0.05, 0.3, 0.8])
+        uncached = Partition(spec, partition.limit)
+        model = Model(spec)
+        arrivals = generate_arrivals(rng)
+        for now_ms in range(NOW_MS, arrivals[-1].origin_ms + 50):
+            model.tick(now_ms)
+            await partition.advance(now_ms)
+            await uncached.advance(now_ms)
+            events = [event for event in arrivals if event.origin_ms == now_ms]
+            while events:
+                if rng.random() < 0.3:
+                    await run_failing_calls(partition, events[0])
+                changes = WindowChanges(partition.store)
+                window = Window(changes, now_ms)
+                for _ in range(rng.randint(1, len(events))):  # one attempt may add several values
+                    event = events.pop(0)
+                    assert await try_add(window, event) == model.add(event), (seed, event)
+                    uncached.reload()
+                    with contextlib.suppress(LateEventError):
+                        await uncached.add(*event)
+                    assert await window.get(event.key) == await uncached.list_open(event.key), seed
+                partition.apply(changes)
+                if rng.random() < commit_rate:
+                    await check_commit(partition, uncached, model)
+                    if rng.random() < 0.2:
+                        partition.reload()
+        await partition.advance(NOW_MS + 1000)
+        await uncached.advance(NOW_MS + 1000)
+        await check_commit(partition, uncached, model)
+        assert sorted((due_ms, sum_prices(window)) for due_ms, window in partition.closed) == sorted(model.closed), seed
+        assert partition.closed == uncached.closed, seed
+        assert list(partition.list_rows()) == [b"progress"], seed
+        assert budget.used_bytes == 0, seed
+
+
 async def test_a_window_key_follows_the_rule_for_row_keys() -> None:
-    window = Window(SPECS["tumbling"], Table("sums", 0, StoredRows(), event_key=b"ada"), NOW_MS)
+    window = Window(WindowChanges(open_store(SPECS["tumbling"], 0, StoredRows())), NOW_MS, event_key=b"ada")
     await window.add("ada/books", NOW_MS, Decimal(1))
     assert await window.get("ada/books") == [OpenWindow("ada/books", NOW_MS, NOW_MS + 10, Decimal(1))]
     with pytest.raises(RowKeyError, match="key_by"):
@@ -329,10 +478,61 @@ class WaitingRows(StoredRows):
         return await super().get_row(table, partition, key)
 
 
-async def test_concurrent_calls_of_add_are_rejected() -> None:
-    window = Window(SPECS["tumbling"], Table("sums", 0, WaitingRows()), NOW_MS)
-    with pytest.raises(DeclarationError, match="await each call"):
-        await asyncio.gather(*(window.add(key, NOW_MS, Decimal(1)) for key in "ab"))
+async def test_concurrent_calls_of_add_run_in_order_also_if_they_must_read() -> None:
+    partition = Partition(Tumbling(name="w", size_s=1, initial="", add=operator.add), stored=WaitingRows())
+    await partition.add(NOW_MS, "a", NOW_MS, "0")
+    partition.reload()
+    window = Window(WindowChanges(partition.store), NOW_MS)
+    assert await asyncio.gather(*(window.add("a", NOW_MS, digit) for digit in "123")) == ["01", "012", "0123"]
+
+
+async def test_a_read_that_outlives_its_attempt_does_not_fill_the_cache() -> None:
+    partition = Partition(SPECS["tumbling"])
+    await partition.add(NOW_MS, "a", NOW_MS, Decimal(1))
+    changes = WindowChanges(partition.store)
+    await Window(changes, NOW_MS).add("a", NOW_MS, Decimal(2))
+    partition.tables.evict_windows()
+    (row,) = changes.rows
+
+    async def read_and_get_overtaken(table: str, number: int, key: bytes) -> bytes | None:
+        outdated = partition.stored.rows[key]
+        partition.apply(changes)
+        return outdated
+
+    with mock.patch.object(partition.tables, "get_row", read_and_get_overtaken):
+        await partition.store.read(row)
+    assert await partition.add(NOW_MS, "a", NOW_MS, Decimal(4)) == 7
+
+
+async def test_a_commit_has_the_windows_of_exactly_its_records() -> None:
+    spec = SPECS["tumbling"]
+    declared = function(on=Order, windows=spec)(ignore)
+    validator = OutputValidator(mock.Mock())
+    state = PartitionState(0, StoredRows(), batch_bytes_max=1)
+    partition = worker_partition.Partition(TopicPartition("orders", 0), state.reader, state=state)
+    for record in partition.track([Record("orders", 0, offset, 0, None, b"", ()) for offset in range(3)]):
+        changes = WindowChanges(state.tables.open_store(spec, 0))
+        await Window(changes, NOW_MS).add("a", NOW_MS, Decimal(1))
+        state.add_outputs((), {}, validator.measure(declared, (), {}, [changes]), windows=[changes])
+        assert state.is_dirty
+        partition.complete(record)
+    row = b"window/a/%d/%d" % (NOW_MS, NOW_MS + 10)
+    commits = [(batch.offsets[partition.tp], batch.state["sums", 0][row]) for batch in state.pop_batches()]
+    assert commits == [(count, msgspec.msgpack.encode(Decimal(count))) for count in (1, 2, 3)]
+
+
+async def test_one_budget_limits_the_stores_of_all_partitions() -> None:
+    budget = WindowBudget(2000)
+    partitions = [Partition(SPECS["tumbling"], budget=budget) for _ in range(3)]
+    for number in range(30):
+        await partitions[number % 3].add(NOW_MS, str(number), NOW_MS, Decimal(1))
+        rows = [(partition, row) for partition in partitions for row in partition.stored.rows]
+        cached = [row for partition, row in rows if isinstance(partition.store.find(row), bytes)]
+        assert len(cached) * window_store.ROW_OVERHEAD_BYTES <= budget.used_bytes <= 2000
+    assert cached
+    for partition in partitions:
+        await partition.advance(NOW_MS + 1000)
+    assert budget.used_bytes == 0
 
 
 @pytest.mark.parametrize(

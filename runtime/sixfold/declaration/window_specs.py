@@ -5,11 +5,13 @@ A spec is frozen data. `state/windows.py` stores and closes the windows. The nam
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from sixfold import errors
+from sixfold.row_codec import Codec, get_codec
 from sixfold_events import AnyEvent
 
 WINDOWS_PER_EVENT_MAX = 1_000
@@ -61,7 +63,7 @@ class _Spec:
             if not callable(getattr(self, option)):
                 raise WindowError(f"{self.name}: {option}={getattr(self, option)!r}, expected a function")
 
-    @property
+    @functools.cached_property
     def grace_ms(self) -> int:
         return _to_ms(self.grace_s)
 
@@ -76,6 +78,10 @@ class _Spec:
         if self.value_type is not None:
             return self.value_type
         return Any if self.initial is None else type(self.initial)
+
+    @functools.cached_property
+    def aggregate_codec(self) -> Codec[Any]:
+        return get_codec(self.aggregate_type)
 
     def _check_duration(self, option: str, seconds: float, *, minimum_s: float = 0.001) -> None:
         if not (isinstance(seconds, int | float) and minimum_s <= seconds <= _DURATION_MAX_S):
@@ -92,7 +98,7 @@ class Tumbling(_Spec):
         super().__post_init__()
         self._check_duration("size_s", self.size_s)
 
-    @property
+    @functools.cached_property
     def size_ms(self) -> int:
         return _to_ms(self.size_s)
 
@@ -127,11 +133,11 @@ class Hopping(_Spec):
                 f"{WINDOWS_PER_EVENT_MAX} or fewer; use a longer step_s"
             )
 
-    @property
+    @functools.cached_property
     def size_ms(self) -> int:
         return _to_ms(self.size_s)
 
-    @property
+    @functools.cached_property
     def step_ms(self) -> int:
         return _to_ms(self.step_s)
 
@@ -159,7 +165,7 @@ class Sliding(_Spec):
         if self.has_result:
             raise WindowError(f"{self.name}: sliding windows have no result=; emit what `add` returns in the handler")
 
-    @property
+    @functools.cached_property
     def size_ms(self) -> int:
         return _to_ms(self.size_s)
 
@@ -180,7 +186,7 @@ class Session(_Spec):
         super().__post_init__()
         self._check_duration("gap_s", self.gap_s)
 
-    @property
+    @functools.cached_property
     def gap_ms(self) -> int:
         return _to_ms(self.gap_s)
 

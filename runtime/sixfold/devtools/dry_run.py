@@ -265,7 +265,9 @@ class DryRun:
 
     def _build_result(self, effects: Effects, result: Any, duration_s: float) -> DryRunResult:
         emitted = tuple(event for event, _ in effects.emitted)
-        rows = effects.encode_writes()
+        rows = dict(effects.encode_writes())
+        for changes in effects.windows:
+            rows.update(changes.encode())
         return DryRunResult(
             record=effects.record,
             event_id=effects.event_id,

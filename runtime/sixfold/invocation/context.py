@@ -172,14 +172,14 @@ class BaseContext(msgspec.Struct, eq=False):
         return table
 
     def _open_window(self, spec: windows.Spec) -> windows.Window:
-        if spec not in self.function.windows:
+        if spec not in self._effects.function.windows:
             declared = ", ".join(other.name for other in self.function.windows) or "none"
             raise UndeclaredTableError(
                 f"{self.function.name} opened window {spec.name!r}, but declares {declared}; add the same object to "
                 "windows="
             )
-        table = self._effects.open_table(spec.name, event_key=self.record.key)
-        return windows.Window(spec, table, self._effects.time_ms)
+        effects = self._effects
+        return windows.Window(effects.open_windows(spec), effects.time_ms, effects.record.key)
 
     def reply(self, event: AnyEvent) -> None:
         """Sends `event` as the reply to a request (see `Client.request`). It is sent when the handler returns.

@@ -18,11 +18,13 @@ from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.window_specs import Spec
 from sixfold.invocation import request_reply
 from sixfold.process import Process
 from sixfold.state import timers as state_timers
 from sixfold.state.overlay import Overlay
 from sixfold.state.table import Table, TableReader
+from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.telemetry import tracing
 from sixfold_events import Event, Tombstone, cloudevents, is_event
 
@@ -63,6 +65,8 @@ class Effects(msgspec.Struct, eq=False):
     reply: Event | None = None
     copies: Sequence[NewRecord] = ()
     """The copies of `record` that a function `NAME.key-by` writes."""
+    windows: tuple[WindowChanges, ...] = ()
+    """The changes to each spec's windows. They are not part of `encode_writes`."""
     _tables: dict[str, Table[Any]] = {}
     _attributes: cloudevents.Attributes | None = None
 
@@ -87,8 +91,8 @@ class Effects(msgspec.Struct, eq=False):
         return clocks.now_ms(self.process.clock)
 
     def is_empty(self) -> bool:
-        """Whether the handler has not emitted an event, opened a table, set a timer or replied."""
-        return not (self.emitted or self._tables or self.timers) and self.reply is None
+        """Whether the handler has not emitted an event, opened a table or windows, set a timer or replied."""
+        return not (self.emitted or self._tables or self.timers or self.windows) and self.reply is None
 
     @property
     def has_written_rows(self) -> bool:
@@ -112,6 +116,15 @@ class Effects(msgspec.Struct, eq=False):
             batch_writes=self._get_batch_writes(name),
         )
         return table
+
+    def open_windows(self, spec: Spec) -> WindowChanges:
+        """Returns the changes of this attempt to the windows of `spec` in the record's partition."""
+        for changes in self.windows:
+            if changes.store.spec.name == spec.name:
+                return changes
+        changes = WindowChanges(open_store(spec, self.record.partition, self.table_reader))
+        self.windows += (changes,)
+        return changes
 
     def set_timer(self, name: str | None, scheduled: ScheduledEvent | None) -> None:
         """Sets a timer, or cancels it if `scheduled` is None. A timer without a name is stored under its event's id."""

@@ -123,8 +123,12 @@ class TimerStore:
     @property
     def next_ms(self) -> int | None:
         """No timer is due before this time; None if there is no timer."""
-        firsts = filter(None, (self.near.find_first(), self._first))
-        return min((time_ms for time_ms, _ in firsts), default=None)
+        near = self.near.find_first()
+        far_ms = None if self._first is None else self._first.time_ms
+        if near is None:
+            return far_ms
+        near_ms, _ = near
+        return near_ms if far_ms is None else min(near_ms, far_ms)
 
     @property
     def next_page_ms(self) -> int | None:

@@ -14,10 +14,10 @@ time follows the latest `at_ms`, continues with the clock, and never passes the 
 reaches its end plus `grace_s`. A new lead applies from the next millisecond, so the events of one millisecond never
 make each other late. Nothing here reads a clock, so a replay gives the same windows.
 
-Handlers use `Window`. The worker uses `open_table`, `find_next_due_ms` and `close_due`. Other readers use `list_open`
-and `scan_open`. The table has these rows:
+Handlers use `Window`, and the worker uses `close_due`. Both write through a cache (`window_store.py`). Other readers use
+`list_open` and `scan_open`. The table has these rows:
 
-    progress                the times of the partition; see `_Progress`
+    progress                the times of the partition; see `Progress`
     window/KEY/START/END    the aggregate of an open window
     sessions/KEY            the spans of a key's sessions
     values/KEY              the values in a key's sliding windows
@@ -28,21 +28,23 @@ Model: Akidau et al., "The Dataflow Model" (VLDB 2015).
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import datetime
 import functools
-from collections.abc import AsyncGenerator
 from typing import Any, NamedTuple
 
 import msgspec
 
 from sixfold import errors, times
+from sixfold.bus.base import ROW_BYTES_MAX
 from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
-from sixfold.row_codec import RowValueError
-from sixfold.state.table import Table, TableReader, check_row_key
+from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
+from sixfold.state.overlay import Overlay
+from sixfold.state.table import RowTooLargeError, Table, check_row_key
+from sixfold.state.window_store import DUE_RANGE, Progress, WindowChanges
 
 __all__ = [
+    "DUE_RANGE",
     "ClosedWindow",
     "InvalidTimeError",
     "LateEventError",
@@ -50,24 +52,22 @@ __all__ = [
     "Spec",
     "Window",
     "close_due",
-    "find_next_due_ms",
     "list_open",
-    "open_table",
 ]
 
 _AT_MAX_MS = 253_402_300_799_999
 """The end of the year 9999. Today's time in microseconds is greater."""
 _UNIX_SECONDS = range(10**9, 10**10)
 """The years 2001 to 2286 in seconds. As milliseconds, these are some weeks of 1970."""
-_FIRST_PAGE_ROWS = 4
+_KEY_BYTES_MAX = ROW_BYTES_MAX - 100
+"""Leaves room for the other parts of an entry of the index."""
 
-_PROGRESS = "progress"
 _WINDOW = "window/"
-_SESSIONS = "sessions/"
 _VALUES = "values/"
-_DUE = "due/"
-DUE_RANGE = (b"due/", b"due0")
-"""The keys of the index. It is empty if no window is open."""
+_WINDOW_ROW = b"window/%b/%d/%d"
+_SESSIONS_PREFIX = b"sessions/"
+_DUE_ROW = b"due/%016d/%b"
+_DUE_VALUE = msgspec.msgpack.encode(None)
 
 
 class InvalidTimeError(errors.PermanentError):
@@ -85,43 +85,6 @@ class OpenWindow(NamedTuple):
     start_ms: int
     end_ms: int
     value: Any
-
-
-class _Progress(msgspec.Struct, array_like=True):
-    """The times of a partition's windows, in Unix milliseconds."""
-
-    now_ms: int = -1
-    """The latest origin at which a value was added or a window was closed."""
-    lead_ms: int | None = None
-    """The lead that applies at `now_ms`; None in the millisecond of the first event."""
-    next_lead_ms: int | None = None
-    """The lead that applies after `now_ms`."""
-    lead_changed_ms: int = -1
-    """The origin at which `next_lead_ms` last changed."""
-    closed_ms: int = -1
-    """Windows that end at or before this event time are closed. It never decreases, even if `grace_s` is raised."""
-    first_end_ms: int | None = None
-    """No row of the index ends before this event time; None if the index is empty."""
-
-    def advance(self, now_ms: int, grace_ms: int) -> None:
-        """Moves to the origin `now_ms`. An earlier origin, which a straggler has, changes nothing."""
-        if now_ms > self.now_ms:
-            self.now_ms = now_ms
-            self.lead_ms = self.next_lead_ms
-        if self.lead_ms is not None:
-            self.closed_ms = max(self.closed_ms, self.now_ms + self.lead_ms - grace_ms)
-
-    def observe(self, at_ms: int) -> None:
-        """Raises the lead to that of an event with the time `at_ms`."""
-        lead_ms = min(0, at_ms - self.now_ms)
-        if self.next_lead_ms is None or lead_ms > self.next_lead_ms:
-            self.next_lead_ms = lead_ms
-            self.lead_changed_ms = self.now_ms
-
-    def include_end(self, end_ms: int) -> None:
-        """Notes that a row of the index ends at `end_ms`."""
-        if self.first_end_ms is None or end_ms < self.first_end_ms:
-            self.first_end_ms = end_ms
 
 
 class _Span(NamedTuple):
@@ -142,81 +105,7 @@ class _TimedValue(NamedTuple):
     value: Any
 
 
-class _Rows:
-    """Reads and writes the rows of a window's table, each with its type."""
-
-    def __init__(self, spec: Spec, table: Table[Any]) -> None:
-        self._spec = spec
-        self._table = table
-
-    def _open(self, row_type: Any) -> Table[Any]:
-        return self._table.reopen(row_type, event_key=None)
-
-    def delete(self, row: str) -> None:
-        self._open(Any).delete(row)
-
-    async def get_progress(self) -> _Progress:
-        progress: _Progress = await self._open(_Progress).get(_PROGRESS, _Progress())
-        return progress
-
-    def put_progress(self, progress: _Progress) -> None:
-        self._open(_Progress).put(_PROGRESS, progress)
-
-    def get_written_progress(self) -> bytes | None:
-        """Returns the progress row as this handler last wrote it, without waiting."""
-        return self._table.writes().get(_PROGRESS.encode())
-
-    async def get_aggregate(self, row: str) -> Any:
-        """Returns the aggregate in `row`, or `msgspec.UNSET`. An aggregate can be None."""
-        return await self._open(self._spec.aggregate_type).get(row, msgspec.UNSET)
-
-    def put_aggregate(self, row: str, aggregate: Any) -> None:
-        try:
-            self._open(self._spec.aggregate_type).put(row, aggregate)
-        except RowValueError as error:
-            raise RowValueError(f"{error}. A window declares the type of its aggregate with value_type=") from error
-
-    async def scan_aggregates(self, prefix: str) -> list[tuple[str, Any]]:
-        return await self._open(self._spec.aggregate_type).scan(prefix)
-
-    async def get_sessions(self, key: str) -> _Sessions:
-        sessions: _Sessions = await self._open(_Sessions).get(_SESSIONS + key, _Sessions())
-        return sessions
-
-    def put_sessions(self, key: str, sessions: _Sessions) -> None:
-        self._open(_Sessions).put(_SESSIONS + key, sessions)
-
-    async def get_values(self, spec: Sliding, key: str) -> list[_TimedValue]:
-        pairs = await self._open(_build_values_type(spec)).get(_VALUES + key, [])
-        return [_TimedValue(*pair) for pair in pairs]
-
-    def put_values(self, spec: Sliding, key: str, values: list[_TimedValue]) -> None:
-        try:
-            self._open(_build_values_type(spec)).put(_VALUES + key, [tuple(timed) for timed in values])
-        except RowValueError as error:
-            raise RowValueError(f"{error}. Sliding declares the type of its values with input_type=") from error
-
-    def put_due(self, row: str, end_ms: int, progress: _Progress) -> None:
-        """Adds `row` to the index, so that `close_due` visits it after `end_ms`."""
-        self._open(Any).put(_format_due_row(row, end_ms), None)
-        progress.include_end(end_ms)
-
-    def delete_due(self, row: str, end_ms: int) -> None:
-        self.delete(_format_due_row(row, end_ms))
-
-    async def iterate_due(self) -> AsyncGenerator[tuple[int, str], None]:
-        """Yields the end and the row of each entry of the index. Pages grow, because often only one entry is due."""
-        after = None
-        page_rows = _FIRST_PAGE_ROWS
-        while True:
-            page = await self._open(Any).scan(_DUE, after=after, limit=page_rows)
-            for due_row, _ in page:
-                end, _, row = due_row.removeprefix(_DUE).partition("/")
-                yield int(end), row
-                after = due_row
-            if len(page) < page_rows:
-                return
-            page_rows *= 4
+_SESSIONS_CODEC: Codec[_Sessions] = Codec(_Sessions)
 
 
 def _build_values_type(spec: Sliding) -> Any:
@@ -235,121 +124,200 @@ def get_value_range(spec: Spec) -> tuple[bytes, bytes]:
     return prefix, prefix + b"\xff"
 
 
-def _format_window_row(key: str, span: _Span) -> str:
-    return f"{_WINDOW}{key}/{span.start_ms}/{span.end_ms}"
-
-
-def _parse_window_row(row: str) -> tuple[str, _Span]:
+def _parse_window_row(row: str) -> tuple[str, int, int]:
+    """Returns the key, the start and the end of a window."""
     key, start, end = row.removeprefix(_WINDOW).rsplit("/", 2)
-    return key, _Span(int(start), int(end))
+    return key, int(start), int(end)
 
 
-def _format_due_row(row: str, end_ms: int) -> str:
-    return f"{_DUE}{end_ms:016d}/{row}"
+def _decode(spec: Spec, codec: Codec[Any], row: bytes, data: bytes | None) -> Any:
+    """Returns the value of a row that must exist."""
+    if data is None:
+        raise RowTypeError(f"{_describe_row(spec, row)}: the row of an open window is missing; rewind the function")
+    try:
+        return codec.decode(data)
+    except RowTypeError as error:
+        raise RowTypeError(f"{_describe_row(spec, row)}: {error}") from error.__cause__
+
+
+def _encode(spec: Spec, codec: Codec[Any], row: bytes, value: Any) -> bytes:
+    """Returns the bytes for a row. Raises RowValueError and RowTooLargeError, as `Table.put` does."""
+    try:
+        data = codec.encode(value)
+    except RowValueError as error:
+        advice = "A window declares the type of its aggregate with value_type="
+        if isinstance(spec, Sliding):
+            advice = "Sliding declares the type of its values with input_type="
+        raise RowValueError(f"{_describe_row(spec, row)}: {error}. {advice}") from error
+    if len(row) + len(data) > ROW_BYTES_MAX:
+        raise _row_too_large_error(spec, row, len(row) + len(data))
+    return data
+
+
+def _describe_row(spec: Spec, row: bytes) -> str:
+    return f"table {spec.name!r}, row {row[:100].decode(errors='replace')!r}"
+
+
+def _create_due(changes: WindowChanges, row: bytes, end_ms: int, progress: Progress) -> None:
+    """Adds `row` to the index, so that `close_due` visits it after `end_ms`."""
+    changes.create(_DUE_ROW % (end_ms, row), _DUE_VALUE)
+    progress.include_end(end_ms)
 
 
 class Window:
     """The windows of a spec in the partition of the handled record. `ctx.window` returns it."""
 
-    def __init__(self, spec: Spec, table: Table[Any], now_ms: int) -> None:
-        """`now_ms` is the time of the handled record's origin. The table's `event_key` limits the windows' keys."""
-        self._spec = spec
-        self._table = table
-        self._rows = _Rows(spec, table)
+    __slots__ = ("_changes", "_event_key", "_now_ms", "_spec")
+
+    def __init__(self, changes: WindowChanges, now_ms: int, event_key: bytes | None = None) -> None:
+        """`now_ms` is the time of the handled record's origin. `event_key` limits the windows' keys."""
+        self._spec = changes.store.spec
+        self._changes = changes
         self._now_ms = now_ms
+        self._event_key = event_key
 
     async def add(self, key: str, at_ms: int, value: Any) -> Any:
         """Adds `value` to the windows of `key` that contain the time `at_ms`, and returns the new aggregate.
 
         For `Hopping`, this is the aggregate of the earliest of these windows. Raises LateEventError if one of them is
         closed, and InvalidTimeError if `at_ms` is not in Unix milliseconds. `key` follows the rule for row keys.
+        A call that raises an error changes nothing. Concurrent calls run in the order in which they start.
         """
         spec = self._spec
-        self._check_key(key)
-        _check_time(spec, at_ms)
-        written_progress = self._rows.get_written_progress()
-        progress = await self._rows.get_progress()
-        progress.advance(self._now_ms, spec.grace_ms)
-        if isinstance(spec, Sliding):
-            aggregate = await self._add_to_sliding(spec, key, _TimedValue(at_ms, value), progress)
-        elif isinstance(spec, Session):
-            aggregate = await self._add_to_session(spec, key, _TimedValue(at_ms, value), progress)
-        else:
-            aggregate = await self._add_to_fixed(spec, key, _TimedValue(at_ms, value), progress)
-        if self._rows.get_written_progress() is not written_progress:
-            raise errors.DeclarationError(
-                f"window {spec.name!r}: two calls of add ran at the same time; await each call before the next"
-            )
-        progress.observe(at_ms)
-        self._rows.put_progress(progress)
+        changes = self._changes
+        encoded_key = self._encode_key(key)
+        if type(at_ms) is not int or not _UNIX_SECONDS.stop <= at_ms <= _AT_MAX_MS:
+            _check_time(spec, at_ms)
+        store = changes.store
+        await store.lock.acquire()  # `async with` takes twice as long
+        try:
+            previous = changes.progress or store.progress or await store.load_progress()
+            progress = previous.advance(self._now_ms, spec.grace_ms)
+            if isinstance(spec, (Tumbling, Hopping)):
+                aggregate = await self._add_to_fixed(spec, encoded_key, at_ms, value, progress)
+            elif isinstance(spec, Session):
+                aggregate = await self._add_to_session(spec, encoded_key, at_ms, value, progress)
+            else:
+                aggregate = await self._add_to_sliding(spec, encoded_key, at_ms, value, progress)
+            progress.observe(at_ms)
+            changes.progress = progress
+        finally:
+            store.lock.release()
         return aggregate
 
     async def get(self, key: str) -> list[OpenWindow]:
         """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event."""
-        self._check_key(key)
-        return await list_open(self._spec, self._table, key)
+        self._encode_key(key)
+        store = self._changes.store
+        own_writes = Overlay()
+        own_writes.update(self._changes.rows)
+        table: Table[Any] = Table(self._spec.name, store.partition, store, batch_writes=own_writes)
+        return await list_open(self._spec, table, key)
 
-    def _check_key(self, key: object) -> None:
-        if not isinstance(key, str):
-            raise RowValueError(f"window {self._spec.name!r}: expected text as a key, found {key!r}; convert it")
-        check_row_key(self._spec.name, key, self._table.event_key)
+    def _encode_key(self, key: str) -> bytes:
+        try:
+            encoded_key = key.encode()
+        except (AttributeError, UnicodeEncodeError):
+            problem = f"expected text as a key, found {key!r}; convert it"
+            raise RowValueError(f"window {self._spec.name!r}: {problem}") from None
+        if encoded_key != self._event_key:
+            check_row_key(self._spec.name, key, self._event_key)
+        if len(encoded_key) > _KEY_BYTES_MAX:
+            raise _row_too_large_error(self._spec, encoded_key, len(encoded_key) + ROW_BYTES_MAX - _KEY_BYTES_MAX)
+        return encoded_key
 
-    async def _add_to_fixed(self, spec: Tumbling | Hopping, key: str, timed: _TimedValue, progress: _Progress) -> Any:
+    async def _add_to_fixed(
+        self, spec: Tumbling | Hopping, key: bytes, at_ms: int, value: Any, progress: Progress
+    ) -> Any:
+        changes = self._changes
+        codec = spec.aggregate_codec
         aggregates = []
-        for start_ms in spec.compute_starts(timed.at_ms):
-            span = _Span(start_ms, start_ms + spec.size_ms)
-            if span.end_ms <= progress.closed_ms:  # the first window closes first, so nothing was written yet
-                raise _late_event_error(spec, key, timed.at_ms, span.end_ms, progress)
-            row = _format_window_row(key, span)
-            previous = await self._rows.get_aggregate(row)
-            is_new = previous is msgspec.UNSET
-            aggregate = spec.add(copy.deepcopy(spec.initial) if is_new else previous, timed.value)
-            self._rows.put_aggregate(row, aggregate)
-            if is_new:
-                self._rows.put_due(row, span.end_ms, progress)
+        rows = {}
+        new_windows = []
+        for start_ms in spec.compute_starts(at_ms):
+            end_ms = start_ms + spec.size_ms
+            if end_ms <= progress.closed_ms:
+                raise _late_event_error(spec, key, at_ms, end_ms, progress)
+            row = _WINDOW_ROW % (key, start_ms, end_ms)
+            data = await changes.get(row)
+            if data is None:
+                new_windows.append((row, end_ms))
+                aggregate = spec.add(copy.deepcopy(spec.initial), value)
+            else:
+                aggregate = spec.add(_decode(spec, codec, row, data), value)
+            rows[row] = _encode(spec, codec, row, aggregate)
             aggregates.append(aggregate)
+
+        for row, end_ms in new_windows:
+            changes.create(row, rows[row])
+            _create_due(changes, row, end_ms, progress)
+        changes.rows.update(rows)
         return aggregates[0]
 
-    async def _add_to_session(self, spec: Session, key: str, timed: _TimedValue, progress: _Progress) -> Any:
-        own = _Span(timed.at_ms, timed.at_ms + spec.gap_ms)
-        sessions = await self._rows.get_sessions(key)
-        if own.start_ms < sessions.closed_end_ms:
-            raise _late_event_error(spec, key, timed.at_ms, sessions.closed_end_ms, progress)
-        joined = [span for span in sessions.open_spans if span.start_ms < own.end_ms and own.start_ms < span.end_ms]
-        is_in_open_session = any(span.start_ms <= own.start_ms for span in joined)
-        if own.end_ms <= progress.closed_ms and not is_in_open_session:
-            raise _late_event_error(spec, key, timed.at_ms, own.end_ms, progress)
+    async def _add_to_session(self, spec: Session, key: bytes, at_ms: int, value: Any, progress: Progress) -> Any:
+        changes = self._changes
+        codec = spec.aggregate_codec
+        own = _Span(at_ms, at_ms + spec.gap_ms)
+        sessions_row = _SESSIONS_PREFIX + key
+        stored = await changes.get(sessions_row)
+        sessions = _Sessions() if stored is None else _SESSIONS_CODEC.decode(stored)
+        if at_ms < sessions.closed_end_ms:
+            raise _late_event_error(spec, key, at_ms, sessions.closed_end_ms, progress)
+        joined = [span for span in sessions.open_spans if span.start_ms < own.end_ms and at_ms < span.end_ms]
+        if own.end_ms <= progress.closed_ms and not any(span.start_ms <= at_ms for span in joined):
+            raise _late_event_error(spec, key, at_ms, own.end_ms, progress)
 
-        parts = [await self._rows.get_aggregate(_format_window_row(key, span)) for span in joined]
-        previous = functools.reduce(spec.merge, parts) if parts else copy.deepcopy(spec.initial)
-        aggregate = spec.add(previous, timed.value)
-        spans = [own, *joined]
-        merged = _Span(min(span.start_ms for span in spans), max(span.end_ms for span in spans))
-        row = _format_window_row(key, merged)
-        self._rows.put_aggregate(row, aggregate)
-        if merged not in joined:
-            for span in joined:
-                joined_row = _format_window_row(key, span)
-                self._rows.delete(joined_row)
-                self._rows.delete_due(joined_row, span.end_ms)
-                sessions.open_spans.remove(span)
-            sessions.open_spans = sorted([*sessions.open_spans, merged])
-            self._rows.put_sessions(key, sessions)
-            self._rows.put_due(row, merged.end_ms, progress)
+        joined_rows = [_WINDOW_ROW % (key, *span) for span in joined]
+        if joined:
+            parts = [_decode(spec, codec, row, await changes.get(row)) for row in joined_rows]
+            aggregate = spec.add(functools.reduce(spec.merge, parts), value)
+            merged = _Span(min(at_ms, joined[0].start_ms), max(own.end_ms, joined[-1].end_ms))
+        else:
+            aggregate = spec.add(copy.deepcopy(spec.initial), value)
+            merged = own
+        row = _WINDOW_ROW % (key, *merged)
+        data = _encode(spec, codec, row, aggregate)
+        if merged in joined:
+            changes.rows[row] = data
+            return aggregate
+
+        others = [span for span in sessions.open_spans if span not in joined]
+        sessions.open_spans = sorted([*others, merged])
+        sessions_data = _SESSIONS_CODEC.encode_unchecked(sessions)
+        if len(sessions_row) + len(sessions_data) > ROW_BYTES_MAX:
+            raise _row_too_large_error(spec, sessions_row, len(sessions_row) + len(sessions_data))
+        for span, joined_row in zip(joined, joined_rows, strict=True):
+            changes.rows[joined_row] = None
+            changes.rows[_DUE_ROW % (span.end_ms, joined_row)] = None
+        if stored is None:
+            changes.create(sessions_row, sessions_data)
+        else:
+            changes.rows[sessions_row] = sessions_data
+        changes.create(row, data)
+        _create_due(changes, row, merged.end_ms, progress)
         return aggregate
 
-    async def _add_to_sliding(self, spec: Sliding, key: str, timed: _TimedValue, progress: _Progress) -> Any:
-        if timed.at_ms + spec.size_ms <= progress.closed_ms:
-            raise _late_event_error(spec, key, timed.at_ms, timed.at_ms + spec.size_ms, progress)
+    async def _add_to_sliding(self, spec: Sliding, key: bytes, at_ms: int, value: Any, progress: Progress) -> Any:
+        if at_ms + spec.size_ms <= progress.closed_ms:
+            raise _late_event_error(spec, key, at_ms, at_ms + spec.size_ms, progress)
+        changes = self._changes
+        codec = get_codec(_build_values_type(spec))
         retention_ms = 2 * spec.size_ms  # an event may be one size old, and its window reaches back another
-        stored = await self._rows.get_values(spec, key)
+        row = _VALUES.encode() + key
+        data = await changes.get(row)
+        stored = [] if data is None else [_TimedValue(*pair) for pair in _decode(spec, codec, row, data)]
         retained = [earlier for earlier in stored if earlier.at_ms + retention_ms > progress.closed_ms]
-        values = sorted([*retained, timed], key=lambda entry: entry.at_ms)
-        self._rows.put_values(spec, key, values)
+        values = sorted([*retained, _TimedValue(at_ms, value)], key=lambda entry: entry.at_ms)
+        data = _encode(spec, codec, row, [tuple(timed) for timed in values])
+        window = _compute_sliding_window(spec, key.decode(), values, at_ms)
+
         if stored:
-            self._rows.delete_due(_VALUES + key, stored[-1].at_ms + retention_ms)
-        self._rows.put_due(_VALUES + key, values[-1].at_ms + retention_ms, progress)
-        return _compute_sliding_window(spec, key, values, timed.at_ms).value
+            changes.rows[row] = data
+            changes.rows[_DUE_ROW % (stored[-1].at_ms + retention_ms, row)] = None
+        else:
+            changes.create(row, data)
+        _create_due(changes, row, values[-1].at_ms + retention_ms, progress)
+        return window.value
 
 
 def _compute_sliding_window(spec: Sliding, key: str, values: list[_TimedValue], at_ms: int) -> OpenWindow:
@@ -360,22 +328,15 @@ def _compute_sliding_window(spec: Sliding, key: str, values: list[_TimedValue], 
     return OpenWindow(key, start_ms, end_ms, functools.reduce(spec.add, inside, copy.deepcopy(spec.initial)))
 
 
-def open_table(spec: Spec, partition: int, reader: TableReader) -> Table[Any]:
-    """Returns the table that stores the windows of `spec` for a partition number."""
-    return Table(spec.name, partition, reader)
-
-
 async def list_open(spec: Spec, table: Table[Any], key: str) -> list[OpenWindow]:
     """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event."""
-    rows = _Rows(spec, table)
+    table = table.reopen(get_value_type(spec), event_key=None)
     if isinstance(spec, Sliding):
-        values = await rows.get_values(spec, key)
+        values = [_TimedValue(*pair) for pair in await table.get(_VALUES + key, [])]
         return [_compute_sliding_window(spec, key, values, values[-1].at_ms)] if values else []
-    open_windows = []
-    for row, aggregate in await rows.scan_aggregates(f"{_WINDOW}{key}/"):
-        window_key, span = _parse_window_row(row)
-        if window_key == key:  # the prefix of "a" also matches the key "a/b"
-            open_windows.append(OpenWindow(window_key, *span, aggregate))
+    rows = await table.scan(f"{_WINDOW}{key}/")
+    found = [OpenWindow(*_parse_window_row(row), aggregate) for row, aggregate in rows]
+    open_windows = [window for window in found if window.key == key]  # the prefix of "a" also matches the key "a/b"
     return sorted(open_windows, key=lambda window: window.start_ms)
 
 
@@ -398,69 +359,61 @@ async def scan_open(spec: Spec | None, table: Table[Any], prefix: str, limit: in
     after = None
     while page := await aggregates.scan(_WINDOW + prefix, after=after, limit=limit):
         for row, aggregate in page:
-            key, span = _parse_window_row(row)
-            if key.startswith(prefix):  # the prefix "a/1" also matches the key "a" with a start of 1000
-                open_windows.append(OpenWindow(key, *span, aggregate))
+            window = OpenWindow(*_parse_window_row(row), aggregate)
+            if window.key.startswith(prefix):  # the prefix "a/1" also matches the key "a" with a start of 1000
+                open_windows.append(window)
         if limit is None or len(open_windows) >= limit:
             break
         after, _ = page[-1]
     return open_windows[:limit]
 
 
-async def find_next_due_ms(spec: Spec, table: Table[Any]) -> int | None:
-    """Returns the origin time at which to call `close_due` next; None if nothing is stored. Reads one row.
-
-    No window is due earlier. That call can return no window, for example if a session was extended.
-    """
-    progress = await _Rows(spec, table).get_progress()
-    if progress.first_end_ms is None or progress.next_lead_ms is None:
-        return None
-    return max(progress.first_end_ms + spec.grace_ms - progress.next_lead_ms, progress.lead_changed_ms + 1)
-
-
-async def close_due(spec: Spec, table: Table[Any], due_ms: int, limit: int) -> list[ClosedWindow]:
+async def close_due(changes: WindowChanges, due_ms: int, limit: int) -> list[ClosedWindow]:
     """Deletes up to `limit` windows that are due at the origin time `due_ms`, and returns them in the order of ends.
 
-    Call it with the result of `find_next_due_ms`, before any event with this or a later origin is handled. It also
-    deletes other rows that have ended, and these count toward `limit`.
+    Call it with empty `changes` and the `due_ms` of their store, before any event with this or a later origin is
+    handled. It also deletes other rows that have ended, and these count toward `limit`.
     """
-    rows = _Rows(spec, table)
-    progress = await rows.get_progress()
-    progress.advance(due_ms, spec.grace_ms)
+    store = changes.store
+    progress = (await store.load_progress()).advance(due_ms, store.spec.grace_ms)
     progress.first_end_ms = None
-    ended: list[tuple[int, str]] = []
-    async with contextlib.aclosing(rows.iterate_due()) as entries:
-        async for end_ms, row in entries:
-            if end_ms > progress.closed_ms or len(ended) >= limit:
-                progress.include_end(end_ms)
-                break
-            ended.append((end_ms, row))
-
     closed = []
-    for end_ms, row in ended:
-        rows.delete_due(row, end_ms)
-        if row.startswith(_WINDOW):
-            closed.append(await _close_window(spec, rows, row, progress))
-        elif row.startswith(_SESSIONS):
-            sessions = await rows.get_sessions(row.removeprefix(_SESSIONS))
+    for count, due_row in enumerate(await store.list_index(limit + 1)):
+        _, end, row = due_row.split(b"/", 2)
+        end_ms = int(end)
+        if end_ms > progress.closed_ms or count == limit:
+            progress.include_end(end_ms)
+            break
+        changes.rows[due_row] = None
+        if row.startswith(_WINDOW.encode()):
+            closed.append(await _close_window(changes, row, progress))
+        elif row.startswith(_SESSIONS_PREFIX):
+            sessions = await _get_sessions(changes, row)
             if not sessions.open_spans and sessions.closed_end_ms < end_ms:  # no later session needs the row
-                rows.delete(row)
+                changes.rows[row] = None
         else:
-            rows.delete(row)
-    rows.put_progress(progress)
+            changes.rows[row] = None
+    changes.progress = progress
     return closed
 
 
-async def _close_window(spec: Spec, rows: _Rows, row: str, progress: _Progress) -> ClosedWindow:
-    key, span = _parse_window_row(row)
-    aggregate = await rows.get_aggregate(row)
-    rows.delete(row)
+async def _close_window(changes: WindowChanges, row: bytes, progress: Progress) -> ClosedWindow:
+    spec = changes.store.spec
+    key, start_ms, end_ms = _parse_window_row(row.decode())
+    aggregate = _decode(spec, spec.aggregate_codec, row, await changes.get(row))
+    changes.rows[row] = None
     if isinstance(spec, Session):
-        sessions = await rows.get_sessions(key)
-        open_spans = [other for other in sessions.open_spans if other != span]
-        rows.put_sessions(key, _Sessions(open_spans, closed_end_ms=span.end_ms))
-        rows.put_due(_SESSIONS + key, span.end_ms + spec.gap_ms, progress)
-    return ClosedWindow(key, *span, aggregate)
+        sessions_row = _SESSIONS_PREFIX + key.encode()
+        sessions = await _get_sessions(changes, sessions_row)
+        open_spans = [span for span in sessions.open_spans if span != (start_ms, end_ms)]
+        changes.rows[sessions_row] = _SESSIONS_CODEC.encode_unchecked(_Sessions(open_spans, closed_end_ms=end_ms))
+        _create_due(changes, sessions_row, end_ms + spec.gap_ms, progress)
+    return ClosedWindow(key, start_ms, end_ms, aggregate)
+
+
+async def _get_sessions(changes: WindowChanges, row: bytes) -> _Sessions:
+    data = await changes.get(row)
+    return _Sessions() if data is None else _SESSIONS_CODEC.decode(data)
 
 
 def _check_time(spec: Spec, at_ms: object) -> None:
@@ -480,9 +433,16 @@ def _check_time(spec: Spec, at_ms: object) -> None:
     raise InvalidTimeError(f"window {spec.name!r}: at_ms is {at_ms!r}, expected Unix milliseconds; {advice}")
 
 
-def _late_event_error(spec: Spec, key: str, at_ms: int, end_ms: int, progress: _Progress) -> LateEventError:
+def _row_too_large_error(spec: Spec, row: bytes, size_bytes: int) -> RowTooLargeError:
+    return RowTooLargeError(
+        f"{_describe_row(spec, row)} has {size_bytes} bytes, the limit is {ROW_BYTES_MAX}; split it over several keys, "
+        "or store large data elsewhere and keep a reference"
+    )
+
+
+def _late_event_error(spec: Spec, key: bytes, at_ms: int, end_ms: int, progress: Progress) -> LateEventError:
     return LateEventError(
-        f"window {spec.name!r}: the event of key {key!r} at {times.format_time(at_ms, 'milliseconds')} is late. Its window ended at "
+        f"window {spec.name!r}: the event of key {key.decode()!r} at {times.format_time(at_ms, 'milliseconds')} is late. Its window ended at "
         f"{times.format_time(end_ms, 'milliseconds')}, and with grace_s={spec.grace_s:g} all windows up to "
         f"{times.format_time(progress.closed_ms, 'milliseconds')} are closed. Raise grace_s if events arrive this late. To import history, "
         "publish it in the order of its times with origin=, to empty topics, before the function first starts"

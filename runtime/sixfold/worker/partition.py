@@ -19,10 +19,11 @@ from sixfold.declaration.functions import NAMED_TIMERS_TABLE, PROGRESS_TABLE, SE
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.expiry import Expiry
-from sixfold.state.row_cache import ROWS_MAX, Tables
+from sixfold.state.row_cache import ROWS_MAX
 from sixfold.state.rows import DECLARATION_KEY
 from sixfold.state.table import RowTooLargeError, TableReader
 from sixfold.state.timer_store import TimerStore
+from sixfold.state.window_store import WindowBudget, WindowChanges, WindowedTables
 from sixfold.worker.settings import DEFAULT
 
 if TYPE_CHECKING:
@@ -59,7 +60,9 @@ class OutputValidator:
         """Number of partitions of `topic` at the last update; 0 if it did not exist."""
         return self._partitions.get(topic, 0)
 
-    def measure(self, function: AnyFunction, outputs: Sequence[NewRecord], rows: State) -> int:
+    def measure(
+        self, function: AnyFunction, outputs: Sequence[NewRecord], rows: State, windows: Sequence[WindowChanges] = ()
+    ) -> int:
         """Returns the total size in bytes of the outputs and table rows that a handler produced for one record.
 
         Raises OutputTooLargeError if an output or a scheduled event exceeds its topic's limit, or if the total is too
@@ -73,8 +76,11 @@ class OutputValidator:
             if table == timers.TABLE:
                 self._check_timers(function, table_rows)
             total += compute_rows_bytes(table_rows)
+        for changes in windows:
+            if changes.progress is not None:
+                total += compute_rows_bytes(changes.rows) + OVERHEAD_BYTES  # the progress is a row, too
         if total > self._result_bytes_max:
-            count = sum(map(len, rows.values()))
+            count = sum(map(len, rows.values())) + sum(len(changes.rows) for changes in windows)
             raise OutputTooLargeError(
                 f"{function.name} returned {len(outputs)} outputs and {count} rows for one record, {total} "
                 f"bytes in total; they are stored together, so the limit is {self._result_bytes_max}: store "
@@ -262,6 +268,7 @@ class PartitionState:
         on_expiry: Callable[[], None] = lambda: None,
         read_time_ms: Callable[[PartitionState], int] = lambda state: 0,
         cached_rows_max: int = ROWS_MAX,
+        window_budget: WindowBudget | None = None,
     ) -> None:
         """Creates the state of one partition number. Partition `number` of every input topic uses this state.
 
@@ -271,7 +278,7 @@ class PartitionState:
         """
         self.number = number
         self.reader = reader
-        self.tables = Tables(reader, rows_max=cached_rows_max)
+        self.tables = WindowedTables(reader, window_budget or WindowBudget(0), rows_max=cached_rows_max)
         self.timers = TimerStore(number, self.tables, lambda: read_time_ms(self))
         self.expiry = Expiry(number, self.tables, table_names)
         self.deduplicator: Deduplicator | None = None
@@ -307,9 +314,14 @@ class PartitionState:
         return self.owned and all(partition.accepting and partition.owned for partition in self.partitions)
 
     def add_outputs(
-        self, outputs: Sequence[NewRecord], rows: State, size_bytes: int, on_stored: Callable[[], None] | None = None
+        self,
+        outputs: Sequence[NewRecord],
+        rows: State,
+        size_bytes: int,
+        on_stored: Callable[[], None] | None = None,
+        windows: Sequence[WindowChanges] = (),
     ) -> None:
-        """Adds the outputs and table rows of one handled record to the next commit.
+        """Adds the outputs, table rows and changed windows of one handled record to the next commit.
 
         Later handlers see the rows at once; `on_stored` is called after the commit.
         """
@@ -329,6 +341,8 @@ class PartitionState:
         batch.outputs += outputs
         if on_stored is not None:
             batch.on_stored.append(on_stored)
+        for changes in windows:
+            changes.store.apply(changes)
         if rows:
             self.tables.stage_writes(rows)
             if self.expiry.note_writes(rows):

@@ -26,6 +26,7 @@ from sixfold.invocation.effects import Effects
 from sixfold.process import Process
 from sixfold.state import deduplication, timers
 from sixfold.state.journal import Journal
+from sixfold.state.window_store import WindowChanges
 from sixfold.telemetry.metrics import Counters
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import dead_letters, decoder, queues, retry
@@ -58,6 +59,7 @@ class Results(NamedTuple):
     size_bytes: int
     on_stored: Callable[[], None] | None = None
     """Called after their commit."""
+    windows: Sequence[WindowChanges] = ()
 
 
 NO_RESULTS = Results((), {}, 0)
@@ -155,12 +157,12 @@ class Processor(abc.ABC):
             await effects.encrypt()
         outputs = effects.encode_outputs()
         rows = effects.encode_writes()
-        if not outputs and not rows:
+        if not outputs and not rows and not effects.windows:
             return NO_RESULTS
         if rows:
             await self._outputs.copartitioning.admit(effects.record, rows)
-        size_bytes = self._outputs.measure(self._function, outputs, rows)
-        return Results(outputs, rows, size_bytes)
+        size_bytes = self._outputs.measure(self._function, outputs, rows, effects.windows)
+        return Results(outputs, rows, size_bytes, None, effects.windows)
 
     def _succeed(self, record: Record, partition: Partition, results: Results, digest: int | None) -> None:
         """Adds a handled record and its results to the next commit.
@@ -169,7 +171,7 @@ class Processor(abc.ABC):
         """
         size_bytes = results.size_bytes
         if size_bytes:
-            partition.add_output(results.outputs, results.rows, size_bytes, results.on_stored)
+            partition.state.add_outputs(results.outputs, results.rows, size_bytes, results.on_stored, results.windows)
             self._counters.emitted += len(results.outputs)
         if digest is not None and partition.deduplicator is not None:
             now_ms = clocks.now_ms(self._process.clock)

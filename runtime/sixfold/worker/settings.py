@@ -145,6 +145,9 @@ class WorkerSettings:
     """With `ordering="time"`: the pause between two rounds, in which a worker reads how far time may advance."""
     buffer_bytes_max: int = 64 * 1024 * 1024
     """With `ordering="time"`: memory for records that wait for their turn. Further ones go to a temporary file."""
+    window_bytes_max: int = 32 * 1024 * 1024
+    """Memory for the committed rows of open windows, over all partitions and specs: about 150,000 small windows.
+    Further ones are read from their table."""
     fenced_max: int = 10
     """The worker is restarted after this many commits in a row were fenced although the bus reports its partitions as
     assigned."""

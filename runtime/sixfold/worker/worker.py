@@ -37,6 +37,7 @@ from sixfold.process import Process
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
 from sixfold.state.deduplication import Deduplicator
 from sixfold.state.journal import Journal
+from sixfold.state.window_store import WindowBudget
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker import changes
 from sixfold.worker.committer import Committer
@@ -304,6 +305,7 @@ class Worker:
                 function.name, merged_topics, bus, bus_clock, settings, submit=self._submit, fetcher=self._fetcher
             )
         self._partition_class = Partition
+        self._window_budget = WindowBudget(settings.window_bytes_max)
         self._time: TimeCoordinator | None = None
         if triggers is not None:
             self._partition_class = TimeOrderedPartition
@@ -661,6 +663,7 @@ class Worker:
             on_expiry=self._expiry_service.wake,
             read_time_ms=self._expiry_service.get_time_ms,
             cached_rows_max=self._settings.cached_rows_max,
+            window_budget=self._window_budget,
         )
         if self.function.delivery == "effectively-once":
             read_certain_ms = self._process.clock_guard.compute_certain_now_ms

@@ -106,7 +106,7 @@ class TimeCoordinator:
         state = partition.state
         sequencer = state.progress
         if not isinstance(sequencer, Sequencer):
-            sequencer = Sequencer(state, tuple(spec.name for spec in self._function.windows), self._count_straggler)
+            sequencer = Sequencer(state, self._function.windows, self._count_straggler)
         checkpoint = sequencer.load(stored).get(partition.tp.topic, NO_CHECKPOINT)
         origins = OriginReader(self._function, self._process, partition.tp.topic, checkpoint.floor_us)
         partition.attach(sequencer, origins, checkpoint, metadata)
@@ -126,6 +126,7 @@ class TimeCoordinator:
         sequencer = partition.state.progress
         if isinstance(sequencer, Sequencer):
             sequencer.buffer.close()
+            partition.state.tables.evict_windows()
             if self._sequencers.get(partition.state.number) is sequencer:
                 del self._sequencers[partition.state.number]
 
@@ -153,7 +154,7 @@ class TimeCoordinator:
         mark_ms = self._read_mark_ms()
         for sequencer in self._sequencers.values():
             times_ms = (sequencer.find_first_record_ms(), sequencer.find_next_due_ms(), sequencer.find_next_expiry_ms())
-            is_unknown = len(sequencer.windows_due_ms) < len(self._function.windows)
+            is_unknown = not sequencer.has_loaded_windows
             if is_unknown or any(time_ms is not None and time_ms <= mark_ms for time_ms in times_ms):
                 return True
         return False

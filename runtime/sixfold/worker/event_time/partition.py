@@ -171,17 +171,28 @@ class TimeOrderedPartition(Partition):
         self.backlog_bytes += sum(map(estimate_backlog_bytes, records))
 
     def complete(self, record: Record) -> None:
-        self.backlog_records -= 1
-        self.backlog_bytes -= estimate_backlog_bytes(record)
-        self._waiting_count -= 1
-        if self._stragglers and self._stragglers[0] == record.offset:
-            self._stragglers.popleft()
-        if self.attempts and self.attempts.pop(record.offset, 0):
-            self.suspects.discard(record.offset)
-        if origin.is_outside(record.origin):
-            self._outside_end = record.offset + 1
+        self.complete_all((record,))
+
+    def complete_all(self, records: Sequence[Record]) -> None:
+        """Marks `records` as finished. They must be in the order in which they were handled."""
+        if not records:
+            return
+        self.backlog_records -= len(records)
+        self.backlog_bytes -= sum(map(estimate_backlog_bytes, records))
+        self._waiting_count -= len(records)
         self.offset_advanced = True
-        self.sequencer.complete(build_sort_key(record))
+        # Only stragglers are handled out of order. Without them, the last record has the highest key.
+        self.sequencer.complete(max(map(build_sort_key, records)) if self._stragglers else build_sort_key(records[-1]))
+        if self._stragglers or self.attempts:
+            for record in records:
+                if self._stragglers and self._stragglers[0] == record.offset:
+                    self._stragglers.popleft()
+                if self.attempts.pop(record.offset, 0):
+                    self.suspects.discard(record.offset)
+        for record in reversed(records):
+            if origin.is_outside(record.origin):
+                self._outside_end = record.offset + 1
+                break
 
     def fills_gap(self, record: Record, attempt: int) -> bool:
         """Always False. The checkpoint tells the next owner exactly which records are handled."""

@@ -31,16 +31,16 @@ class TimeOrderedProcessor(RecordProcessor):
         if not time_ms:
             _check_has_time(item.record)
         try:
-            while (due_ms := await self._triggers.find_next_due_ms(sequencer)) is not None and due_ms <= time_ms:
+            while sequencer.may_be_due(time_ms):
+                due_ms = await self._triggers.find_next_due_ms(sequencer)
+                if due_ms is None or due_ms > time_ms:
+                    break
                 if not item.partition.accepting or self.stopped():
                     raise errors.TemporaryError("the worker releases the partition")
                 await self._triggers.fire(sequencer, due_ms)
         except BusError as error:  # this is no fault of the record, so it must cost no attempt
             raise errors.TemporaryError(f"cannot read the windows that are due: {error}") from error
-        results = await super()._handle(slot, item, effects, digest, self._monotonic())
-        for table, _ in results.rows:
-            sequencer.windows_due_ms.pop(table, None)
-        return results
+        return await super()._handle(slot, item, effects, digest, self._monotonic())
 
 
 def _check_has_time(record: Record) -> None:

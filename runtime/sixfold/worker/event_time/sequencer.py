@@ -15,6 +15,7 @@ import msgspec
 
 from sixfold import origin
 from sixfold.bus.base import Record, Rows, TopicPartition
+from sixfold.declaration.window_specs import Spec
 from sixfold.worker.event_time.buffer import Entry, SortBuffer
 from sixfold.worker.event_time.partition import PartitionCheckpoint, TimeOrderedPartition
 from sixfold.worker.partition import PartitionState
@@ -46,7 +47,7 @@ class Round(NamedTuple):
 class Sequencer:
     """The waiting records of one partition number, and how far its time has advanced."""
 
-    def __init__(self, state: PartitionState, windows: tuple[str, ...], on_straggler: Callable[[Record], None]) -> None:
+    def __init__(self, state: PartitionState, windows: Sequence[Spec], on_straggler: Callable[[Record], None]) -> None:
         self.state = state
         self.partitions: dict[str, TimeOrderedPartition] = {}
         """By topic."""
@@ -61,13 +62,12 @@ class Sequencer:
         """The mark of the last round whose records are all read."""
         self.round: Round | None = None
         """The round whose records are being read."""
-        self.windows_due_ms: dict[str, int | None] = {}
-        """When the next window is due, by table. A table is missing after it was written."""
+        self.window_stores = [state.tables.open_store(spec, state.number) for spec in windows]
         self.has_unread_feedback = False
         """Whether timers have published events to the function itself, and the end offsets were not read since."""
         self._unread_topics: dict[str, PartitionCheckpoint] = {}
         """Entries of the topics that the function no longer reads. A later version may read them again."""
-        self._windows = windows
+        self._windows = tuple(spec.name for spec in windows)
         self._on_straggler = on_straggler
         self._straggler_numbers = itertools.count()
 
@@ -170,10 +170,24 @@ class Sequencer:
         self.released = max(self.released, key)
         return True
 
+    @property
+    def has_loaded_windows(self) -> bool:
+        """Whether it is known when the next window is due. `Triggers.find_next_due_ms` loads that."""
+        return all(store.progress is not None for store in self.window_stores)
+
     def find_next_due_ms(self) -> int | None:
-        """Returns when the next window or timer is due. `windows_due_ms` must be complete."""
-        times = [due_ms for due_ms in (*self.windows_due_ms.values(), self.state.timers.next_ms) if due_ms is not None]
-        return min(times, default=None)
+        """Returns when the next window or timer is due. It omits windows until `has_loaded_windows`."""
+        times_ms = [store.due_ms for store in self.window_stores]
+        times_ms.append(self.state.timers.next_ms)
+        return min([time_ms for time_ms in times_ms if time_ms is not None], default=None)
+
+    def may_be_due(self, time_ms: int) -> bool:
+        """Whether a window or timer may be due at or before `time_ms`. True until `has_loaded_windows`."""
+        for store in self.window_stores:
+            if store.progress is None or (store.due_ms is not None and store.due_ms <= time_ms):
+                return True
+        timer_ms = self.state.timers.next_ms
+        return timer_ms is not None and timer_ms <= time_ms
 
     @property
     def time_ms(self) -> int:

@@ -13,6 +13,7 @@ from sixfold.invocation.context import Context
 from sixfold.invocation.effects import Effects
 from sixfold.process import Process
 from sixfold.state import windows
+from sixfold.state.window_store import WindowChanges, WindowStore
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time.sequencer import Sequencer
@@ -49,11 +50,8 @@ class Triggers:
 
     async def find_next_due_ms(self, sequencer: Sequencer) -> int | None:
         """Returns when the next window or timer is due. No handler of the partition may run. Raises BusError."""
-        state = sequencer.state
-        for spec in self._function.windows:
-            if spec.name not in sequencer.windows_due_ms:
-                table = windows.open_table(spec, state.number, state.tables)
-                sequencer.windows_due_ms[spec.name] = await windows.find_next_due_ms(spec, table)
+        for store in sequencer.window_stores:
+            await store.load_progress()
         return sequencer.find_next_due_ms()
 
     async def fire(self, sequencer: Sequencer, due_ms: int) -> None:
@@ -62,9 +60,9 @@ class Triggers:
         Raises BusError and TemporaryError, which change nothing, and WindowResultError.
         """
         sequencer.advance(origin.format_time(due_ms * 1000))
-        for spec in sorted(self._function.windows, key=lambda spec: spec.name):
-            if sequencer.windows_due_ms[spec.name] == due_ms:
-                await self._close_windows(sequencer, spec, due_ms)
+        for store in sorted(sequencer.window_stores, key=lambda store: store.spec.name):
+            if store.due_ms == due_ms:
+                await self._close_windows(sequencer, store, due_ms)
                 break
         else:
             if sequencer.state.timers.find_due(due_ms) is None:
@@ -84,15 +82,15 @@ class Triggers:
         header = origin.HEADER, origin.create_for_timer(due_ms, function.name, name, sequencer.state.number)
         return msgspec.structs.replace(record, headers=[*record.headers, header])
 
-    async def _close_windows(self, sequencer: Sequencer, spec: windows.Spec, due_ms: int) -> None:
+    async def _close_windows(self, sequencer: Sequencer, store: WindowStore, due_ms: int) -> None:
         state = sequencer.state
-        table = windows.open_table(spec, state.number, state.tables)
+        spec = store.spec
+        changes = WindowChanges(store)
         try:
             outputs: list[NewRecord] = []
-            for window in await windows.close_due(spec, table, due_ms, WINDOWS_PER_STEP):
+            for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
                 outputs += await self._encode_result(spec, window, due_ms, sequencer)
-            rows = {(spec.name, state.number): table.writes()}
-            size_bytes = self._outputs.measure(self._function, outputs, rows)
+            size_bytes = self._outputs.measure(self._function, outputs, {}, [changes])
         except (BusError, errors.TemporaryError, errors.DeclarationError):
             raise
         except Exception as error:
@@ -103,8 +101,7 @@ class Triggers:
             ) from error
         if not state.owned:
             return
-        del sequencer.windows_due_ms[spec.name]
-        state.add_outputs(outputs, rows, size_bytes)
+        state.add_outputs(outputs, {}, size_bytes, windows=[changes])
         self._counters.emitted += len(outputs)
         self._committer.add(state.partitions[0], size_bytes, records=0)
 

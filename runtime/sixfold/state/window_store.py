@@ -1,0 +1,309 @@
+"""`WindowStore`: a write-back cache over the rows of one partition's windows. `windows.py` has their format.
+
+An attempt collects its writes in `WindowChanges`. If it succeeds, the worker applies them to the store. Each commit
+then takes the changed rows once, without those that were created and deleted since the last one.
+
+Values stay encoded, so a handler cannot change the store by mutating an aggregate. Changed rows count toward the
+limits of the committer. The other rows count toward the worker's `WindowBudget`, and are read again after an eviction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+from collections.abc import Sequence
+
+import msgspec
+
+from sixfold.bus.base import Rows, State
+from sixfold.declaration.window_specs import Spec
+from sixfold.state.overlay import Overlay, TableReader
+from sixfold.state.row_cache import Tables
+
+PROGRESS_ROW = b"progress"
+DUE_RANGE = (b"due/", b"due0")
+"""The keys of the index. It is empty if no window is open."""
+INDEX_KEYS_MAX = 512
+"""Number of the first keys of the index that a store keeps in memory."""
+ROW_OVERHEAD_BYTES = 150
+"""Memory for a cached row without its key and value: two Python objects and a slot of a dict."""
+_DUE_START, _DUE_END = DUE_RANGE
+
+
+class Progress(msgspec.Struct, array_like=True, gc=False):
+    """The times of a partition's windows, in Unix milliseconds."""
+
+    now_ms: int = -1
+    """The latest origin at which a value was added or a window was closed."""
+    lead_ms: int | None = None
+    """The lead that applies at `now_ms`; None in the millisecond of the first event."""
+    next_lead_ms: int | None = None
+    """The lead that applies after `now_ms`."""
+    lead_changed_ms: int = -1
+    """The origin at which `next_lead_ms` last changed."""
+    closed_ms: int = -1
+    """Windows that end at or before this event time are closed. It never decreases, even if `grace_s` is raised."""
+    first_end_ms: int | None = None
+    """No row of the index ends before this event time; None if the index is empty."""
+
+    def advance(self, now_ms: int, grace_ms: int) -> Progress:
+        """Returns a copy at the origin `now_ms`. An earlier origin, which a straggler has, changes nothing."""
+        progress = msgspec.structs.replace(self)
+        if now_ms > progress.now_ms:
+            progress.now_ms = now_ms
+            progress.lead_ms = progress.next_lead_ms
+        if progress.lead_ms is not None:
+            closed_ms = progress.now_ms + progress.lead_ms - grace_ms
+            if closed_ms > progress.closed_ms:
+                progress.closed_ms = closed_ms
+        return progress
+
+    def observe(self, at_ms: int) -> None:
+        """Raises the lead to that of an event with the time `at_ms`."""
+        lead_ms = at_ms - self.now_ms if at_ms < self.now_ms else 0
+        if self.next_lead_ms is None or lead_ms > self.next_lead_ms:
+            self.next_lead_ms = lead_ms
+            self.lead_changed_ms = self.now_ms
+
+    def include_end(self, end_ms: int) -> None:
+        """Notes that a row of the index ends at `end_ms`."""
+        if self.first_end_ms is None or end_ms < self.first_end_ms:
+            self.first_end_ms = end_ms
+
+    def compute_due_ms(self, grace_ms: int) -> int | None:
+        """Returns the origin time before which no row of the index is due; None if the index is empty."""
+        if self.first_end_ms is None or self.next_lead_ms is None:
+            return None
+        due_ms = self.first_end_ms + grace_ms - self.next_lead_ms
+        return due_ms if due_ms > self.lead_changed_ms else self.lead_changed_ms + 1
+
+
+class WindowBudget:
+    """Limits the memory for the unchanged rows in all stores of a worker."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.used_bytes = 0
+        self._bytes_max = bytes_max
+        self._sizes: dict[WindowStore, int] = {}
+
+    def add(self, store: WindowStore, size_bytes: int) -> None:
+        """Adds `size_bytes`, which may be negative, to the size of `store`. Evicts the largest stores if necessary."""
+        self._sizes[store] = self._sizes.get(store, 0) + size_bytes
+        self.used_bytes += size_bytes
+        while self.used_bytes > self._bytes_max:
+            self.evict(max(self._sizes, key=self._sizes.__getitem__))
+
+    def evict(self, store: WindowStore) -> None:
+        """Drops the unchanged rows of `store` from memory."""
+        self.used_bytes -= self._sizes.pop(store, 0)
+        store.drop_cached_rows()
+
+
+class WindowStore:
+    """The rows of one spec's windows in one partition. Its reads raise errors of the bus."""
+
+    get_row_nowait = None
+
+    def __init__(self, spec: Spec, partition: int, reader: TableReader, budget: WindowBudget) -> None:
+        """`reader` must show the results of `pop_writes`, also before they are committed."""
+        self.spec = spec
+        self.partition = partition
+        self.progress: Progress | None = None
+        """None until `load_progress` was called. It is replaced, and never mutated."""
+        self.due_ms: int | None = None
+        """The origin time at which to call `windows.close_due` next; None if nothing is stored or loaded.
+
+        No window is due earlier. That call can return no window, for example if a session was extended.
+        """
+        self.is_dirty = False
+        """Whether changes wait for `pop_writes`."""
+        self.lock = asyncio.Lock()
+        """Held while a value is added, so that the result does not depend on which rows must be read."""
+        self._reader = reader
+        self._budget = budget
+        self._changed = Overlay()
+        self._created: set[bytes] = set()
+        """The changed rows that `reader` does not have."""
+        self._cached: dict[bytes, bytes] = {}
+        """Rows as `reader` has them, without the index."""
+        self._has_all_rows = False
+        """Whether `_cached` is complete, so that a new window needs no read."""
+        self._index: list[bytes] = []
+        """All keys of the index before `_index_end`, sorted."""
+        self._index_end = _DUE_START
+        self._version = 0
+        """Counts the applied changes. A read may outlive its attempt, and its result is then outdated."""
+
+    async def load_progress(self) -> Progress:
+        """Returns the progress. The first call reads it."""
+        if self.progress is not None:
+            return self.progress
+        data = await self._reader.get_row(self.spec.name, self.partition, PROGRESS_ROW)
+        if self.progress is None:
+            self.progress = Progress() if data is None else msgspec.msgpack.decode(data, type=Progress)
+            self.due_ms = self.progress.compute_due_ms(self.spec.grace_ms)
+            if self.progress.first_end_ms is None:  # each other row has an entry in the index
+                self._has_all_rows = True
+                self._index_end = _DUE_END
+        return self.progress
+
+    def find(self, row: bytes) -> bytes | msgspec.UnsetType | None:
+        """Returns the value of `row`; None if it does not exist, and UNSET if only `read` can tell."""
+        changed = self._changed.rows
+        if row in changed:
+            return changed[row]
+        return self._cached.get(row, None if self._has_all_rows else msgspec.UNSET)
+
+    async def read(self, row: bytes) -> bytes | None:
+        """Reads a row that `find` does not know, and caches it."""
+        version = self._version
+        data = await self._reader.get_row(self.spec.name, self.partition, row)
+        if data is not None and version == self._version:
+            self._budget.add(self, self._cache(row, data))
+        return data
+
+    async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
+        """Does the same as `Consumer.get_row`, including the applied changes."""
+        data = self.find(key)
+        return await self.read(key) if data is msgspec.UNSET else data
+
+    async def scan_rows(
+        self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """Does the same as `Consumer.scan_rows`, including the applied changes."""
+        return await self._changed.scan(self._reader, table, partition, start=start, end=end, limit=limit)
+
+    async def list_index(self, count: int) -> Sequence[bytes]:
+        """Returns the first `count` keys of the index."""
+        while len(self._index) < count and self._index_end != _DUE_END:
+            version = self._version
+            limit = max(count, INDEX_KEYS_MAX) + 1
+            page = await self.scan_rows(self.spec.name, self.partition, start=_DUE_START, end=_DUE_END, limit=limit)
+            if version == self._version:
+                self._index = [key for key, _ in page]
+                self._index_end = self._index.pop() if len(page) == limit else _DUE_END
+        return self._index[:count]
+
+    def apply(self, changes: WindowChanges) -> None:
+        """Makes the changes of a successful attempt visible to later ones, and adds them to the next commit."""
+        if changes.progress is None:
+            return
+        self.progress = changes.progress
+        self.due_ms = changes.progress.compute_due_ms(self.spec.grace_ms)
+        self.is_dirty = True
+        self._version += 1
+        changed = self._changed
+        for row in changes.created:
+            if row not in changed.rows:
+                self._created.add(row)
+        for row, data in changes.rows.items():
+            changed.write(row, data)
+            if row < self._index_end:  # the keys of the index sort before all others
+                self._update_index(row, exists=data is not None)
+
+    def pop_writes(self) -> Rows:
+        """Returns the rows that have changed since the last call. Add them to `reader` before the next `await`."""
+        rows = {row: data for row, data in self._changed.rows.items() if data is not None or row not in self._created}
+        self._changed = Overlay()
+        self._created = set()
+        self.is_dirty = False
+        added_bytes = sum([self._cache(row, data) for row, data in rows.items() if row >= _DUE_END])
+        self._budget.add(self, added_bytes)
+        rows[PROGRESS_ROW] = msgspec.msgpack.encode(self.progress)
+        return rows
+
+    def drop_cached_rows(self) -> None:
+        """Drops the unchanged rows. Only the budget calls this."""
+        self._cached = {}
+        self._has_all_rows = False
+
+    def _cache(self, row: bytes, data: bytes | None) -> int:
+        """Replaces or deletes a cached row. Returns by how many bytes the cache has grown."""
+        added_bytes = 0
+        if (previous := self._cached.pop(row, None)) is not None:
+            added_bytes -= len(row) + len(previous) + ROW_OVERHEAD_BYTES
+        if data is not None:
+            self._cached[row] = data
+            added_bytes += len(row) + len(data) + ROW_OVERHEAD_BYTES
+        return added_bytes
+
+    def _update_index(self, key: bytes, *, exists: bool) -> None:
+        index = self._index
+        position = bisect.bisect_left(index, key)
+        is_listed = position < len(index) and index[position] == key
+        if is_listed and not exists:
+            del index[position]
+        elif exists and not is_listed:
+            index.insert(position, key)
+            if len(index) > INDEX_KEYS_MAX:
+                self._index_end = index.pop()
+
+
+class WindowChanges(msgspec.Struct, eq=False):
+    """What one attempt has written to a store. Only this attempt sees it, until `WindowStore.apply`."""
+
+    store: WindowStore
+    progress: Progress | None = None
+    """None if nothing was written."""
+    rows: dict[bytes, bytes | None] = {}
+    """The written rows without the progress. None deletes a row."""
+    created: list[bytes] = []
+    """The written rows that the store does not have."""
+
+    async def get(self, row: bytes) -> bytes | None:
+        """Returns the value of `row`; None if it does not exist."""
+        if row in self.rows:
+            return self.rows[row]
+        data = self.store.find(row)
+        return await self.store.read(row) if data is msgspec.UNSET else data
+
+    def create(self, row: bytes, data: bytes) -> None:
+        """Writes a row that does not exist. If it is deleted before the next commit, it is never stored."""
+        if row not in self.rows:
+            self.created.append(row)
+        self.rows[row] = data
+
+    def encode(self) -> State:
+        """Returns the changes as rows, for a caller that does not keep the store."""
+        if self.progress is None:
+            return {}
+        rows = {**self.rows, PROGRESS_ROW: msgspec.msgpack.encode(self.progress)}
+        return {(self.store.spec.name, self.store.partition): rows}
+
+
+class WindowedTables(Tables):
+    """The tables of a partition number, with the stores of its windows. Each commit takes the changes of both."""
+
+    def __init__(self, reader: TableReader, budget: WindowBudget, *, rows_max: int) -> None:
+        super().__init__(reader, rows_max=rows_max)
+        self._budget = budget
+        self._stores: dict[str, WindowStore] = {}
+
+    def open_store(self, spec: Spec, partition: int) -> WindowStore:
+        """Returns the store of `spec`. The rows of its table must not be read in another way."""
+        store = self._stores.get(spec.name)
+        if store is None:
+            store = self._stores[spec.name] = WindowStore(spec, partition, self, self._budget)
+        return store
+
+    def evict_windows(self) -> None:
+        """Returns the memory of the stores to the worker's budget."""
+        for store in self._stores.values():
+            self._budget.evict(store)
+
+    @property
+    def has_staged_writes(self) -> bool:
+        return super().has_staged_writes or any(store.is_dirty for store in self._stores.values())
+
+    def pop_writes(self) -> State:
+        for name, store in self._stores.items():
+            if store.is_dirty:
+                self.stage_writes({(name, store.partition): store.pop_writes()})
+        return super().pop_writes()
+
+
+def open_store(spec: Spec, partition: int, reader: TableReader) -> WindowStore:
+    """Returns the worker's store if `reader` has one. For another reader, returns a store for a single attempt."""
+    if isinstance(reader, WindowedTables):
+        return reader.open_store(spec, partition)
+    return WindowStore(spec, partition, reader, WindowBudget(0))
