@@ -105,14 +105,16 @@ def copy_record(
 
 def _copy_headers(record: Record, cls: type[Event]) -> list[Header]:
     """Returns the headers for a copy. Adds the type and the id, if only the record's topic and position tell them."""
+    by_name = dict(record.headers)
     added = {}
-    if not dict(record.headers).get("ce_type"):
+    if not by_name.get("ce_type"):
         added["ce_type"] = cls.__event__.type.encode()
-    if cloudevents.get_identity(record.headers, record.value) is None:
+    if not by_name.get("ce_id") and cloudevents.get_identity(record.headers, record.value) is None:
         added["ce_id"] = binding.format_position_id(record).encode()
     replaced = {origin.HEADER, binding.HEADER, *added}
-    original = [(name, value) for name, value in record.headers if name not in replaced]
-    return [*original, *added.items()]
+    headers = [header for header in record.headers if header[0] not in replaced]
+    headers += added.items()
+    return headers
 
 
 def is_broadcast(function: AnyFunction, record: Record) -> bool:

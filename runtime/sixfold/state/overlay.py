@@ -56,6 +56,9 @@ class Overlay:
 
     def update(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Calls `write` for each row."""
+        if self._sorted_keys is None:
+            self.rows.update(rows)
+            return
         for key, value in rows.items():
             self.write(key, value)
 

@@ -196,10 +196,10 @@ class WindowStore:
         for row in changes.created:
             if row not in changed.rows:
                 self._created.add(row)
-        for row, data in changes.rows.items():
-            changed.write(row, data)
+        changed.update(changes.rows)
+        for row in changes.rows:
             if row < self._index_end:  # the keys of the index sort before all others
-                self._update_index(row, exists=data is not None)
+                self._update_index(row, exists=changes.rows[row] is not None)
 
     def pop_writes(self) -> Rows:
         """Returns the rows that have changed since the last call. Add them to `reader` before the next `await`."""

@@ -64,7 +64,8 @@ _KEY_BYTES_MAX = ROW_BYTES_MAX - 100
 
 _WINDOW = "window/"
 _VALUES = "values/"
-_WINDOW_ROW = b"window/%b/%d/%d"
+_WINDOW_PREFIX = _WINDOW.encode()
+_SPAN_SUFFIX = b"/%d/%d"
 _SESSIONS_PREFIX = b"sessions/"
 _DUE_ROW = b"due/%016d/%b"
 _DUE_VALUE = msgspec.msgpack.encode(None)
@@ -122,6 +123,12 @@ def get_value_range(spec: Spec) -> tuple[bytes, bytes]:
     """Returns the first key of those rows, and a key after the last."""
     prefix = (_VALUES if isinstance(spec, Sliding) else _WINDOW).encode()
     return prefix, prefix + b"\xff"
+
+
+@functools.lru_cache(maxsize=32)
+def _format_spans(starts_ms: range, size_ms: int) -> tuple[tuple[bytes, int], ...]:
+    """Returns the last part of the row's key, and the end, for each window. Most events have those of the previous one."""
+    return tuple((_SPAN_SUFFIX % (start_ms, start_ms + size_ms), start_ms + size_ms) for start_ms in starts_ms)
 
 
 def _parse_window_row(row: str) -> tuple[str, int, int]:
@@ -231,14 +238,14 @@ class Window:
     ) -> Any:
         changes = self._changes
         codec = spec.aggregate_codec
+        prefix = _WINDOW_PREFIX + key
         aggregates = []
         rows = {}
         new_windows = []
-        for start_ms in spec.compute_starts(at_ms):
-            end_ms = start_ms + spec.size_ms
+        for suffix, end_ms in _format_spans(spec.compute_starts(at_ms), spec.size_ms):
             if end_ms <= progress.closed_ms:
                 raise _late_event_error(spec, key, at_ms, end_ms, progress)
-            row = _WINDOW_ROW % (key, start_ms, end_ms)
+            row = prefix + suffix
             data = await changes.get(row)
             if data is None:
                 new_windows.append((row, end_ms))
@@ -267,7 +274,8 @@ class Window:
         if own.end_ms <= progress.closed_ms and not any(span.start_ms <= at_ms for span in joined):
             raise _late_event_error(spec, key, at_ms, own.end_ms, progress)
 
-        joined_rows = [_WINDOW_ROW % (key, *span) for span in joined]
+        prefix = _WINDOW_PREFIX + key
+        joined_rows = [prefix + _SPAN_SUFFIX % span for span in joined]
         if joined:
             parts = [_decode(spec, codec, row, await changes.get(row)) for row in joined_rows]
             aggregate = spec.add(functools.reduce(spec.merge, parts), value)
@@ -275,7 +283,7 @@ class Window:
         else:
             aggregate = spec.add(copy.deepcopy(spec.initial), value)
             merged = own
-        row = _WINDOW_ROW % (key, *merged)
+        row = prefix + _SPAN_SUFFIX % merged
         data = _encode(spec, codec, row, aggregate)
         if merged in joined:
             changes.rows[row] = data
@@ -385,7 +393,7 @@ async def close_due(changes: WindowChanges, due_ms: int, limit: int) -> list[Clo
             progress.include_end(end_ms)
             break
         changes.rows[due_row] = None
-        if row.startswith(_WINDOW.encode()):
+        if row.startswith(_WINDOW_PREFIX):
             closed.append(await _close_window(changes, row, progress))
         elif row.startswith(_SESSIONS_PREFIX):
             sessions = await _get_sessions(changes, row)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import operator
 import random
+import sqlite3
 from collections.abc import Callable
 
 import pytest
@@ -18,7 +20,7 @@ from sixfold.state.windows import ClosedWindow
 from sixfold.testing import Harness
 from sixfold.testing.harness import LIMITS
 from sixfold.worker.event_time import partition
-from sixfold.worker.event_time.buffer import SortBuffer
+from sixfold.worker.event_time.buffer import BufferStorageError, SortBuffer
 from sixfold.worker.event_time.triggers import WindowResultError
 from sixfold_events import Event
 
@@ -224,8 +226,9 @@ def test_options_that_contradict_time_order_are_rejected(options: dict[str, obje
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_buffer_sorts_in_memory_and_in_its_file(seed: int) -> None:
+def test_the_buffer_sorts_in_memory_and_in_its_file(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
+    monkeypatch.setattr("sixfold.worker.event_time.buffer.PAGE_BYTES", rng.choice([1, 4_000, 64_000]))
     buffer = SortBuffer()
     expected: dict[bytes, Record] = {}
     for step in range(60):
@@ -243,7 +246,28 @@ def test_the_buffer_sorts_in_memory_and_in_its_file(seed: int) -> None:
         first_keys = sorted(key for key in expected if key < limit)[:count]
         assert buffer.pop_before(limit, count, 10**6) == [(key, expected.pop(key)) for key in first_keys]
         assert buffer.first_key == min(expected, default=None)
-    buffer.close()
+    assert buffer.pop_before(b"x", 1000, 10**6) == sorted(expected.items())
+    assert (buffer.first_key, buffer.memory_bytes) == (None, 0)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "UPDATE pages SET entries = CAST(replace(entries, 'value', 'other') AS BLOB) WHERE rowid = 2",
+        "UPDATE pages SET key = x'3030' WHERE rowid = 2",
+        "DELETE FROM pages WHERE rowid = 1",
+        "DELETE FROM pages WHERE rowid = 2",
+    ],
+)
+def test_a_damaged_file_of_the_buffer_is_noticed(damage: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    database = sqlite3.connect("")
+    monkeypatch.setattr(sqlite3, "connect", lambda path: database)
+    with contextlib.closing(SortBuffer()) as buffer:
+        buffer.add([(b"%03d" % offset, Record("t", 0, offset, 0, None, b"value", [])) for offset in range(100)])
+        buffer.spill()
+        database.execute(damage)
+        with pytest.raises(BufferStorageError, match="damaged"):
+            buffer.pop_before(b"x", 100, 10**6)
 
 
 @function(on=[Placed, Paid], key_by={Paid: "order"}, emits=Expired)

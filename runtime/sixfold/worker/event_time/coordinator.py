@@ -135,8 +135,12 @@ class TimeCoordinator:
         self._step_requested.set()
 
     def on_fetched(self) -> None:
-        """Looks for records to release, and moves the largest buffer to a file if all together are too large."""
+        """Looks for records to release, and keeps the buffers within their limit."""
         self.wake()
+        self._limit_buffers()
+
+    def _limit_buffers(self) -> None:
+        """Moves the largest buffer to a file if all together are too large."""
         buffers = [sequencer.buffer for sequencer in self._sequencers.values()]
         if sum(buffer.memory_bytes for buffer in buffers) > self._settings.buffer_bytes_max:
             max(buffers, key=lambda buffer: buffer.memory_bytes).spill()
@@ -345,3 +349,4 @@ class TimeCoordinator:
         for partition, records in sequencer.release(limit, 1 if self._has_feedback else RELEASED_RECORDS):
             self._active_s = self._bus_clock.monotonic()
             self._submit(to_queued(partition, records))
+        self._limit_buffers()  # the buffer may have read pages of its file

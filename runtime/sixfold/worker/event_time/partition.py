@@ -121,21 +121,22 @@ class TimeOrderedPartition(Partition):
         sequencer = self.sequencer
         floor_us = self._origins.floor_us
         entries: list[Entry] = []
-        highest_key = key = b""
+        keys: list[bytes] = []
+        key = b""
         for record in map(self._origins.stamp, new_records):
             key = build_sort_key(record)
             if self._finished_ranges and self._is_listed(record.offset):
                 continue
             if key > sequencer.released:
                 entries.append((key, record))
-                highest_key = max(highest_key, key)
+                keys.append(key)
             elif record.offset >= (self._outside_end if origin.is_outside(record.origin) else self._stored_read):
                 entries.append((sequencer.admit_straggler(record), record))
                 self._stragglers.append(record.offset)
         self._last_key = key
         self._waiting_count += len(entries)
         self.next_offset = new_records[-1].offset + 1
-        self._chunks.append(_Chunk(new_records[0].offset, self.next_offset, floor_us, highest_key))
+        self._chunks.append(_Chunk(new_records[0].offset, self.next_offset, floor_us, max(keys, default=b"")))
         if len(entries) < len(new_records):  # an earlier owner has handled the others
             self.offset_advanced = sequencer.has_changed = True
         sequencer.add(entries)

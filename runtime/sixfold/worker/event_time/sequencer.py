@@ -8,6 +8,7 @@ their due times. A record that arrives after later ones were released is a strag
 from __future__ import annotations
 
 import itertools
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -150,7 +151,7 @@ class Sequencer:
         if entries:
             self.released = max(self.released, entries[-1][0])
         runs = []
-        for topic, run in itertools.groupby((record for _, record in entries), lambda record: record.topic):
+        for topic, run in itertools.groupby([record for _, record in entries], operator.attrgetter("topic")):
             partition = self.partitions[topic]
             records = list(run)
             partition.release(records)
