@@ -9,18 +9,21 @@ import operator
 import random
 import sqlite3
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
+from tests.runtime.sample_events import StoredRows
 
 from sixfold import Context, Tumbling, errors, function, origin
-from sixfold.bus.base import Record, TopicSpec
+from sixfold.bus.base import Record, TopicPartition, TopicSpec
 from sixfold.declaration.functions import Batch, FunctionDefinitionError, Retry
 from sixfold.state.windows import ClosedWindow
 from sixfold.testing import Harness
 from sixfold.testing.harness import LIMITS
 from sixfold.worker.event_time import partition
 from sixfold.worker.event_time.buffer import BufferStorageError, SortBuffer
+from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.event_time.triggers import WindowResultError
 from sixfold_events import Event
 
@@ -268,6 +271,49 @@ def test_a_damaged_file_of_the_buffer_is_noticed(damage: str, monkeypatch: pytes
         database.execute(damage)
         with pytest.raises(BufferStorageError, match="damaged"):
             buffer.pop_before(b"x", 100, 10**6)
+
+
+def create_partition() -> tuple[partition.TimeOrderedPartition, Sequencer]:
+    """Returns a partition whose records have their origins already."""
+    ordered = partition.TimeOrderedPartition(TopicPartition("t", 0), StoredRows())
+    sequencer = Sequencer(ordered.state, (), on_straggler=lambda record: None)
+    origins = mock.Mock(floor_us=0, writers=None, stamp=lambda record: record)
+    ordered.attach(sequencer, origins, partition.NO_CHECKPOINT, "")
+    sequencer.partitions["t"] = ordered
+    return ordered, sequencer
+
+
+def create_record(offset: int, rng: random.Random) -> Record:
+    """Returns an outside record, or one with an inherited origin, which may be a straggler."""
+    if rng.random() < 0.5:
+        record_origin = origin.create(100 + offset, "t", 0, offset)
+    else:
+        record_origin = origin.add_hop(origin.create(100 + offset - rng.randrange(20), "s", 0, offset), "f", 0)
+    return Record("t", 0, offset, 0, None, b"v" * offset, [], origin=record_origin)
+
+
+def test_completing_a_run_equals_completing_each_of_its_records() -> None:
+    for seed in range(30):
+        rng = random.Random(seed)
+        in_runs, run_sequencer = create_partition()
+        singly, single_sequencer = create_partition()
+        queue: list[Record] = []
+        for first in range(0, 60, 5):
+            records = [create_record(offset, rng) for offset in range(first, first + 5)]
+            count = rng.randint(1, 8)
+            for ordered in (in_runs, singly):
+                ordered.track(records)
+                ordered.fail(records[0], attempt=1)
+            queue += [record for _, run in run_sequencer.release(b"9", count) for record in run]
+            single_sequencer.release(b"9", count)
+            run = [queue.pop(0) for _ in range(rng.randint(0, len(queue)))]
+            in_runs.complete_all(run)
+            for record in run:
+                singly.complete(record)
+            assert run_sequencer.frontier == single_sequencer.frontier, seed
+            assert in_runs.build_checkpoint() == singly.build_checkpoint(), seed
+            assert (in_runs.attempts, in_runs.backlog_bytes) == (singly.attempts, singly.backlog_bytes), seed
+            assert in_runs.backlog_records == len(queue), seed
 
 
 @function(on=[Placed, Paid], key_by={Paid: "order"}, emits=Expired)
