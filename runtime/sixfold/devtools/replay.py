@@ -34,6 +34,7 @@ from sixfold.devtools import dry_run, recording
 from sixfold.process import Process
 from sixfold.state import rows as state_rows
 from sixfold.state import timers, windows
+from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP
 from sixfold.worker.origins import OriginReader
 from sixfold_events import DecodeError, cloudevents, models
@@ -263,15 +264,16 @@ class _Replayer:
 
     async def _close_windows(self, spec: windows.Spec, number: int, now_ms: int) -> None:
         """Closes the windows of the partition `number` that are due by `now_ms`."""
-        table = windows.open_table(spec, number, self._dry_run.rows)
-        while (due_ms := await windows.find_next_due_ms(spec, table)) is not None and due_ms <= now_ms:
-            for window in await windows.close_due(spec, table, due_ms, WINDOWS_PER_STEP):
+        rows = self._dry_run.rows
+        while (due_ms := await _find_next_due_ms(spec, number, rows)) is not None and due_ms <= now_ms:
+            changes = WindowChanges(open_store(spec, number, rows))
+            for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
                 if (event := spec.result(window)) is not None:
                     record = publisher.create_record(
                         encryption.redact(require_event(event)), source="/replay", clock=self._clock
                     )
                     self._result.windows.append(extract_comparable_fields(record, self._registry))
-        self._dry_run.rows.apply_writes({(spec.name, number): table.writes()})
+            rows.apply_writes(changes.encode())
 
     async def _close_last_windows(self) -> None:
         """Closes the windows that are due at the end of the recording, unless the recorded function had not yet."""
@@ -280,7 +282,7 @@ class _Replayer:
         for number, timing in sorted(compute_snapshot_timing(self._capture).items()):
             for spec in self._function.windows:
                 end_ms = self._capture.head.captured_ms
-                open_due_ms = await windows.find_next_due_ms(spec, windows.open_table(spec, number, recorded))
+                open_due_ms = await _find_next_due_ms(spec, number, recorded)
                 if timing is SnapshotTiming.AFTER and open_due_ms is not None:
                     end_ms = min(end_ms, open_due_ms - 1)
                 await self._close_windows(spec, number, end_ms)
@@ -317,6 +319,11 @@ class _Replayer:
             record = timer.record()
             cause = cloudevents.parse_attributes(record.headers).causation_id
             self._result.outputs[cause].append(extract_comparable_fields(record, self._registry))
+
+
+async def _find_next_due_ms(spec: windows.Spec, number: int, rows: dry_run.OverlayTables) -> int | None:
+    progress = await open_store(spec, number, rows).load_progress()
+    return progress.compute_due_ms(spec.grace_ms)
 
 
 def _get_time_ms(record: Record) -> int:
