@@ -55,6 +55,9 @@ class Overlay(msgspec.Struct, eq=False):
 
     def update(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Calls `write` for each row."""
+        if self._sorted_keys is None:
+            self.rows.update(rows)
+            return
         for key, value in rows.items():
             self.write(key, value)
 

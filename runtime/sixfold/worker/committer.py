@@ -154,12 +154,6 @@ class Committer:
             # together with the other functions of the process
             wait_s = clocks.compute_tick_delay_s(loop.time(), self.settings.linger_s)
             self._timer = loop.call_later(wait_s, self._commit_requested.set)
-        self.uncommitted_records += records  # inlines `count`
-        if self.uncommitted_records >= self.settings.linger_records:
-            self._commit_requested.set()
-
-    def count(self, records: int) -> None:
-        """Increases the count of records that wait for a commit. The caller must also call `add` for each partition."""
         self.uncommitted_records += records
         if self.uncommitted_records >= self.settings.linger_records:
             self._commit_requested.set()

@@ -149,12 +149,12 @@ class Processor(abc.ABC):
             await effects.encrypt()
         outputs = effects.draft_outputs()
         rows = effects.encode_writes()
-        if not outputs and not rows:
+        if not outputs and not rows and not effects.windows:
             return NO_RESULTS
         if effects.timers:
             await self._outputs.copartitioning.admit(effects.record, rows)
-        size_bytes = self._outputs.measure(self._function, outputs, rows)
-        return Results(outputs, rows, size_bytes)
+        size_bytes = self._outputs.measure(self._function, outputs, rows, effects.windows)
+        return Results(outputs, rows, size_bytes, None, effects.windows)
 
     def _get_breaker_open_until(self, now_s: float) -> float | None:
         """When the circuit breaker allows the next call; None if it allows one now."""

@@ -16,6 +16,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold.bus.base import Record, State
 from sixfold.invocation.outputs import Output, build_records
+from sixfold.state.window_store import WindowChanges
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
 from sixfold.worker.partition import Partition
@@ -32,6 +33,7 @@ class Results(msgspec.Struct, frozen=True):
     size_bytes: int
     on_stored: Callable[[], None] | None = None
     """Called after their commit."""
+    windows: Sequence[WindowChanges] = ()
 
 
 NO_RESULTS = Results((), {}, 0)
@@ -59,7 +61,7 @@ class Run:
         if partition is not self._partition:
             self._start(partition)
         if results.size_bytes:
-            partition.state.add_rows(results.rows, results.size_bytes, results.on_stored)
+            partition.state.add_rows(results.rows, results.size_bytes, results.on_stored, results.windows)
             self._partition = partition  # `add_rows` completes the run if it closes a batch
             self._outputs += results.outputs
             self._size_bytes += results.size_bytes

@@ -121,21 +121,22 @@ class TimeOrderedPartition(Partition):
         sequencer = self.sequencer
         floor_us = self._origins.floor_us
         entries: list[Entry] = []
-        highest_key = key = b""
+        keys: list[bytes] = []
+        key = b""
         for record in map(self._origins.stamp, new_records):
             key = build_sort_key(record)
             if self._finished_ranges and self._is_listed(record.offset):
                 continue
             if key > sequencer.released:
                 entries.append((key, record))
-                highest_key = max(highest_key, key)
+                keys.append(key)
             elif record.offset >= (self._outside_end if origin.is_outside(record.origin) else self._stored_read):
                 entries.append((sequencer.admit_straggler(record), record))
                 self._stragglers.append(record.offset)
         self._last_key = key
         self._waiting_count += len(entries)
         self.next_offset = new_records[-1].offset + 1
-        self._chunks.append(_Chunk(new_records[0].offset, self.next_offset, floor_us, highest_key))
+        self._chunks.append(_Chunk(new_records[0].offset, self.next_offset, floor_us, max(keys, default=b"")))
         if len(entries) < len(new_records):  # an earlier owner has handled the others
             self.offset_advanced = sequencer.has_changed = True
         sequencer.add(entries)
@@ -171,21 +172,25 @@ class TimeOrderedPartition(Partition):
         self.backlog_bytes += sum(map(estimate_backlog_bytes, records))
 
     def complete_all(self, records: Sequence[Record]) -> None:
-        for record in records:
-            self.complete(record)
-
-    def complete(self, record: Record) -> None:
-        self.backlog_records -= 1
-        self.backlog_bytes -= estimate_backlog_bytes(record)
-        self._waiting_count -= 1
-        if self._stragglers and self._stragglers[0] == record.offset:
-            self._stragglers.popleft()
-        if self.attempts and self.attempts.pop(record.offset, 0):
-            self.suspects.discard(record.offset)
-        if origin.is_outside(record.origin):
-            self._outside_end = record.offset + 1
+        """Marks `records` as finished. They must be in the order in which they were handled."""
+        if not records:
+            return
+        self.backlog_records -= len(records)
+        self.backlog_bytes -= sum(map(estimate_backlog_bytes, records))
+        self._waiting_count -= len(records)
         self.offset_advanced = True
-        self.sequencer.complete(build_sort_key(record))
+        # Only stragglers are handled out of order. Without them, the last record has the highest key.
+        self.sequencer.complete(max(map(build_sort_key, records)) if self._stragglers else build_sort_key(records[-1]))
+        if self._stragglers or self.attempts:
+            for record in records:
+                if self._stragglers and self._stragglers[0] == record.offset:
+                    self._stragglers.popleft()
+                if self.attempts.pop(record.offset, 0):
+                    self.suspects.discard(record.offset)
+        for record in reversed(records):
+            if origin.is_outside(record.origin):
+                self._outside_end = record.offset + 1
+                break
 
     def fills_gap(self, record: Record, attempt: int) -> bool:
         """Always False. The checkpoint tells the next owner exactly which records are handled."""

@@ -10,6 +10,7 @@ from sixfold.invocation.effects import Effects
 from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.executor import WorkerSlot
+from sixfold.worker.partition import Partition
 from sixfold.worker.queues import QueuedRecord
 from sixfold.worker.record_processor import RecordProcessor
 from sixfold.worker.run import Results
@@ -28,18 +29,21 @@ class TimeOrderedProcessor(RecordProcessor):
         time_ms = origin.get_time_us(item.record.origin) // 1000
         if not time_ms:
             _check_has_time(item.record)
+        if sequencer.may_be_due(time_ms):
+            await self._fire_until(time_ms, sequencer, item.partition)
+            now_s = self._monotonic()
+        return await super()._handle(slot, item, effects, now_s)
+
+    async def _fire_until(self, time_ms: int, sequencer: Sequencer, partition: Partition) -> None:
+        """Closes the windows and fires the timers that are due up to `time_ms`, after the records before them."""
+        self._run.complete()
         try:
             while (due_ms := await self._triggers.find_next_due_ms(sequencer)) is not None and due_ms <= time_ms:
-                if not item.partition.accepting or self.stopped():
+                if not partition.accepting or self.stopped():
                     raise errors.TemporaryError("the worker releases the partition")
-                self._run.complete()
                 await self._triggers.fire(sequencer, due_ms)
         except BusError as error:  # this is no fault of the record, so it must cost no attempt
             raise errors.TemporaryError(f"cannot read the windows that are due: {error}") from error
-        results = await super()._handle(slot, item, effects, self._monotonic())
-        for table, _ in results.rows:
-            sequencer.windows_due_ms.pop(table, None)
-        return results
 
 
 def _check_has_time(record: Record) -> None:
