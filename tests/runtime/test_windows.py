@@ -515,7 +515,7 @@ async def test_a_commit_has_the_windows_of_exactly_its_records() -> None:
         await Window(changes, NOW_MS).add("a", NOW_MS, Decimal(1))
         state.add_outputs((), {}, validator.measure(declared, (), {}, [changes]), windows=[changes])
         assert state.is_dirty
-        partition.complete(record)
+        partition.complete_all([record])
     row = b"window/a/%d/%d" % (NOW_MS, NOW_MS + 10)
     commits = [(batch.offsets[partition.tp], batch.state["sums", 0][row]) for batch in state.pop_batches()]
     assert commits == [(count, msgspec.msgpack.encode(Decimal(count))) for count in (1, 2, 3)]

@@ -61,7 +61,7 @@ class Function:
         self.handled_s[key] = self.clock.monotonic()
         self.partition.track([record])
         self.partition.add_output([NewRecord(topic, b"", key)], {("rows", 0): {key: b"row"}}, 10, **options)
-        self.partition.complete(record)
+        self.partition.complete_all([record])
         self.committer.add(self.partition, 10)
         return key
 
