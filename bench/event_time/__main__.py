@@ -41,7 +41,7 @@ APPS = {"pairs": "pairs", "windows": "windows", "joins": "joins", "backfill": "w
 RESULTS: dict[str, type[Event]] = {"pairs": app.Sold, "joins": app.Invoice}
 KILL_INTERVAL_S = 4.0
 SILENCE_S = 120.0
-"""Results count as missing if no function commits anything for this long. Kafka waits 45 s for a killed member."""
+"""Results count as missing if no function commits anything for this long. Kafka waits for a killed member."""
 READING_S = 200e-6
 """Further silence for each event, because a time-ordered function reads its whole backlog before it commits."""
 

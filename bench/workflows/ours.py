@@ -26,7 +26,7 @@ from sixfold_events.type_registry import TypeRegistry
 
 START_S = 60.0
 SILENCE_S = 90.0
-"""Results count as lost if none arrives for this long. Kafka waits 45 s for a killed member that does not return."""
+"""Results count as lost if none arrives for this long. Kafka waits for a killed member that does not return."""
 
 
 class Workers:

@@ -125,7 +125,7 @@ async def test_outputs_are_dropped_when_the_session_ends_and_other_records_are_s
     topic = await create_topic(kafka, names("t"))
     output = await create_topic(kafka, names("out"), 2)
     clock = JumpingClock()
-    settings = KafkaSettings(heartbeat_s=3600)
+    settings = KafkaSettings(heartbeat_s=3600, session_timeout_s=600)
     bus = KafkaBus(cluster.url.removeprefix("kafka://"), data_dir=cluster.data_dir, clock=clock, settings=settings)
     async with bus, waiting.member(bus, names("g"), [topic], 1) as consumer:
         await bus.publish([NewRecord(output, b"first", partition=0)])

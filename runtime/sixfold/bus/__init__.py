@@ -95,6 +95,7 @@ def open_bus(
             read_security=lambda: read_settings().security,
             compression=client_settings.compression,
             rack=client_settings.rack,
+            session_timeout_s=client_settings.session_timeout_s,
         )
         bus = KafkaBus(rest.strip("/"), data_dir=data_dir, clock=clock, settings=settings)
         if threaded:

@@ -26,7 +26,7 @@ from sixfold.process import Process
 from sixfold.topics import build_pause_spec
 
 TIMEOUT_S = 120.0
-"""How long `pause` waits for the workers. Kafka keeps a killed worker in its group for 45 s."""
+"""How long `pause` waits for the workers. Kafka keeps a killed worker in its group until its session ends."""
 POLL_INTERVAL_S = 0.1
 _KEY = b"pause"
 

@@ -144,7 +144,8 @@ BLOCKED_S = 1.0
 """A handler that blocks the event loop for this long is logged, at most once a minute."""
 WARNING_INTERVAL_S = 60.0
 INTERPRETER_TIMEOUT_S = 45.0
-"""Kafka's session timeout. After it, the group removes a process in which no thread can run."""
+"""A process in which no thread can run for this long is ended. On Kafka, it has lost its partitions earlier, after
+the session timeout."""
 
 
 class LoopMonitor:

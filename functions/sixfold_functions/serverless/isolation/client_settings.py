@@ -29,7 +29,13 @@ KAFKA_CREDENTIALS = frozenset(
     for name in ("USER", "PASSWORD", "MECHANISM", "TOKEN_URL", "CLIENT_ID", "CLIENT_SECRET", "SCOPE")
 )
 """The variables with which an application logs in as its own Kafka user."""
-_WITHOUT_CREDENTIALS = ("SIXFOLD_KAFKA_TLS", "SIXFOLD_KAFKA_CA_FILE", "SIXFOLD_KAFKA_COMPRESSION", "SIXFOLD_ZONE")
+_WITHOUT_CREDENTIALS = (
+    "SIXFOLD_KAFKA_TLS",
+    "SIXFOLD_KAFKA_CA_FILE",
+    "SIXFOLD_KAFKA_COMPRESSION",
+    "SIXFOLD_KAFKA_SESSION_TIMEOUT_S",
+    "SIXFOLD_ZONE",
+)
 """The only settings for Kafka that such an application gets from the system."""
 _SECRETS = ("_PASSWORD", "_SECRET", "_TOKEN")
 """Endings of the variables that have a second form, which ends with `_FILE`."""

@@ -630,6 +630,15 @@ def wrap_heartbeats(consumer: AIOKafkaConsumer, wrapper: Callable[[SendHeartbeat
     coordinator._do_heartbeat = functools.partial(wrapper, coordinator._do_heartbeat)
 
 
+def disconnect_from_coordinator(consumer: AIOKafkaConsumer) -> None:
+    """Closes the connection to the group's coordinator. The consumer then looks for it again, without a rebalance."""
+    coordinator = consumer._coordinator
+    connection = consumer._client._conns.get((coordinator.coordinator_id, ConnectionGroup.COORDINATION))
+    if connection is not None:
+        connection.close(reason=conn.CloseReason.CONNECTION_TIMEOUT)
+    coordinator.coordinator_dead()
+
+
 async def leave_group(consumer: AIOKafkaConsumer) -> None:
     """Leaves the group. `stop` does not do so for a static member, so the group would keep its partitions reserved."""
     coordinator = consumer._coordinator

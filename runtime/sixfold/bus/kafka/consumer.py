@@ -153,7 +153,9 @@ class KafkaConsumer:
                 if self._group is not None:
                     aiokafka_internals.check_offset_responses(self._client)
                 if self._names:
-                    aiokafka_internals.wrap_heartbeats(self._client, self._send_heartbeat)
+                    aiokafka_internals.wrap_heartbeats(
+                        self._client, functools.partial(self._send_heartbeat, self._client)
+                    )
                     if self._member is not None:
                         aiokafka_internals.rejoin_with_member_id(self._client)
                         aiokafka_internals.check_assignments(self._client, self._assignor.check_assignment)
@@ -238,15 +240,21 @@ class KafkaConsumer:
         finally:
             await client.stop()
 
-    async def _send_heartbeat(self, send: aiokafka_internals.SendHeartbeat) -> bool:
+    async def _send_heartbeat(self, client: Any, send: aiokafka_internals.SendHeartbeat) -> bool:
         """Sends a heartbeat at the next moment that all consumers share, and records that time if it succeeds.
 
-        If none succeeds for the session timeout, the group assigns the partitions to other members.
+        If none succeeds for the session timeout, the group assigns the partitions to other members. A request may
+        take longer than that to time out, so a connection that is silent for half of the session is replaced.
         """
         clock = self._context.clock
         await asyncio.sleep(self._context.fetch_tuner.compute_heartbeat_delay_s(clock.monotonic()))
         sent_s = clock.monotonic()
-        is_alive = await send()
+        try:
+            async with pacing.timeout(client, self._context.settings.session_timeout_s / 2):
+                is_alive = await send()
+        except TimeoutError:
+            aiokafka_internals.disconnect_from_coordinator(client)
+            return False
         if is_alive:
             self._last_heartbeat_s = sent_s
         return is_alive
@@ -562,9 +570,8 @@ class KafkaConsumer:
             raise connection.fenced_error(", ".join(map(str, not_owned)))
         since_heartbeat_s = self._context.clock.monotonic() - self._last_heartbeat_s
         if self._names and partitions and since_heartbeat_s > self._context.settings.session_timeout_s:
-            raise connection.fenced_error(
-                ", ".join(map(str, partitions)), f"no heartbeat for {since_heartbeat_s:.1f} s"
-            )
+            reason = f"no heartbeat for {since_heartbeat_s:.1f} s, which exceeds SIXFOLD_KAFKA_SESSION_TIMEOUT_S"
+            raise connection.fenced_error(", ".join(map(str, partitions)), reason)
 
     def _rejoin(self) -> None:
         """Requests a rebalance of the consumer group, so that its partitions are assigned again."""

@@ -106,7 +106,9 @@ CODES: dict[int, ErrorCode] = {
     24: _reject("INVALID_GROUP_ID"),
     25: _fence("UNKNOWN_MEMBER_ID"),
     26: _reject(
-        "INVALID_SESSION_TIMEOUT", "The session timeout is outside the brokers' group.min/max.session.timeout.ms"
+        "INVALID_SESSION_TIMEOUT",
+        "Set SIXFOLD_KAFKA_SESSION_TIMEOUT_S to a number of seconds between the brokers' group.min.session.timeout.ms "
+        "and group.max.session.timeout.ms",
     ),
     27: _fence("REBALANCE_IN_PROGRESS"),
     28: _reject("INVALID_COMMIT_OFFSET_SIZE"),

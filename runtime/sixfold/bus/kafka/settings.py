@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import shlex
@@ -25,6 +26,12 @@ A read replica of a volume reads from a storage node in this zone."""
 FILE = "kafka.toml"
 """File in the data directory. The line `user = "alice"` has the same effect as `SIXFOLD_KAFKA_USER=alice`. The
 environment has priority."""
+SESSION_TIMEOUT_S = 12.0
+"""Default session timeout. A dead member's partitions wait this long. A member that is restarted on an overloaded
+machine needs about half of it to return. Kafka's own default is 45 s (KIP-735)."""
+SESSION_TIMEOUT_S_MIN = 6.0
+"""Three times the longest interval between heartbeats (`connection.py`), and the least that brokers allow by default."""
+SESSION_TIMEOUT_S_MAX = 3600.0
 VARIABLES = {
     "TLS": "`true` or `false`. By default `true` if a certificate file, a user or a token is set, else `false`.",
     "CA_FILE": "PEM file with the certificates to trust, instead of the system's.",
@@ -45,6 +52,8 @@ VARIABLES = {
     "CLIENT_SECRET_FILE": "File that holds that secret.",
     "SCOPE": "OAuth scope to request from `TOKEN_URL`.",
     "COMPRESSION": "Compression of published records: `none` (default), `gzip`, `snappy`, `lz4` or `zstd`.",
+    "SESSION_TIMEOUT_S": "Seconds without a heartbeat after which other workers take over a worker's partitions: "
+    "6 to 3600, and 12 by default.",
 }
 """Every variable that is read, by its name after `PREFIX`, with its description for the documentation."""
 FOREIGN_VARIABLES = ("IMAGE", "LIBS")
@@ -103,6 +112,7 @@ class ClientSettings:
     security: Security = OPEN
     compression: str | None = None
     rack: str | None = None
+    session_timeout_s: float = SESSION_TIMEOUT_S
 
 
 def read(environ: Mapping[str, str], data_dir: Path) -> ClientSettings:
@@ -115,6 +125,7 @@ def read(environ: Mapping[str, str], data_dir: Path) -> ClientSettings:
         security=_parse_security(values),
         compression=_parse_compression(values.get("COMPRESSION", "")),
         rack=environ.get(ZONE, "").strip() or values.get("ZONE") or None,
+        session_timeout_s=_parse_session_timeout_s(values.get("SESSION_TIMEOUT_S", "")),
     )
 
 
@@ -157,7 +168,8 @@ def _read_file(path: Path) -> dict[str, str]:
     for name, value in entries.items():
         if name not in allowed:
             raise errors.UsageError(f"{path}: {name} is not a setting; expected one of: {', '.join(sorted(allowed))}")
-        if not isinstance(value, str | bool):
+        is_duration = name.endswith("_s") and isinstance(value, int | float)
+        if not (is_duration or isinstance(value, str | bool)):
             raise errors.UsageError(f"{path}: {name} must be text in quotes, or true or false")
     return {name.upper(): str(value).strip() for name, value in entries.items() if str(value).strip()}
 
@@ -258,6 +270,16 @@ def _parse_compression(text: str) -> str | None:
     return name
 
 
+def _parse_session_timeout_s(text: str) -> float:
+    if not text:
+        return SESSION_TIMEOUT_S
+    with contextlib.suppress(ValueError):
+        if SESSION_TIMEOUT_S_MIN <= float(text) <= SESSION_TIMEOUT_S_MAX:
+            return float(text)
+    expected = f"seconds from {SESSION_TIMEOUT_S_MIN:g} to {SESSION_TIMEOUT_S_MAX:g}"
+    raise errors.UsageError(f"{PREFIX}SESSION_TIMEOUT_S: expected {expected}, found {text!r}")
+
+
 def _read_text(path: str, name: str) -> str:
     try:
         return Path(path).read_text().strip()
@@ -302,9 +324,8 @@ class KafkaSettings:
     """Wait between retries. aiokafka's 100 ms would delay the first publish after a change of leader noticeably."""
     batch_bytes: int = 256 * 1024
     """Largest batch of records for one partition. aiokafka's 16 KiB halves the rate of large publishes."""
-    session_timeout_s: float = 45.0
-    """A member without heartbeats for this long is removed. Kafka's default since 3.0 (KIP-735). A static member that
-    returns earlier keeps its partitions."""
+    session_timeout_s: float = SESSION_TIMEOUT_S
+    """A member without heartbeats for this long is removed. A static member that returns earlier keeps its partitions."""
     heartbeat_s: float = 0.5
     """Heartbeat interval. It determines how soon a member learns of a rebalance, and so how long partitions pause
     then."""

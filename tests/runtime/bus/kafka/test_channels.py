@@ -293,6 +293,12 @@ def test_the_environment_has_priority_over_the_file(tmp_path: Path) -> None:
     )
 
 
+def test_the_session_timeout_is_a_number_in_the_file_or_in_the_environment(tmp_path: Path) -> None:
+    write_settings_file(tmp_path, "session_timeout_s = 20\n")
+    assert settings.read({}, tmp_path).session_timeout_s == 20
+    assert settings.read({"SIXFOLD_KAFKA_SESSION_TIMEOUT_S": "7.5"}, tmp_path).session_timeout_s == 7.5
+
+
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o644])
 def test_a_settings_file_that_others_can_read_is_rejected(tmp_path: Path, mode: int) -> None:
     path = write_settings_file(tmp_path, 'user = "alice"\n', mode)
@@ -324,6 +330,10 @@ def test_an_invalid_settings_file_is_not_quoted(tmp_path: Path) -> None:
         ({"TLS": "maybe"}, "expected true or false"),
         ({"TLS": "false", "CA_FILE": "/x"}, ""),
         ({"COMPRESSION": "brotli"}, "expected none, gzip, snappy, lz4, zstd"),
+        ({"SESSION_TIMEOUT_S": "5"}, "SIXFOLD_KAFKA_SESSION_TIMEOUT_S: expected seconds from 6 to 3600, found '5'"),
+        ({"SESSION_TIMEOUT_S": "45000"}, "expected seconds from 6 to 3600"),
+        ({"SESSION_TIMEOUT_S": "45s"}, "expected seconds from 6 to 3600"),
+        ({"SESSION_TIMEOUT_S": "nan"}, "expected seconds from 6 to 3600"),
     ],
 )
 def test_invalid_settings_are_rejected(tmp_path: Path, environ: dict[str, str], expected: str) -> None:
