@@ -27,6 +27,8 @@ SLOW := slow or long
 AREA :=
 NAME :=
 FAILURES :=
+SIDES :=
+CHECKOUT :=
 PYTHONS ?= 3.11 3.12 3.13 3.14
 # Each file records that the packages of one lock file are installed.
 DEMO_STAMP := $(VENV)/.installed-demo
@@ -111,6 +113,7 @@ bench.quota = bench.quota
 bench.rate = bench.rate --bus $(BUS)
 bench.soak = bench.soak --minutes $(MINUTES) --seed $(SEED)
 bench.event-time = bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$(ONLY)
+bench.stateful = bench.stateful --only=$(ONLY) --sides=$(SIDES) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.workflows = bench.workflows
 bench.serverless = bench.serverless
 bench.kms = bench.kms

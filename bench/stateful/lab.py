@@ -1,0 +1,146 @@
+"""The topics of one run of the benchmark: their input, and a reader of their results."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import subprocess
+import sys
+import tempfile
+import uuid
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import fastavro
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import NewTopic
+
+from bench.stateful import schemas, work
+from bench.stateful.workers import ROOT, SIXFOLD, Side, Worker
+
+TIMEOUT_S = 60.0
+FLUSH_EVENTS = 20_000
+KEEP_ALL = {"retention.ms": "-1"}
+
+
+class Lab:
+    """A broker and a directory. The names of all its topics contain `prefix`."""
+
+    def __init__(self, bootstrap: str, directory: Path) -> None:
+        self.bootstrap = bootstrap
+        self.directory = directory
+        self.prefix = f"bench{uuid.uuid4().hex[:8]}"
+        self.settings: dict[str, Any] = {"bootstrap.servers": bootstrap, "log_level": 0}
+        self.admin = AdminClient(self.settings)
+        # Keys go to the same partitions as with Sixfold and Kafka's own client.
+        self.producer = Producer({**self.settings, "partitioner": "murmur2_random", "enable.idempotence": True})
+        self.bid_prefix = b""
+        """The first bytes of each bid that Sixfold encodes. `publish_history` sets them."""
+        self._loaded: set[str] = set()
+
+    def list_topics(self) -> list[str]:
+        return list(self.admin.list_topics(timeout=TIMEOUT_S).topics)
+
+    def create_topics(self, *names: str, config: Mapping[str, str] = KEEP_ALL) -> None:
+        topics = [NewTopic(name, work.PARTITIONS, config=dict(config)) for name in names]
+        for future in self.admin.create_topics(topics).values():
+            future.result()
+
+    def delete_topics(self, part: str) -> None:
+        """Deletes the topics whose names contain `part`."""
+        if names := [name for name in self.list_topics() if part in name]:
+            for future in self.admin.delete_topics(names).values():
+                future.result()
+
+    def create_job(self, workload: str) -> work.Job:
+        """Returns a job with a new group, and with input topics that no other job has."""
+        group = f"{self.prefix}-{uuid.uuid4().hex[:8]}"
+        return work.Job(workload, self.bootstrap, group, input_prefix=group)
+
+    def load(self, side: Side, event_count: int) -> str:
+        """Publishes the input in the format of `side`, unless that was done. Returns the prefix of its topics."""
+        encoding = "json" if side.kind == "quix" else "avro"
+        job = work.Job("", self.bootstrap, self.prefix, f"{self.prefix}.{encoding}{event_count}", event_count)
+        if job.input_prefix not in self._loaded:
+            self.create_topics(job.auctions, job.bids)
+            if side.kind == "quix":
+                self._publish_json(job.auctions, work.list_auctions())
+                self._publish_json(job.bids, work.generate_bids(event_count))
+            else:
+                self.publish_history(job)
+            self._loaded.add(job.input_prefix)
+        return job.input_prefix
+
+    def publish_history(self, job: work.Job) -> None:
+        """Publishes the input of `job` with Sixfold, if it has events."""
+        command = [sys.executable, "-m", "bench.stateful.history"]
+        output = subprocess.check_output(command, cwd=ROOT, env=SIXFOLD.build_environment(job), text=True)
+        self.bid_prefix = bytes.fromhex(output.splitlines()[-1])
+
+    def _publish_json(self, topic: str, values: Iterable[work.Auction | work.Bid]) -> None:
+        for number, value in enumerate(values):
+            self.producer.produce(topic, json.dumps(value), value["auction"])
+            if number % FLUSH_EVENTS == 0:
+                self.producer.flush()
+        self.producer.flush()
+
+
+class Trial:
+    """One side with one job: its workers, and its results. Closing `stack` ends them and deletes their topics."""
+
+    def __init__(
+        self,
+        lab: Lab,
+        side: Side,
+        job: work.Job,
+        stack: contextlib.ExitStack,
+        topic_config: Mapping[str, str] = KEEP_ALL,
+    ) -> None:
+        self.lab = lab
+        self.side = side
+        self.job = job
+        self._stack = stack
+        stack.callback(lab.delete_topics, job.group)
+        bare_topics = [job.bare_by_key, job.bare_changelog] if side.kind == "bare" else []
+        lab.create_topics(job.output, *bare_topics, config=topic_config)
+        self._reader = Consumer({**lab.settings, "group.id": lab.prefix, "enable.auto.commit": False})
+        stack.callback(self._reader.close)
+        self._reader.assign([TopicPartition(job.output, number, 0) for number in range(work.PARTITIONS)])
+
+    def start_worker(self, directory: Path | None = None) -> Worker:
+        """Starts a worker in `directory`, or in an empty one."""
+        if directory is None:
+            directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir=self.lab.directory)))
+        return self._stack.enter_context(Worker(self.side, self.job, directory))
+
+    def read_results(self, wait_s: float) -> list[work.Result]:
+        values = [message.value() for message in self._reader.consume(20_000, wait_s) if not message.error()]
+        return [_decode_result(value) for value in values if value]
+
+    def count_records(self, topic: str) -> int:
+        """Returns the number of records in `topic`; 0 if it is too new to be asked."""
+        partitions = [TopicPartition(topic, number) for number in range(work.PARTITIONS)]
+        try:
+            return sum(self._reader.get_watermark_offsets(partition)[1] for partition in partitions)
+        except KafkaException:
+            return 0
+
+
+def _decode_result(value: bytes) -> work.Result:
+    if value.startswith(b"{"):
+        return work.Result(**json.loads(value))
+    fields: Any = fastavro.schemaless_reader(io.BytesIO(value[schemas.PREFIX_BYTES :]), schemas.RESULT, None)
+    return work.Result(**fields)
+
+
+@contextlib.contextmanager
+def open_lab(bootstrap: str, directory: Path) -> Iterator[Lab]:
+    """Yields a lab, and deletes its topics afterwards."""
+    lab = Lab(bootstrap, directory)
+    try:
+        yield lab
+    finally:
+        lab.delete_topics(lab.prefix)

@@ -1,0 +1,67 @@
+"""The workloads as Sixfold functions, as the guides write them. The job selects one."""
+
+from __future__ import annotations
+
+import operator
+from typing import Any
+
+from bench.stateful import work
+from bench.stateful.events import JOB, Auction, Bid, Result
+from sixfold import Context, Hopping, Session, Tumbling, function
+
+WINDOW: dict[str, Any] = {
+    "name": "sums",
+    "grace_s": work.GRACE_MS / 1000,
+    "initial": 0,
+    "add": operator.add,
+    "result": lambda window: Result(key=window.key, at_ms=window.start_ms, value=window.value),
+}
+TUMBLING = Tumbling(size_s=work.SIZE_MS / 1000, **WINDOW)
+WINDOWS: dict[str, Tumbling | Hopping | Session] = {
+    "hopping": Hopping(size_s=work.SIZE_MS / 1000, step_s=work.STEP_MS / 1000, **WINDOW),
+    "session": Session(gap_s=work.GAP_MS / 1000, merge=operator.add, **WINDOW),
+}
+SUMS = WINDOWS.get(JOB.workload, TUMBLING)
+
+if JOB.workload == "map":
+
+    @function(name=JOB.group, on=Bid, emits=Result)
+    async def convert(bid: Bid, ctx: Context) -> None:
+        ctx.emit(Result(key=bid.auction, at_ms=bid.at_ms, value=bid.price * 908 // 1000, note=bid.bidder))
+
+elif JOB.workload in ("total", "total-eos"):
+
+    @function(
+        name=JOB.group,
+        on=Bid,
+        emits=Result,
+        tables={"totals": int},
+        delivery="exactly-once" if JOB.workload == "total-eos" else "effectively-once",
+    )
+    async def add_to_total(bid: Bid, ctx: Context) -> None:
+        totals = ctx.table("totals", int)
+        total = await totals.get(bid.auction, 0) + bid.price
+        totals.put(bid.auction, total)
+        ctx.emit(Result(key=bid.auction, at_ms=bid.at_ms, value=total))
+
+elif JOB.workload == "join":
+
+    @function(name=JOB.group, on=[Auction, Bid], emits=Result, tables={"auctions": Auction})
+    async def join(event: Auction | Bid, ctx: Context) -> None:
+        auctions = ctx.table("auctions", Auction)
+        if isinstance(event, Auction):
+            auctions.put(event.auction, event)
+        elif auction := await auctions.get(event.auction):
+            ctx.emit(Result(key=event.auction, at_ms=event.at_ms, value=event.price, note=auction.seller))
+
+elif JOB.workload == "rekey":
+
+    @function(name=JOB.group, on=Bid, emits=Result, key_by={Bid: "bidder"}, windows=SUMS)
+    async def sum_by_bidder(bid: Bid, ctx: Context) -> None:
+        await ctx.window(SUMS).add(bid.bidder, bid.at_ms, bid.price)
+
+else:
+
+    @function(name=JOB.group, on=Bid, emits=Result, windows=SUMS)
+    async def sum_by_auction(bid: Bid, ctx: Context) -> None:
+        await ctx.window(SUMS).add(bid.auction, bid.at_ms, bid.price)

@@ -1,0 +1,151 @@
+"""The input of all workloads, after the Nexmark benchmark, and their right results.
+
+Every side imports this module, so it needs no package.
+"""
+
+from __future__ import annotations
+
+import collections
+import json
+import os
+import random
+from collections.abc import Iterator
+from typing import NamedTuple, TypedDict
+
+PARTITIONS = 12
+KEYS = 1_000
+"""The number of auctions, and of bidders."""
+FIRST_MS = 1_767_225_600_000
+"""The time of the first bid. One bid follows in each millisecond."""
+END_MS = FIRST_MS + 30 * 86_400_000
+"""The time of one last bid for each key, which closes the windows before it."""
+SIZE_MS = 10_000
+STEP_MS = 2_000
+GRACE_MS = 1_000
+GAP_MS = 2_000
+"""Bids of an auction that are less than this apart are in one session."""
+TEXT = "x" * 60
+
+WINDOWED = ("tumbling", "hopping", "rekey", "session")
+WORKLOADS = ("map", "total", "total-eos", "join", *WINDOWED)
+READY = "partitions assigned"
+"""Each side logs this after a rebalance. The clock starts at the first one."""
+JOB_VARIABLE = "BENCH_STATEFUL_JOB"
+
+
+class Job(NamedTuple):
+    """What a worker must do."""
+
+    workload: str
+    bootstrap: str
+    group: str
+    """Its consumer group, which is also a part of the name of each topic that it writes."""
+    input_prefix: str
+    event_count: int = 0
+
+    @property
+    def bids(self) -> str:
+        return f"{self.input_prefix}.bids"
+
+    @property
+    def auctions(self) -> str:
+        return f"{self.input_prefix}.auctions"
+
+    @property
+    def output(self) -> str:
+        return f"{self.group}.out"
+
+    @property
+    def bare_changelog(self) -> str:
+        return f"{self.group}.changelog"
+
+    @property
+    def bare_by_key(self) -> str:
+        return f"{self.group}.by-key"
+
+
+def read_job() -> Job:
+    """Returns the job of this worker."""
+    return Job(*json.loads(os.environ[JOB_VARIABLE]))
+
+
+class Auction(TypedDict):
+    auction: str
+    seller: str
+    category: int
+
+
+class Bid(TypedDict):
+    auction: str
+    bidder: str
+    price: int
+    at_ms: int
+    extra: str
+
+
+class Result(NamedTuple):
+    """An output of any workload. For a window, `at_ms` is its start."""
+
+    key: str
+    at_ms: int
+    value: int
+    note: str = ""
+
+
+def list_auctions() -> list[Auction]:
+    return [Auction(auction=f"a{number}", seller=f"s{number % 97}", category=number % 5) for number in range(KEYS)]
+
+
+def generate_bids(count: int) -> Iterator[Bid]:
+    """Yields `count` bids in the order of their times, and then the last bid of each key."""
+    rng = random.Random(1)
+    for number in range(count):
+        auction = f"a{rng.randrange(KEYS)}"
+        bidder = f"b{rng.randrange(KEYS)}"
+        price = rng.randrange(100, 100_000)
+        yield Bid(auction=auction, bidder=bidder, price=price, at_ms=FIRST_MS + number, extra=TEXT)
+    for number in range(KEYS):
+        yield Bid(auction=f"a{number}", bidder=f"b{number}", price=0, at_ms=END_MS, extra=TEXT)
+
+
+def compute_results(workload: str, count: int) -> collections.Counter[Result]:
+    """Returns the right results for `count` bids. The windows of the last bids are not among them."""
+    bids = generate_bids(count)
+    if workload in WINDOWED:
+        return collections.Counter(_sum_windows(workload, bids))
+    return collections.Counter(_handle_each(workload, bids))
+
+
+def _handle_each(workload: str, bids: Iterator[Bid]) -> Iterator[Result]:
+    sellers = {auction["auction"]: auction["seller"] for auction in list_auctions()}
+    totals: collections.Counter[str] = collections.Counter()
+    for bid in bids:
+        key = bid["auction"]
+        if workload == "map":
+            yield Result(key, bid["at_ms"], bid["price"] * 908 // 1000, bid["bidder"])
+        elif workload == "join":
+            yield Result(key, bid["at_ms"], bid["price"], sellers[key])
+        else:
+            totals[key] += bid["price"]
+            yield Result(key, bid["at_ms"], totals[key])
+
+
+def _sum_windows(workload: str, bids: Iterator[Bid]) -> list[Result]:
+    step_ms = STEP_MS if workload == "hopping" else SIZE_MS
+    sums: collections.Counter[tuple[str, int]] = collections.Counter()
+    last_bids_ms: dict[str, int] = {}
+    session_starts_ms: dict[str, int] = {}
+    for bid in bids:
+        key = bid["bidder"] if workload == "rekey" else bid["auction"]
+        at_ms = bid["at_ms"]
+        if at_ms == END_MS:
+            break
+        if workload == "session":
+            if at_ms - last_bids_ms.get(key, 0) >= GAP_MS:
+                session_starts_ms[key] = at_ms
+            last_bids_ms[key] = at_ms
+            sums[key, session_starts_ms[key]] += bid["price"]
+        else:
+            for start_ms in range(at_ms - at_ms % step_ms, at_ms - SIZE_MS, -step_ms):
+                sums[key, start_ms] += bid["price"]
+    return [Result(key, start_ms, total) for (key, start_ms), total in sums.items()]

@@ -1,0 +1,56 @@
+"""The benchmark of stateful functions runs, and notices wrong results."""
+
+from __future__ import annotations
+
+import collections
+from pathlib import Path
+
+import pytest
+from bench.stateful import backlog, live, work
+from bench.stateful.__main__ import Samples, summarize
+from bench.stateful.lab import open_lab
+from bench.stateful.workers import BARE, SIXFOLD, Side
+
+EVENTS = 3_000
+
+
+def test_missing_changed_and_repeated_results_are_wrong() -> None:
+    expected = work.compute_results("session", EVENTS)
+    first, *others = expected
+    changed = first._replace(value=first.value + 1)
+    assert backlog.count_wrong(collections.Counter([*others, first]), expected) == 0
+    assert backlog.count_wrong(collections.Counter(others), expected) == 1
+    assert backlog.count_wrong(collections.Counter([*others, first, first]), expected) == 1
+    assert backlog.count_wrong(collections.Counter([*others, changed]), expected) == 2
+
+
+def test_the_summary_has_medians_of_ratios_and_keeps_a_single_wrong_round() -> None:
+    samples: Samples = {("map", "wrong", "quix"): [0, 1, 0], ("restart", "rebalances", "sixfold"): [0, 0, 1]}
+    for workload in work.WORKLOADS:
+        samples[workload, "cpu_us", "sixfold"] = [10, 20, 10]
+        samples[workload, "cpu_us", "quix"] = [1, 1, 1] if workload == "session" else [20, 40, 90]
+    results = summarize(samples)
+    assert results["total_eos_vs_quix"] == results["geometric_mean_vs_quix"] == 2
+    assert results["wrong"] == results["restart_rebalances_sixfold"] == 1
+    del samples["map", "cpu_us", "quix"]
+    assert "geometric_mean_vs_quix" not in summarize(samples)
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("side", [SIXFOLD, BARE], ids=lambda side: side.name)
+def test_each_workload_has_right_results(side: Side, kafka_bootstrap: str, tmp_path: Path) -> None:
+    with open_lab(kafka_bootstrap, tmp_path) as lab:
+        wrong = {workload: backlog.measure(lab, side, workload, EVENTS)["wrong"] for workload in work.WORKLOADS}
+        wrong["steady"] = live.measure_steady(lab, side, rate=100, duration_s=1)["wrong"]
+    assert wrong == dict.fromkeys(wrong, 0)
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.integrity
+@pytest.mark.timeout(300)
+def test_totals_are_right_after_a_killed_worker_is_replaced(kafka_bootstrap: str, tmp_path: Path) -> None:
+    with open_lab(kafka_bootstrap, tmp_path) as lab:
+        assert live.measure_takeover(lab, SIXFOLD, is_replaced=True)["wrong"] == 0
