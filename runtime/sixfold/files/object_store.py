@@ -1,15 +1,16 @@
 """Object stores behind one interface: a directory, S3, Google Cloud Storage or Azure, selected by URL.
 
-The interface is synchronous, because it is used in threads. obstore's own directory store does not sync files to disk.
-So the directory store here writes objects itself: to a temporary file, which is synced and then linked to its name.
+The interface is synchronous, because it is used in threads. The directory store does not use obstore, which does not
+sync files to disk and takes 6 MB. It writes an object to a temporary file, which is synced and then linked to its name.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import os
+import re
+import stat
 import urllib.parse
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from obstore.store import ObjectStore
 
 SCHEMES = ("file", "s3", "gs", "az", "memory")
+_TEMPORARY = re.compile(r"#\d+$")
+"""The end of the name of a file that is being written, or was left by a crash."""
 
 
 class StoreError(errors.SixfoldError):
@@ -73,12 +76,8 @@ class ObjectsStore:
     """An object store in S3, Google Cloud Storage, Azure or memory, accessed with the library obstore."""
 
     def __init__(self, store: ObjectStore, url: str) -> None:
-        self._backend = store
+        self._store = store
         self._url = url
-
-    @property
-    def _store(self) -> ObjectStore:
-        return self._backend
 
     @property
     def url(self) -> str:
@@ -122,23 +121,28 @@ class ObjectsStore:
         with self._translate_errors("delete", name), contextlib.suppress(FileNotFoundError):
             obstore.delete(self._store, name)
 
-    @contextlib.contextmanager
-    def _translate_errors(self, verb: str, name: str) -> Iterator[None]:
+    def _translate_errors(self, verb: str, name: str) -> contextlib.AbstractContextManager[None]:
         from obstore.exceptions import BaseError
 
-        try:
-            yield
-        except FileNotFoundError:
-            raise ObjectMissingError(f"{self._url} has no object {name}") from None
-        except (BaseError, OSError, ValueError) as error:
-            reason = str(error).partition("\n")[0]
-            raise StoreError(
-                f"{self._url}: failed to {verb} {name or 'its objects'}: {reason}. Check the URL, the "
-                "credentials in the environment and the network"
-            ) from error
+        return _translate_errors(self._url, verb, name, BaseError)
 
 
-class DirectoryStore(ObjectsStore):
+@contextlib.contextmanager
+def _translate_errors(url: str, verb: str, name: str, *library_errors: type[Exception]) -> Iterator[None]:
+    failures = (OSError, ValueError, *library_errors)
+    try:
+        yield
+    except FileNotFoundError:
+        raise ObjectMissingError(f"{url} has no object {name}") from None
+    except failures as error:
+        reason = str(error).partition("\n")[0]
+        raise StoreError(
+            f"{url}: failed to {verb} {name or 'its objects'}: {reason}. Check the URL, the "
+            "credentials in the environment and the network"
+        ) from error
+
+
+class DirectoryStore:
     """An object store in a local directory. Writes are synced to disk. The first write creates the directory."""
 
     def __init__(self, directory: Path) -> None:
@@ -146,26 +150,46 @@ class DirectoryStore(ObjectsStore):
         self._directory = directory
         self._count = itertools.count()
 
-    @functools.cached_property
-    def _store(self) -> ObjectStore:
-        from obstore.store import LocalStore
-
-        return LocalStore(self._directory)
+    @property
+    def url(self) -> str:
+        return self._url
 
     def names(self, prefix: str = "") -> list[ObjectInfo]:
-        return super().names(prefix) if self._directory.is_dir() else []
+        with _translate_errors(self._url, "list", prefix):
+            return sorted(self._list_objects(self._locate(prefix)))
+
+    def _list_objects(self, directory: Path) -> Iterator[ObjectInfo]:
+        try:
+            paths = list(directory.iterdir())
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        for path in paths:
+            try:
+                status = path.stat()
+            except FileNotFoundError:  # it was deleted meanwhile
+                continue
+            if stat.S_ISDIR(status.st_mode):
+                yield from self._list_objects(path)
+            elif not _TEMPORARY.search(path.name):
+                yield ObjectInfo(path.relative_to(self._directory).as_posix(), status.st_size)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         if not self._directory.is_dir():
             raise ObjectMissingError(f"{self.url} has no object {name}: the directory does not exist")
-        return super().read(name, start, size)
+        with _translate_errors(self._url, "read", name), self._locate(name).open("rb") as file:
+            available_bytes = os.fstat(file.fileno()).st_size - start
+            if size is not None and available_bytes <= 0:  # as in other stores
+                raise ValueError(f"it ends before the offset {start}")
+            file.seek(start)
+            return file.read(None if size is None else min(size, available_bytes))
 
     def delete(self, name: str) -> None:
         if self._directory.is_dir():
-            super().delete(name)
+            with _translate_errors(self._url, "delete", name):
+                self._locate(name).unlink(missing_ok=True)
 
     def create(self, name: str, data: bytes) -> bool:
-        with self._translate_errors("write", name), self._write_temporary(name, data) as (temporary, path):
+        with _translate_errors(self._url, "write", name), self._write_temporary(name, data) as (temporary, path):
             try:
                 os.link(temporary, path)
             except FileExistsError:
@@ -174,20 +198,22 @@ class DirectoryStore(ObjectsStore):
             return True
 
     def replace(self, name: str, data: bytes) -> None:
-        with self._translate_errors("write", name), self._write_temporary(name, data) as (temporary, path):
+        with _translate_errors(self._url, "write", name), self._write_temporary(name, data) as (temporary, path):
             temporary.replace(path)
             platform.sync_path(path.parent)
+
+    def _locate(self, name: str) -> Path:
+        if name.startswith("/") or ".." in name.split("/"):  # parts of a name may come from objects in a store
+            raise ValueError("the name leads out of the directory")
+        return self._directory / name
 
     @contextlib.contextmanager
     def _write_temporary(self, name: str, data: bytes) -> Iterator[tuple[Path, Path]]:
         """Writes `data` to a synced temporary file. Yields its path and the final path of the object `name`."""
-        if name.startswith("/") or ".." in name.split("/"):  # parts of a name may come from objects in a store
-            raise ValueError("the name leads out of the directory")
-        path = self._directory / name
+        path = self._locate(name)
         for missing in reversed([parent for parent in path.parents if not parent.exists()]):
             missing.mkdir(exist_ok=True, mode=0o700)
             platform.sync_path(missing.parent)
-        # obstore ignores files with such names, because it creates them itself.
         temporary = path.with_name(f"{path.name}#{os.getpid()}{next(self._count)}")
         try:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)

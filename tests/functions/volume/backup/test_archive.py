@@ -59,6 +59,23 @@ def test_objects_are_listed_by_directory_in_order(store: object_store.Store) -> 
     assert store.names("c") == []
 
 
+def test_directory_store_skips_temporary_files_and_reports_failures(tmp_path: Path) -> None:
+    store = object_store.open_store(str(tmp_path / "backups"))
+    store.create("a/one", b"data")
+    (tmp_path / "backups" / "a" / "two#1230").write_bytes(b"left by a crash")
+    (tmp_path / "outside").write_bytes(b"secret")
+    assert store.names("a/") == [ObjectInfo("a/one", 4)]
+    assert store.names("a/one") == []
+    for call in (store.read, store.delete, store.names):
+        with pytest.raises(object_store.StoreError, match="leads out of the directory"):
+            call("../outside")
+    with pytest.raises(object_store.StoreError, match="ends before the offset 4"):
+        store.read("a/one", 4, 1)
+    (tmp_path / "backups" / "loop").symlink_to("loop")
+    with pytest.raises(object_store.StoreError, match="failed to list"):
+        store.names()
+
+
 def test_directory_store_syncs_before_it_returns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     sync = os.fsync
