@@ -98,6 +98,7 @@ GATEWAY = (
     "sixfold.aws_lambda.invoke",
     "sixfold.aws_lambda.event_source_mappings",
     "uvicorn.lifespan.on",
+    "encodings.idna",
 )
 """Modules that the fork server of `sixfold up` imports in addition to those that it always imports: the gateway's,
 AWS Lambda's, and those that libraries import only at first use."""

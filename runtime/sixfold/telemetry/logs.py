@@ -218,10 +218,13 @@ def _redact_value(name: str, value: Any, depth: int) -> Any:
         return HIDDEN
     if isinstance(value, str):
         return _BEARER.sub(rf"\1 {HIDDEN}", value)
-    if isinstance(value, Mapping):
-        return {str(key): _redact_value(str(key), item, depth + 1) for key, item in value.items()}
+    if isinstance(value, int | float | None):
+        return value
     if isinstance(value, list | tuple | set):
         return [_redact_value("", item, depth + 1) for item in value]
+    # Last, because the first check of a type writes to every subclass of Mapping, whose memory forked processes share.
+    if isinstance(value, Mapping):
+        return {str(key): _redact_value(str(key), item, depth + 1) for key, item in value.items()}
     return value
 
 
