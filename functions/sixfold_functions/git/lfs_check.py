@@ -15,9 +15,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
-from dulwich.object_format import SHA1
-from dulwich.pack import load_pack_index
-
 from sixfold_functions.git import client
 from sixfold_functions.git.object_database import Commit, ObjectDatabase
 from sixfold_functions.git.storage import lfs
@@ -67,6 +64,9 @@ def _missing_error(description: str) -> client.LfsObjectError:
 
 def _list_candidates(quarantine: Path) -> Iterator[str]:
     """Yields the ids of the objects that can be pointers. Git has checked the packs."""
+    from dulwich.object_format import SHA1
+    from dulwich.pack import load_pack_index  # large, and an idle system does not need it
+
     for index_path in quarantine.glob("pack/*.idx"):
         index = load_pack_index(index_path, SHA1)
         try:

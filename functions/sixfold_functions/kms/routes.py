@@ -20,7 +20,7 @@ from sixfold.bus.base import BusError
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.gateway import Gateway, Route, permissions
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call, Service
+from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import KeyReplied, KeyRequested, KmsCallsRecorded
@@ -127,7 +127,12 @@ class KeyService:
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""
         delegated = permissions.Delegated("sixfold_functions.kms.operations.table.run")
-        return Service(aws_json.SERVICE, dict.fromkeys(OPERATIONS, self.handle), dict.fromkeys(OPERATIONS, delegated))
+        return Service(
+            aws_json.SERVICE,
+            dict.fromkeys(OPERATIONS, self.handle),
+            dict.fromkeys(OPERATIONS, delegated),
+            addresses=(Address("json", "TrentService"),),
+        )
 
     async def close(self) -> None:
         """Stops listening for replies to the KMS requests that this gateway has sent over the bus."""

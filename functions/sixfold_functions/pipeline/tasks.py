@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 import cronsim
 import msgspec
-import regex
 
 from sixfold import errors
 from sixfold.bus import BusError
@@ -213,6 +212,8 @@ async def _release(process: Process, work: Work) -> Outcome:
 
 
 async def _check_variable(process: Process, work: Work) -> Outcome:
+    import regex  # large, and few pipelines need it
+
     del process
     actual, operator, expected = (_require_setting(work, key) for key in ("Variable", "Operator", "Value"))
     checks: Mapping[str, Callable[[], object]] = {

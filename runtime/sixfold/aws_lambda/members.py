@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any
-
-from botocore.model import OperationModel, StructureShape
+from typing import TYPE_CHECKING, Any
 
 from sixfold.aws_lambda.reference import invalid_parameter_error, parse_reference
 from sixfold.gateway.aws import validation
+
+if TYPE_CHECKING:
+    from botocore.model import OperationModel, StructureShape
 
 _PAGE = "Marker MaxItems"
 _CONFIGURATION = "FunctionName Role Runtime Handler Description Timeout MemorySize Environment.Variables KMSKeyArn"
@@ -109,7 +110,7 @@ def _iter_members(shape: StructureShape, members: Mapping[str, Any], prefix: str
     """Yields the path and the value of each member that is not a structure."""
     for name, value in members.items():
         member = shape.members[name]
-        if isinstance(member, StructureShape):
+        if member.type_name == "structure":
             yield from _iter_members(member, value, f"{prefix}{name}.")
         else:
             yield prefix + name, value

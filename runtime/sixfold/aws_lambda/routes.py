@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from sixfold.aws_lambda import api, members
 from sixfold.aws_lambda import event_source_mappings as mappings
+from sixfold.aws_lambda.bindings import BINDINGS
 from sixfold.aws_lambda.reference import invalid_parameter_error
 from sixfold.aws_lambda.request import FunctionResource, Request, Result
 from sixfold.gateway import Gateway, Route
@@ -34,7 +35,7 @@ _OPERATIONS = {**READS, **WRITES}
 def routes(gateway: Gateway) -> list[Route]:
     """Serves Lambda's API to the operator, unless a capability serves it."""
     handlers = dict.fromkeys(_OPERATIONS, functools.partial(_handle, gateway))
-    gateway.rest_apis.setdefault(SERVICE, rest.routes(SERVICE, handlers))
+    gateway.rest_apis.setdefault(SERVICE, rest.routes(SERVICE, BINDINGS, handlers))
     return []
 
 

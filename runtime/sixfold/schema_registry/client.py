@@ -27,12 +27,11 @@ from sixfold.concurrency.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
-from sixfold.schema_registry.settings import EMBEDDED, RegistrySettings
+from sixfold.schema_registry.settings import EMBEDDED, EMBEDDED_PATH, RegistrySettings
 from sixfold.tls import trust
 from sixfold_events import canonical
 
 CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"
-EMBEDDED_PATH = "/registry"
 CACHED_MAX = 1_000
 """Maximum number of cached schemas, as in Confluent's clients."""
 _RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)

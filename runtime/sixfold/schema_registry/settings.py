@@ -16,6 +16,8 @@ E = TypeVar("E", bound=enum.Enum)
 
 EMBEDDED = "embedded:"
 """The registry of the running gateway, used with the bootstrap credential."""
+EMBEDDED_PATH = "/registry"
+"""Where the gateway serves that registry."""
 CREDENTIAL_KIND = "registry"
 """The kind of the credential that opens the gateway's registry and nothing else. Released functions get it."""
 PREFIX = "SIXFOLD_REGISTRY_"

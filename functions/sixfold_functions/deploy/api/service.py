@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
-from typing import Any, ParamSpec, TypeVar
-
-from botocore.model import OperationModel
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from sixfold.gateway import Gateway, permissions
 from sixfold.gateway.aws import validation
@@ -28,6 +26,9 @@ from sixfold_functions.deploy.api import (
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request, build_arn
 from sixfold_functions.shared.aws import frame
 from sixfold_functions.shared.aws.operation import LocalOperation, Operation
+
+if TYPE_CHECKING:
+    from botocore.model import OperationModel
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
-from typing import Any
-
-from botocore.model import ListShape, OperationModel, Shape, StructureShape
+from typing import TYPE_CHECKING, Any
 
 from sixfold.gateway import permissions
 from sixfold.gateway.aws import validation
@@ -28,6 +26,9 @@ from sixfold_functions.git.object_database import PathConflictError, UnsafeObjec
 from sixfold_functions.git.storage import command
 from sixfold_functions.shared.aws import frame
 from sixfold_functions.shared.aws.operation import Operation
+
+if TYPE_CHECKING:
+    from botocore.model import OperationModel, Shape
 
 _OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
     **approval_rules.OPERATIONS,
@@ -145,7 +146,7 @@ def _validate_value(model: OperationModel, shape: Shape, value: Any, member: str
 
     Raises AwsError, with CodeCommit's error code, for the first field that is missing or invalid.
     """
-    if isinstance(shape, StructureShape):
+    if shape.type_name == "structure":
         for name in (*shape.required_members, *_ALSO_REQUIRED.get(model.name, ())):
             if value.get(name) is None:
                 raise _validation_error(
@@ -154,7 +155,7 @@ def _validate_value(model: OperationModel, shape: Shape, value: Any, member: str
         for name, member_value in value.items():
             if not isinstance(member_value, bytes):  # operations check the sizes of files
                 _validate_value(model, shape.members[name], member_value, name)
-    elif isinstance(shape, ListShape) and isinstance(shape.member, StructureShape):
+    elif shape.type_name == "list" and shape.member.type_name == "structure":
         for element in value:
             _validate_value(model, shape.member, element, member)
     elif member not in _CHECKED_LATER and (problem := validation.describe_violation(shape, value, member)):

@@ -21,7 +21,6 @@ import msgspec
 from dulwich.errors import NotTreeError, PackedRefsException, RefFormatError
 from dulwich.objects import Blob, Commit, ObjectID, Tag, Tree
 from dulwich.refs import DiskRefsContainer, Ref, check_ref_format
-from dulwich.repo import Repo
 
 from sixfold import clock as clocks
 from sixfold import errors, platform
@@ -366,6 +365,8 @@ class GitRepositories:
         oids = {}
         if OID.fullmatch(revision):
             return [ObjectID(text)]
+        from dulwich.repo import Repo  # large, and an idle system does not need it
+
         is_full = revision == "HEAD" or revision.startswith("refs/")
         with Repo(str(self.path(name))) as repo:
             for ref in (text,) if is_full else (b"refs/heads/" + text, b"refs/tags/" + text):

@@ -17,7 +17,7 @@ from sixfold import zones
 from sixfold.bus.base import BusError
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call, Service
+from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_functions.iam import authorization, renames
@@ -65,7 +65,9 @@ class IamService:
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""
         declarations = permissions.declare("iam", OPERATIONS, "*")  # a caller can pass any text as an ARN
-        return Service("iam", dict.fromkeys(OPERATIONS, self.handle), declarations)
+        return Service(
+            "iam", dict.fromkeys(OPERATIONS, self.handle), declarations, addresses=(Address("query", "2010-05-08"),)
+        )
 
     async def handle(self, call: Call) -> Mapping[str, Any]:
         """Authorizes, performs and records an IAM API call. Returns the response. Raises AwsError."""

@@ -19,7 +19,7 @@ from sixfold import clock as clocks
 from sixfold.bus.base import BusError
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call, Service, UnknownOperation
+from sixfold.gateway.aws.service import Address, Call, Service, UnknownOperation
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
@@ -126,6 +126,7 @@ class StsService:
             DECLARATIONS,
             unsigned_operations=frozenset({ACTION}),
             presigned=frozenset({"GetCallerIdentity"}),
+            addresses=(Address("query", "2011-06-15"),),
         )
 
     async def get_caller_identity(self, call: Call) -> Mapping[str, Any]:

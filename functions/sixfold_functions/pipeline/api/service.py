@@ -6,9 +6,7 @@ import contextlib
 import functools
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any
-
-from botocore.model import OperationModel, StructureShape
+from typing import TYPE_CHECKING, Any
 
 from sixfold.gateway import permissions
 from sixfold.gateway.aws import validation
@@ -20,6 +18,9 @@ from sixfold_functions.pipeline.api import action_types, executions, jobs, pipel
 from sixfold_functions.pipeline.api.request import SOURCE, CodePipelineRequest
 from sixfold_functions.shared.aws import frame
 from sixfold_functions.shared.aws.operation import Operation
+
+if TYPE_CHECKING:
+    from botocore.model import OperationModel, StructureShape
 
 _OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
     **action_types.OPERATIONS,

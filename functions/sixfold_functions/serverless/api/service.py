@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterator
-
-from botocore.model import OperationModel
+from typing import TYPE_CHECKING
 
 from sixfold.aws_lambda import members
 from sixfold.aws_lambda import routes as framework
 from sixfold.aws_lambda.api import INVOKE_ACTION
+from sixfold.aws_lambda.bindings import BINDINGS
 from sixfold.aws_lambda.reference import INVALID
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws import rest
@@ -27,6 +27,9 @@ from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.isolation.variables import VariablesError
 from sixfold_functions.shared.aws import frame
 from sixfold_functions.shared.aws.operation import Access, Operation
+
+if TYPE_CHECKING:
+    from botocore.model import OperationModel
 
 OPERATIONS: dict[str, Operation[LambdaRequest]] = {
     **{name: Operation(run, Access.READ) for name, run in framework.READS.items()},
@@ -102,6 +105,6 @@ def serve(gateway: Gateway) -> list[Route]:
     """Replaces the framework's form of Lambda's API in `gateway`. Returns the other routes that it needs."""
     limits = dict.fromkeys(("CreateFunction", "UpdateFunctionCode"), BUFFERED_BYTES_MAX)
     handlers = frame.build_handlers(gateway, LAMBDA)
-    gateway.rest_apis[LAMBDA.name] = rest.routes(LAMBDA.name, handlers, DECLARATIONS, limits)
+    gateway.rest_apis[LAMBDA.name] = rest.routes(LAMBDA.name, BINDINGS, handlers, DECLARATIONS, limits)
     gateway.target_lookups.append(functools.partial(_find_target, gateway.process))
     return [downloads.build_route(gateway.process)]

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from dulwich.errors import NoIndexPresent, NotGitRepository
 from dulwich.ignore import IgnoreFilter
-from dulwich.repo import Repo
 
 from sixfold.files import archive
 from sixfold.supervisor import formats
@@ -116,6 +115,8 @@ def _read_outer_filters(directory: Path, working_copy: Path) -> _Filters:
 
 def _list_tracked(working_copy: Path) -> set[Path]:
     """Returns the files in Git's index, and the directories that lead to them. Raises BuildError."""
+    from dulwich.repo import Repo  # large, and an idle system does not need it
+
     try:
         with Repo(str(working_copy)) as repository:
             names = list(repository.open_index())

@@ -20,7 +20,6 @@ from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold.schema_registry import settings as registry_settings
-from sixfold.schema_registry.client import EMBEDDED_PATH
 from sixfold.tls import trust
 
 REFRESH_S = 10.0
@@ -97,7 +96,7 @@ def _read_registry(data_dir: Path) -> dict[str, str]:
         if gateway_url is None:
             raise errors.UsageError(f"no gateway with a schema registry runs on {data_dir}; start it with `sixfold up`")
         token_file = credentials.create(data_dir, kind=registry_settings.CREDENTIAL_KIND, name="serverless")
-        values |= {"URL": gateway_url + EMBEDDED_PATH, "TOKEN": "", "TOKEN_FILE": str(token_file)}
+        values |= {"URL": gateway_url + registry_settings.EMBEDDED_PATH, "TOKEN": "", "TOKEN_FILE": str(token_file)}
         values["CA_FILE"] = str(trust.find_bundle(gateway_url, data_dir) or "")
     return {name: value for name, value in values.items() if value}
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 import msgspec
-from botocore.model import OperationModel
 
 from sixfold import errors
 from sixfold.auth.credentials import Principal
@@ -30,6 +29,8 @@ from sixfold_functions.shared.aws.operation import Access, ApiContext, ApiReques
 from sixfold_functions.shared.catalog import Entries, Store
 
 if TYPE_CHECKING:
+    from botocore.model import OperationModel
+
     from sixfold.gateway import Gateway
 
 D = TypeVar("D", bound=Entries)
@@ -121,6 +122,8 @@ async def call_local(
     The audit record has the parameters in camel case, like AWS's. Raises UsageError if the call is rejected,
     or SixfoldError if it fails.
     """
+    from botocore.model import OperationModel
+
     context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), None)
     await context.recorder.create_topic()
     audited = {_to_camel_case(name): value for name, value in parameters.items() if name not in operation.secrets}

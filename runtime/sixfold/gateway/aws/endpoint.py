@@ -10,10 +10,9 @@ import asyncio
 import re
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import structlog
-from botocore.model import OperationModel, ServiceModel
 from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
@@ -27,6 +26,9 @@ from sixfold.gateway.aws.service import Address, Call, Handler, RejectionCallbac
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
 from sixfold.gateway.routes import BODY_TIMEOUT_S
+
+if TYPE_CHECKING:
+    from botocore.model import OperationModel, ServiceModel
 
 # Codecs of AWS's wire formats. Another format needs another codec.
 # The JSON protocol has the operation in `X-Amz-Target`, the query protocol in the form (`Action`, `SubjectVersion`). Sources:

@@ -14,13 +14,15 @@ import datetime
 import functools
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl
 
 import msgspec
-from botocore.model import ListShape, MapShape, Shape, StructureShape
 
 from sixfold.gateway.aws.errors import AwsError
+
+if TYPE_CHECKING:
+    from botocore.model import MapShape, Shape, StructureShape
 
 FIELDS_MAX = 4_096
 """Maximum number of fields in a form. IAM's largest calls have a few hundred."""
@@ -58,13 +60,13 @@ Reader = Callable[[Any, int], Any]
 @functools.cache
 def _get_reader(shape: Shape) -> Reader:
     """Returns a function that converts a JSON value to the Python type of botocore's `shape`. Cached."""
-    if isinstance(shape, StructureShape):
+    if shape.type_name == "structure":
         return _build_structure_reader(shape)
-    if isinstance(shape, ListShape):
+    if shape.type_name == "list":
         return lambda data, depth: [
             _get_reader(shape.member)(element, depth + 1) for element in _require_type(list, data, shape)
         ]
-    if isinstance(shape, MapShape):
+    if shape.type_name == "map":
         return _build_map_reader(shape)
     read = _SCALARS[shape.type_name]
     if read is _read_string:
@@ -239,9 +241,9 @@ class _Branch:
 def _query_structure(shape: StructureShape, branch: _Branch) -> dict[str, Any]:
     structure = {}
     for name, member in shape.members.items():
-        flat = isinstance(member, ListShape) and member.serialization.get("flattened")
+        flat = member.type_name == "list" and member.serialization.get("flattened")
         wire_name = str(member.serialization.get("name", name))
-        if flat and isinstance(member, ListShape):
+        if flat and member.type_name == "list":
             wire_name = str(member.member.serialization.get("name", wire_name))
         child = branch.branches.get(wire_name)
         if child is not None:
@@ -250,13 +252,13 @@ def _query_structure(shape: StructureShape, branch: _Branch) -> dict[str, Any]:
 
 
 def _query_value(shape: Shape, branch: _Branch) -> Any:
-    if isinstance(shape, StructureShape):
+    if shape.type_name == "structure":
         return _query_structure(shape, branch)
-    if isinstance(shape, ListShape):
+    if shape.type_name == "list":
         if not shape.serialization.get("flattened"):
             branch = branch.branches.get(str(shape.member.serialization.get("name", "member")), _Branch())
         return [_query_value(shape.member, element) for element in branch.list_items()]
-    if isinstance(shape, MapShape):
+    if shape.type_name == "map":
         if not shape.serialization.get("flattened"):
             branch = branch.branches.get("entry", _Branch())
         key, value = (

@@ -11,10 +11,9 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import structlog
-from botocore.model import ListShape, OperationModel, ServiceModel, StructureShape
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -26,14 +25,25 @@ from sixfold.gateway.aws.service import Call, Handler
 from sixfold.gateway.permissions import Declaration, NoPermission
 from sixfold.gateway.routes import BODY_BYTES_MAX, POLICY_KINDS, Endpoint, Route
 
+if TYPE_CHECKING:
+    from botocore.model import OperationModel, ServiceModel
+
 JSON = "application/json"
 INVALID = "ValidationException"
 _ANY_OPERATION = "/{year:int}-{month:int}-{day:int}/{path:path}"
 """All paths start with the date of the API's version."""
 
 
+class Binding(NamedTuple):
+    """How an operation is called by HTTP."""
+
+    method: str
+    path: str
+
+
 def routes(
     name: str,
+    bindings: Mapping[str, Binding],
     handlers: Mapping[str, Handler],
     declarations: Mapping[str, Declaration] | None = None,
     body_bytes_max: Mapping[str, int] | None = None,
@@ -41,19 +51,18 @@ def routes(
     """Creates the HTTP routes for the operations of the AWS REST service `name`. Handlers validate their parameters.
 
     Without `declarations`, the permissions by operation, only the operator may call them. `body_bytes_max` has the
-    operations whose limit is not the default.
+    operations whose limit is not the default. The service's model is loaded at the first call.
     """
-    model = models.load_model(name)
     allow = ("operator",) if declarations is None else ("operator", *POLICY_KINDS)
     operation_routes = []
     for operation_name, handler in handlers.items():
-        operation = model.operation_model(operation_name)
+        binding = bindings[operation_name]
         # Older clients end some paths with a slash, which AWS also accepts.
-        for path in (operation.http["requestUri"], f"{operation.http['requestUri']}/"):
+        for path in (binding.path, f"{binding.path}/"):
             route = Route(
                 path=path,
-                endpoint=_build_endpoint(operation, handler),
-                methods=(operation.http["method"],),
+                endpoint=_build_endpoint(name, operation_name, handler),
+                methods=(binding.method,),
                 allow=allow,
                 permission=None if declarations is None else declarations[operation_name],
                 body_bytes_max=(body_bytes_max or {}).get(operation_name, BODY_BYTES_MAX),
@@ -62,7 +71,8 @@ def routes(
 
     async def reject(_request: Request) -> Response:
         message = f"Sixfold does not support this operation; it supports {', '.join(sorted(handlers))}"
-        return _build_error_response(AwsError("UnknownOperationException", message), model, str(uuid.uuid4()))
+        error = AwsError("UnknownOperationException", message)
+        return _build_error_response(error, models.load_model(name), str(uuid.uuid4()))
 
     methods = ("GET", "POST", "PUT", "DELETE")
     permission = NoPermission("the response is always an error")
@@ -72,10 +82,10 @@ def routes(
     ]
 
 
-def _build_endpoint(operation: OperationModel, handler: Handler) -> Endpoint:
-    model = operation.service_model
-
+def _build_endpoint(service_name: str, operation_name: str, handler: Handler) -> Endpoint:
     async def handle(request: Request) -> Response:
+        model = models.load_model(service_name)
+        operation = model.operation_model(operation_name)
         request_id = str(uuid.uuid4())
         try:
             models.check_scope(model, request.scope.get("aws_service", ""))
@@ -128,14 +138,14 @@ def _parse_parameters(operation: OperationModel, request: Request, body: bytes) 
         if location is not None:
             parameters.pop(name, None)
             key = member.serialization["name"]
-            if isinstance(member, ListShape):
+            if member.type_name == "list":
                 texts = request.query_params.getlist(key)
                 parameters[name] = [parser.parse_text(member.member, text, code=INVALID) for text in texts]
             elif (text := locations[location].get(key)) is not None:
                 parameters[name] = parser.parse_text(member, text, code=INVALID)
     if payload and body:
         member = shape.members[payload]
-        parameters[payload] = parser.parse_json(member, body) if isinstance(member, StructureShape) else body
+        parameters[payload] = parser.parse_json(member, body) if member.type_name == "structure" else body
     return parameters
 
 

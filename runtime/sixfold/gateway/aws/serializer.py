@@ -11,13 +11,15 @@ import datetime
 import functools
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from xml.sax.saxutils import escape
 
 import msgspec
-from botocore.model import ListShape, MapShape, OperationModel, ServiceModel, Shape, StructureShape
 
 from sixfold.gateway.aws.errors import AwsError
+
+if TYPE_CHECKING:
+    from botocore.model import MapShape, OperationModel, ServiceModel, Shape, StructureShape
 
 _NO_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
@@ -48,11 +50,11 @@ def _to_json_structure(shape: StructureShape, value: Mapping[str, Any]) -> dict[
 
 
 def _to_json_value(shape: Shape, value: Any) -> Any:
-    if isinstance(shape, StructureShape):
+    if shape.type_name == "structure":
         return _to_json_structure(shape, value)
-    if isinstance(shape, ListShape):
+    if shape.type_name == "list":
         return [_to_json_value(shape.member, element) for element in value]
-    if isinstance(shape, MapShape):
+    if shape.type_name == "map":
         return {key: _to_json_value(shape.value, member_value) for key, member_value in value.items()}
     if shape.type_name == "blob":
         return base64.b64encode(value).decode("ascii")
@@ -128,11 +130,11 @@ def _encode_xml_structure(shape: StructureShape, value: Mapping[str, Any]) -> st
 
 def _encode_xml_member(shape: Shape, name: str, value: Any) -> Iterator[str]:
     """Encodes one field of an AWS structure as XML. A flattened list becomes one element for each entry."""
-    if isinstance(shape, ListShape) and shape.serialization.get("flattened"):
+    if shape.type_name == "list" and shape.serialization.get("flattened"):
         tag = str(shape.member.serialization.get("name", name))
         for element in value:
             yield f"<{tag}>{_encode_xml_value(shape.member, element)}</{tag}>"
-    elif isinstance(shape, MapShape) and shape.serialization.get("flattened"):
+    elif shape.type_name == "map" and shape.serialization.get("flattened"):
         for entry in _encode_xml_entries(shape, value):
             yield f"<{name}>{entry}</{name}>"
     else:
@@ -152,12 +154,12 @@ def _encode_xml_entries(shape: MapShape, value: Mapping[str, Any]) -> Iterator[s
 
 
 def _encode_xml_value(shape: Shape, value: Any) -> str:
-    if isinstance(shape, StructureShape):
+    if shape.type_name == "structure":
         return _encode_xml_structure(shape, value)
-    if isinstance(shape, ListShape):
+    if shape.type_name == "list":
         name = str(shape.member.serialization.get("name", "member"))
         return "".join(f"<{name}>{_encode_xml_value(shape.member, element)}</{name}>" for element in value)
-    if isinstance(shape, MapShape):
+    if shape.type_name == "map":
         return "".join(f"<entry>{entry}</entry>" for entry in _encode_xml_entries(shape, value))
     if shape.type_name == "blob":
         return base64.b64encode(value).decode("ascii")

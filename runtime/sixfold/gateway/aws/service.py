@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from pathlib import Path
-from typing import Any, NamedTuple
-
-from botocore.loaders import JSONFileLoader, Loader
-from botocore.model import OperationModel, ServiceModel
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sixfold.auth.credentials import Principal
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
+
+if TYPE_CHECKING:
+    from botocore.model import OperationModel, ServiceModel
 
 # Errors for AWS clients: code and message, with the HTTP status from the service's model.
 
@@ -54,24 +52,12 @@ def get_status(error: AwsError, model: ServiceModel | None) -> int:
 # They are files in the botocore package (Apache-2.0, by AWS), each loaded at first use. No connection is opened.
 
 
-class _ModelFiles(JSONFileLoader):  # type: ignore[misc]  # botocore has no types
-    """Loads botocore's models of AWS APIs without their documentation, which would take 40 % of their memory."""
-
-    def _load_file(self, full_path: str, open_method: Callable[..., Any]) -> Any:
-        if not Path(full_path).is_file():
-            return None
-        with open_method(full_path, "rb") as file:
-            return json.loads(file.read(), object_pairs_hook=_strip_documentation)
-
-
-def _strip_documentation(members: list[tuple[str, Any]]) -> dict[str, Any]:
-    return {name: value for name, value in members if name != "documentation" or not isinstance(value, str)}
-
-
 @functools.cache
 def load_model(name: str) -> ServiceModel:
     """Loads botocore's description of the API of the AWS service `name`, such as `kms` or `sts`."""
-    return ServiceModel(Loader(file_loader=_ModelFiles()).load_service_model(name, "service-2"), name)
+    from sixfold.gateway.aws import model_files
+
+    return model_files.read_model(name)
 
 
 def check_scope(model: ServiceModel, signed_for: str, code: str = "InvalidSignatureException") -> None:

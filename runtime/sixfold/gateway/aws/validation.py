@@ -12,12 +12,13 @@ import datetime
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
-
-import regex
-from botocore.model import ListShape, MapShape, Shape, StringShape, StructureShape
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
+
+if TYPE_CHECKING:
+    import regex
+    from botocore.model import Shape, StructureShape
 
 REPORTED_VIOLATIONS_MAX = 10
 """Maximum number of violations per response, so that a long list of invalid members gives a short response."""
@@ -78,12 +79,12 @@ def _get_constraints(shape: Shape) -> tuple[tuple[Test, str], ...]:
 @functools.cache
 def _compile_test(shape: Shape) -> Test | None:
     """Returns a fast test of whether a value meets all constraints of `shape`; None if there are no constraints."""
-    if isinstance(shape, StructureShape):
+    if shape.type_name == "structure":
         return _compile_structure_test(shape)
     tests = [test for test, _ in _get_constraints(shape)]
-    if isinstance(shape, ListShape):
+    if shape.type_name == "list":
         tests += _test_members(_compile_test(shape.member), iter)
-    elif isinstance(shape, MapShape):
+    elif shape.type_name == "map":
         tests += [
             *_test_members(_compile_test(shape.key), iter),
             *_test_members(_compile_test(shape.value), lambda value: value.values()),
@@ -130,16 +131,16 @@ def find_violations(shape: StructureShape, value: Mapping[str, Any], path: str =
 
 
 def _find_value_violations(shape: Shape, value: Any, path: str) -> Iterator[Violation]:
-    if isinstance(shape, StructureShape):
+    if shape.type_name == "structure":
         yield from find_violations(shape, value, f"{path}.")
         return
     for test, message in _get_constraints(shape):
         if not test(value):
             yield Violation(path, message, value, _format_value(shape, value))
-    if isinstance(shape, ListShape):
+    if shape.type_name == "list":
         for index, member in enumerate(value, start=1):
             yield from _find_value_violations(shape.member, member, f"{path}.{index}.member")
-    elif isinstance(shape, MapShape):
+    elif shape.type_name == "map":
         for key, member in value.items():
             yield from _find_value_violations(shape.key, key, f"{path}.key")
             yield from _find_value_violations(shape.value, member, f"{path}.{key[:VALUE_CHARS_MAX]}.member")
@@ -158,7 +159,7 @@ def _build_constraints(shape: Shape) -> Iterator[tuple[Test, str]]:
             yield lambda value: value >= minimum, f"Member must have value greater than or equal to {minimum}"
         if maximum is not None:
             yield lambda value: value <= maximum, f"Member must have value less than or equal to {maximum}"
-    if isinstance(shape, StringShape):
+    if shape.type_name == "string":
         pattern = shape.metadata.get("pattern")
         enum = frozenset(shape.enum)
         if pattern:
@@ -177,6 +178,8 @@ def _matches(pattern: str, value: str) -> bool:
 
 @functools.cache
 def _compile_pattern(pattern: str) -> regex.Pattern[str]:
+    import regex  # large, and an idle gateway does not need it
+
     return regex.compile(pattern, regex.ASCII if r"\p" not in pattern else 0)
 
 
@@ -202,13 +205,13 @@ def filter_output(shape: Shape | None, members: Mapping[str, Any]) -> Mapping[st
 
 
 def _conform_to_shape(shape: Shape, value: Any) -> Any:
-    if isinstance(shape, StructureShape):
+    if shape.type_name == "structure":
         members = shape.members
         return {
             name: _conform_to_shape(members[name], member_value)
             for name, member_value in value.items()
             if name in members and member_value is not None
         }
-    if isinstance(shape, ListShape):
+    if shape.type_name == "list":
         return [_conform_to_shape(shape.member, element) for element in value]
     return datetime.datetime.fromtimestamp(value, datetime.UTC) if shape.type_name == "timestamp" else value

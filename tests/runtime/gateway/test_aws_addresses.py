@@ -1,0 +1,32 @@
+"""What the gateway knows of AWS's APIs before it loads their models agrees with these models."""
+
+from __future__ import annotations
+
+import pytest
+from tests.runtime.gateway.conftest import RunningGateway
+
+from sixfold import capability
+from sixfold.aws_lambda.bindings import BINDINGS
+from sixfold.catalog import load_catalog
+from sixfold.gateway.aws import service
+from sixfold.gateway.routes import Gateway
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_each_service_has_the_address_of_its_model(shared: RunningGateway) -> None:
+    gateway = Gateway(shared.process, shared.url)
+    for provider in load_catalog().capabilities:
+        if provider.routes:
+            capability.resolve(provider.routes)(gateway)
+    assert {"iam", "kms", "sts"} <= {aws_service.name for aws_service in gateway.aws}
+    for aws_service in gateway.aws:
+        model = service.load_model(aws_service.name)
+        if model.metadata["protocol"] in ("json", "query"):
+            assert service.get_address(model) in aws_service.addresses, aws_service.name
+
+
+def test_each_operation_of_lambda_has_the_method_and_the_path_of_its_model() -> None:
+    model = service.load_model("lambda")
+    for name, binding in BINDINGS.items():
+        http = model.operation_model(name).http
+        assert binding == (http["method"], http["requestUri"]), name
