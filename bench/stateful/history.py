@@ -29,6 +29,7 @@ async def publish(bus: Bus) -> None:
         records = []
         for bid in batch:
             record = await publisher.record(Bid(**bid))
+            assert record.timestamp_ms is not None
             moment = datetime.datetime.fromtimestamp(bid["at_ms"] / 1000, datetime.UTC)
             header = times.encode_header(moment, record.timestamp_ms)
             records.append(msgspec.structs.replace(record, headers=[*record.headers, header]))

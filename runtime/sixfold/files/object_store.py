@@ -129,7 +129,7 @@ class ObjectsStore:
 
 @contextlib.contextmanager
 def _translate_errors(url: str, verb: str, name: str, *library_errors: type[Exception]) -> Iterator[None]:
-    failures = (OSError, ValueError, *library_errors)
+    failures: tuple[type[Exception], ...] = (OSError, ValueError, *library_errors)
     try:
         yield
     except FileNotFoundError:
