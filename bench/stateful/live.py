@@ -16,7 +16,7 @@ from bench.stateful.lab import Lab, Trial
 from bench.stateful.traffic import Traffic
 from bench.stateful.workers import Side, Worker, WorkerError
 
-SETTLE_S = 2.0
+WARM_UP_S = 2.0
 """After the first results, so that the work of the start and of the first commit is not counted."""
 TAKEOVER_KEYS = 100
 TAKEOVER_RATE = 50
@@ -48,7 +48,7 @@ def measure_steady(lab: Lab, side: Side, *, rate: int, duration_s: float) -> dic
         worker.wait_until_ready()
         traffic = Traffic(trial, work.KEYS)
         traffic.warm_up()
-        time.sleep(SETTLE_S)
+        time.sleep(WARM_UP_S)
         before = worker.read_usage()
         start_s = time.monotonic()
         delays_ms = traffic.stream(rate, duration_s) + traffic.drain()
