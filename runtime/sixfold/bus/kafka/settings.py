@@ -27,8 +27,8 @@ FILE = "kafka.toml"
 """File in the data directory. The line `user = "alice"` has the same effect as `SIXFOLD_KAFKA_USER=alice`. The
 environment has priority."""
 SESSION_TIMEOUT_S = 12.0
-"""Default session timeout. A dead member's partitions wait this long. A member that is restarted on an overloaded
-machine needs about half of it to return. Kafka's own default is 45 s (KIP-735)."""
+"""Default session timeout. A dead member's partitions wait this long. Beside four busy loops on two cores, a restarted
+`sixfold run` returns after 8 s (`make bench NAME=stateful ONLY=restart`). Kafka's own default is 45 s (KIP-735)."""
 SESSION_TIMEOUT_S_MIN = 6.0
 """Three times the longest interval between heartbeats (`connection.py`), and the least that brokers allow by default."""
 SESSION_TIMEOUT_S_MAX = 3600.0
