@@ -126,9 +126,9 @@ class WorkerSettings:
     table_lag_s: float = 0.4
     """That pause is shorter if it and the slowest recent commit would take longer than this. The guarantee is that a
     table lags an output by at most 0.5 s; the difference is a reserve."""
-    fetch_interval_s: float = 0.03
-    """While checkpoints are deferred, small fetches are this far apart. A fetch and the publish of its outputs cost as
-    much CPU time as fifty records. Without deferral, outputs would wait about as long for the running transactions."""
+    fetch_interval_s: float = 0.035
+    """While checkpoints are deferred, small fetches are up to this far apart. A fetch and the publish of its outputs cost
+    as much CPU time as fifty records. Without deferral, outputs would wait about as long for the running transactions."""
     time_slice_s: float = 0.005
     """How long the records of one queue are handled before the next queue. A running handler is not interrupted."""
     time_slice_records: int = 100

@@ -34,6 +34,8 @@ STARVED_S = 120.0
 EXTENSIONS_MAX = 40
 SMALL_FETCH_BYTES = 64 * 1024
 """A response with fewer bytes of records shows that the consumer has no backlog at that broker."""
+PACED_FETCH_BYTES = 5 * 1024
+"""After a smaller response, about a dozen records, the delay is proportionally shorter. It would collect few records."""
 _QUOTAS = {ProduceRequest: "producer_byte_rate or ", FetchRequest: "consumer_byte_rate or "}
 
 
@@ -162,7 +164,7 @@ class Pacer:
 
 
 class FetchPacer:
-    """Delays a consumer's next fetch from a broker by `interval_s` after a small response, so that records collect."""
+    """Delays a consumer's next fetch from a broker by up to `interval_s` after a small response, to collect records."""
 
     def __init__(self) -> None:
         self.interval_s = 0.0
@@ -187,8 +189,7 @@ class FetchPacer:
             self._backlog_brokers.add(broker)
         else:
             self._backlog_brokers.discard(broker)
-            if size_bytes:
-                self._next_fetch_s[broker] = loop.time() + self.interval_s
+            self._next_fetch_s[broker] = loop.time() + self.interval_s * min(1.0, size_bytes / PACED_FETCH_BYTES)
         return response
 
 

@@ -14,11 +14,11 @@ INTERVAL_S = 10.0
 
 
 @pytest.mark.parametrize(
-    ("size_bytes", "next_broker", "is_delayed"),
-    [(100, 1, True), (100, 2, False), (0, 1, False), (pacing.SMALL_FETCH_BYTES, 1, False)],
-    ids=["small", "another broker", "empty", "backlog"],
+    ("size_bytes", "next_broker", "share"),
+    [(20_000, 1, 1.0), (512, 1, 0.1), (20_000, 2, 0.0), (0, 1, 0.0), (pacing.SMALL_FETCH_BYTES, 1, 0.0)],
+    ids=["small", "one record", "another broker", "empty", "backlog"],
 )
-def test_only_a_small_response_delays_the_next_fetch(size_bytes: int, next_broker: int, *, is_delayed: bool) -> None:
+def test_only_a_small_response_delays_the_next_fetch(size_bytes: int, next_broker: int, share: float) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         pacer = pacing.FetchPacer()
@@ -28,6 +28,6 @@ def test_only_a_small_response_delays_the_next_fetch(size_bytes: int, next_broke
         assert pacer.has_backlog == (size_bytes == pacing.SMALL_FETCH_BYTES)
         started_s = loop.time()
         await pacer.fetch(next_broker, send)
-        assert loop.time() - started_s == pytest.approx(INTERVAL_S if is_delayed else 0, abs=0.1)
+        assert loop.time() - started_s == pytest.approx(INTERVAL_S * share, abs=0.1)
 
     simulation.run(scenario())
