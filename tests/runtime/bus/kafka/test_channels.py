@@ -214,7 +214,7 @@ async def test_a_commit_is_fenced_if_its_partition_is_assigned_again_meanwhile(
     async def publish(*_: object) -> None:
         await coordinator.take_over(client, [PARTITION], versions={}, fence=True)
 
-    monkeypatch.setattr(coordinator._context.publisher, "publish", publish)
+    monkeypatch.setattr(coordinator._context.publisher, "store", publish)
     with pytest.raises(FencedError):
         await coordinator.commit(client, [], {}, {PARTITION: 9}, {}, atomic=False)
     client.commit.assert_not_awaited()
