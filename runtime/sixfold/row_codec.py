@@ -54,9 +54,9 @@ class Codec(Generic[T]):
     def encode(self, value: T) -> bytes:
         """Returns the bytes of `value`. Raises RowValueError if `decode` would return another value or type."""
         try:
-            data = self.encode_unchecked(value)
             if type(value) in self._unchanged_types or self._is_flat_struct(value):
-                return data
+                return _encode(value)
+            data = self.encode_unchecked(value)
             difference = _find_difference(value, self._decode(data))
         except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
             raise self._value_error(f"cannot store {_describe(value)}: {error}") from error

@@ -114,11 +114,9 @@ class BaseContext(msgspec.Struct, eq=False):
         for event in events:
             if type(event) not in effects.function.emits:
                 self._check_declared(event)
-        if headers:
-            publisher.encode_headers(headers)  # raises here for a reserved name
-            headers = dict(headers)
+        encoded_headers = publisher.encode_headers(headers) if headers else ()
         for event in events:
-            effects.emitted.append(EmittedEvent(models.snapshot(event), headers or None))
+            effects.emitted.append(EmittedEvent(models.snapshot(event), encoded_headers))
 
     def schedule(self, at: datetime.datetime | datetime.timedelta, event: AnyEvent, *, name: str | None = None) -> None:
         """Publishes `event` at a time (with a time zone) or after a delay.

@@ -37,7 +37,7 @@ class EmittedEvent(msgspec.Struct, frozen=True):
     """An event that a handler emitted, with the headers for its record."""
 
     event: Event | Tombstone
-    headers: publisher.Headers | None
+    headers: Sequence[Header]
 
 
 class ScheduledEvent(NamedTuple):
@@ -169,7 +169,7 @@ class Effects(msgspec.Struct, eq=False):
         has_origins = self.record.origin and self.process.topology.forwards_origin(self.function.name)
         drafts: list[outputs.Output] = []
         for emitted in self.emitted:
-            headers = publisher.encode_headers(emitted.headers) if emitted.headers else ()
+            headers = emitted.headers
             if has_origins:
                 headers = [*headers, self._create_origin_header(len(drafts))]
             drafts.append(self._draft(emitted.event, len(drafts), clocks.next_time_us(clock), headers))

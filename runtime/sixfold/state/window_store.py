@@ -250,11 +250,13 @@ class WindowChanges(msgspec.Struct, eq=False):
     created: list[bytes] = []
     """The written rows that the store does not have."""
 
+    def find(self, row: bytes) -> bytes | msgspec.UnsetType | None:
+        """Does the same as `WindowStore.find`, including these changes."""
+        return self.rows[row] if row in self.rows else self.store.find(row)
+
     async def get(self, row: bytes) -> bytes | None:
         """Returns the value of `row`; None if it does not exist."""
-        if row in self.rows:
-            return self.rows[row]
-        data = self.store.find(row)
+        data = self.find(row)
         return await self.store.read(row) if data is msgspec.UNSET else data
 
     def create(self, row: bytes, data: bytes) -> None:

@@ -246,7 +246,9 @@ class Window:
             if end_ms <= progress.closed_ms:
                 raise _late_event_error(spec, key, at_ms, end_ms, progress)
             row = prefix + suffix
-            data = await changes.get(row)
+            data = changes.find(row)
+            if data is msgspec.UNSET:
+                data = await changes.store.read(row)
             if data is None:
                 new_windows.append((row, end_ms))
                 aggregate = spec.add(copy.deepcopy(spec.initial), value)

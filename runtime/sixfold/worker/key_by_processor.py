@@ -35,7 +35,7 @@ class KeyByProcessor(RecordProcessor):
         slot.started_s = now_s
         now_ms = clocks.now_ms(self._process.clock)
         effects.copies = key_by.copy_record(target, record, event, partitions=partitions, now_ms=now_ms)
-        return await self._encode_results(effects)
+        return self._encode_nowait(effects)
 
     async def _fetch_partition_count(self, topic: str) -> int:
         """Returns the number of partitions of `topic`. Raises TemporaryError while the topic is missing."""

@@ -147,12 +147,17 @@ class Processor(abc.ABC):
         """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""
         if self._encrypts_output:
             await effects.encrypt()
-        outputs = effects.draft_outputs()
-        rows = effects.encode_writes()
-        if not outputs and not rows and not effects.windows:
-            return NO_RESULTS
+        results = self._encode_nowait(effects)
         if effects.timers:
-            await self._outputs.copartitioning.admit(effects.record, rows)
+            await self._outputs.copartitioning.admit(effects.record, results.rows)
+        return results
+
+    def _encode_nowait(self, effects: Effects) -> Results:
+        """Does the same as `_encode_results`, for effects without timers and encrypted fields."""
+        outputs = effects.draft_outputs() if effects.emitted or effects.copies or effects.reply is not None else ()
+        rows = effects.encode_writes()
+        if not (outputs or rows or effects.windows):
+            return NO_RESULTS
         size_bytes = self._outputs.measure(self._function, outputs, rows, effects.windows)
         return Results(outputs, rows, size_bytes, None, effects.windows)
 

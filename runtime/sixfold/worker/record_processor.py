@@ -149,8 +149,14 @@ class RecordProcessor(Processor):
         if self._function.retry.age_max_s is not None:
             self._check_age(item.record)
         event = item.event if item.event is not None else await self._decode_in_attempt(item, effects)
-        if item.digests or self._decrypts_input:
-            event = await self._deduplicate_and_decrypt(event, item)
+        if item.digests and type(event) is not SkipReason:
+            deduplicator = item.partition.deduplicator
+            assert deduplicator is not None
+            if not deduplicator.loaded:
+                await deduplicator.load()
+            event = self._find_duplicate(item.partition, item.digests) or event
+        if self._decrypts_input and isinstance(event, Event):
+            event = await encryption.decrypt(self._process, self._function, event)
         if type(event) is SkipReason:  # isinstance is slow for an Enum
             self._count_skipped(event, effects.record)
             return NO_RESULTS
@@ -173,25 +179,15 @@ class RecordProcessor(Processor):
             raise classify_row_key_error(error, [effects.record], [event]) from None
         if result is not None:
             handler_call.apply_worker_result(effects, result)
-        return NO_RESULTS if effects.is_empty() else await self._encode_results(effects)
+        if effects.timers or self._encrypts_output:
+            return NO_RESULTS if effects.is_empty() else await self._encode_results(effects)
+        return self._encode_nowait(effects)
 
     async def _decode_in_attempt(self, item: QueuedRecord, effects: Effects) -> Any:
         """Returns the event of a record that was not decoded ahead, or a `SkipReason`. Fetches an unknown schema."""
         if item.partition.deduplicator is not None:
             item.digests = self._compute_digests(effects.record)
         return await resolver.decode_with_lookup(self._process, functools.partial(self._decode, effects.record))
-
-    async def _deduplicate_and_decrypt(self, event: Any, item: QueuedRecord) -> Any:
-        """Returns `event` with decrypted fields, or a `SkipReason` if the handler must not see it."""
-        deduplicator = item.partition.deduplicator
-        if deduplicator is not None and item.digests and type(event) is not SkipReason:
-            if not deduplicator.loaded:
-                await deduplicator.load()
-            if (reason := self._find_duplicate(item.partition, item.digests)) is not None:
-                return reason
-        if self._decrypts_input and isinstance(event, Event):
-            return await encryption.decrypt(self._process, self._function, event)
-        return event
 
     async def _call_in_span(self, spans: tracing.Tracing, slot: WorkerSlot, event: Any, effects: Effects) -> Any:
         """Calls the handler in a new tracing span. The events that it emits join that trace."""

@@ -129,7 +129,7 @@ class WorkerSettings:
     fetch_interval_s: float = 0.035
     """While checkpoints are deferred, small fetches are up to this far apart. A fetch and the publish of its outputs cost
     as much CPU time as fifty records. Without deferral, outputs would wait about as long for the running transactions."""
-    time_slice_s: float = 0.005
+    time_slice_s: float = 0.01
     """How long the records of one queue are handled before the next queue. A running handler is not interrupted."""
     time_slice_records: int = 100
     """As `time_slice_s`, as a number of records, so that a very fast handler does not block the event loop."""

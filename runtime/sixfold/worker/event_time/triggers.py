@@ -11,6 +11,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.window_specs import WINDOW_END_HEADER
 from sixfold.invocation.context import Context
 from sixfold.invocation.effects import Effects
+from sixfold.invocation.outputs import Output, build_records, read_cause
 from sixfold.process import Process
 from sixfold.state import windows
 from sixfold.state.window_store import WindowChanges, WindowStore
@@ -87,7 +88,7 @@ class Triggers:
         spec = store.spec
         changes = WindowChanges(store)
         try:
-            outputs: list[NewRecord] = []
+            outputs: list[Output] = []
             for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
                 outputs += await self._encode_result(spec, window, due_ms, sequencer)
             size_bytes = self._outputs.measure(self._function, outputs, {}, [changes])
@@ -101,14 +102,14 @@ class Triggers:
             ) from error
         if not state.owned:
             return
-        state.add_outputs(outputs, {}, size_bytes, windows=[changes])
+        state.add_outputs(build_records(outputs), {}, size_bytes, windows=[changes])
         self._counters.emitted += len(outputs)
         self._committer.add(state.partitions[0], size_bytes, records=0)
 
     async def _encode_result(
         self, spec: windows.Spec, window: windows.ClosedWindow, due_ms: int, sequencer: Sequencer
-    ) -> list[NewRecord]:
-        """Returns the result of a window as a record. The window stands in for the event that a handler would get."""
+    ) -> list[Output]:
+        """Returns the encoded result of a window. The window stands in for the event that a handler would get."""
         result = spec.result(window)
         if result is None:
             return []
@@ -123,8 +124,8 @@ class Triggers:
             headers=[("ce_id", f"{spec.name}/{number}/{window.start_ms}/{window.key}".encode())],
             origin=origin.create_for_window(due_ms, self._function.name, spec.name, window.end_ms, window.key, number),
         )
-        effects = Effects(self._function, cause, self._process, sequencer.state.tables)
+        effects = Effects(self._function, cause, self._process, sequencer.state.tables, cause=read_cause(cause))
         Context(effects).emit(result, headers={WINDOW_END_HEADER: str(window.end_ms)})
         if self._encrypts_output:
             await effects.encrypt()
-        return effects.encode_outputs()
+        return effects.draft_outputs()
