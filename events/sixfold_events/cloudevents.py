@@ -95,7 +95,7 @@ class Encoder:
             if self._avro is not None:
                 return self._avro.encode(event, None if schema_prefix is None else schema_prefix.prefix)
             format_module = protobuf_format if self._format == "protobuf" else json_format
-            value = format_module.codec(type(event)).encode(event)
+            value: bytes = format_module.codec(type(event)).encode(event)
         except msgspec.ValidationError as error:
             raise _advise_json(to_data_error(error), event) from None
         except (PlaintextError, EventDefinitionError, EventDataError):

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from sixfold_events import Event, avro, flat_avro
+from sixfold_events.event import EventMeta
 
 _VALUES: dict[Any, Callable[[random.Random], Any]] = {
     int: lambda rng: rng.choice([-1, 1]) * 2 ** rng.randrange(65) + rng.choice([-1, 0, rng.randrange(100)]),
@@ -35,7 +36,7 @@ def test_flat_events_have_the_bytes_values_and_errors_of_fastavro(seed: int, mon
     kinds = {name: rng.choice(list(_VALUES)) for name in names}
     optional = {name for name in names if rng.random() < 0.4}
     fields = [(name, kind | None if name in optional else kind) for name, kind in kinds.items()]
-    cls: Any = type(Event)(
+    cls: Any = EventMeta(
         "FlatEvent", (Event,), {"__annotations__": dict(fields)}, rename=rng.choice([None, "camel"]), topic="flat"
     )
     generated = avro.Codec(cls)

@@ -309,7 +309,7 @@ def test_completing_a_run_equals_completing_each_of_its_records() -> None:
             run = [queue.pop(0) for _ in range(rng.randint(0, len(queue)))]
             in_runs.complete_all(run)
             for record in run:
-                singly.complete(record)
+                singly.complete_all([record])
             assert run_sequencer.frontier == single_sequencer.frontier, seed
             assert in_runs.build_checkpoint() == singly.build_checkpoint(), seed
             assert (in_runs.attempts, in_runs.backlog_bytes) == (singly.attempts, singly.backlog_bytes), seed
