@@ -586,7 +586,7 @@ class Partition:
     def add_output(
         self, outputs: Sequence[NewRecord], rows: State, size_bytes: int, on_stored: Callable[[], None] | None = None
     ) -> None:
-        """Adds the outputs and table rows of one record to the next commit. Call `complete_all` afterwards.
+        """Adds outputs and table rows that belong to no record, such as those of timers, to the next commit.
 
         `on_stored` is called after that commit.
         """

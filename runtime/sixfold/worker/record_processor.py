@@ -1,8 +1,8 @@
 """The loop that calls a handler with one record at a time.
 
 It works on runs of records, in three short phases: decode them, call the handler with each, and complete them together
-(`run.py`). Short loops suit a CPU's caches, and a run asks most questions only once. The handler's effects are encoded
-and checked after each call, so a record fails before the next one starts. It is then retried, or becomes a dead letter.
+(`run.py`). Short loops suit a CPU's caches. The handler's effects are encoded and checked after each call, so a record
+fails before the next one starts. It is then retried, or becomes a dead letter.
 """
 
 from __future__ import annotations
