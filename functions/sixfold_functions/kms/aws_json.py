@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from sixfold_functions.kms.signed_requests import MAINTENANCE
+
 if TYPE_CHECKING:
     from botocore.model import OperationModel
 
@@ -16,6 +18,8 @@ SERVICE = "kms"
 
 
 def _get_operation_model(name: str) -> OperationModel | None:
+    if name == MAINTENANCE:  # AWS lacks it, and an idle system need not load the model every hour
+        return None
     from sixfold.gateway.aws import service
 
     model = service.load_model(SERVICE)

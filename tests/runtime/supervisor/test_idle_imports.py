@@ -24,6 +24,7 @@ from sixfold.files import object_store
 from sixfold.gateway import app
 from sixfold.process import Process
 from sixfold.supervisor import forkserver, spawn
+from sixfold_functions.kms import aws_json, signed_requests
 
 forkserver.preload((), (*spawn.GATEWAY, *bus.get_backend_modules("embedded:")))
 
@@ -37,6 +38,8 @@ backups = object_store.open_store(str(data_dir / "backups"))
 backups.create("marker", b"")
 backups.read(backups.names()[0].name)
 backups.delete("marker")
+
+aws_json.encode_result(signed_requests.MAINTENANCE, {})  # every hour
 
 print(*sys.modules)
 """
