@@ -148,8 +148,8 @@ async def measure_cold_start(result: str, bus_url: str, size: Scale) -> Outcome:
 async def read_memory_mb(system: System) -> float:
     """Returns the PSS of all processes of the system, once no fork server of a version is left."""
     supervisor_pid = (await control.send_request(system.data_dir, "status")).pid
-    host_pid = (await system.pids())["serverless.host"]
-    await eventually(lambda: list_descendants(host_pid) == [host_pid], "the fork servers end", TIMEOUT_S)
+    if host_pid := (await system.pids()).get("serverless.host"):  # it starts with the first release
+        await eventually(lambda: list_descendants(host_pid) == [host_pid], "the fork servers end", TIMEOUT_S)
     await asyncio.sleep(QUIET_S)
     return sum(memory_mb(pid, "Pss") for pid in list_descendants(supervisor_pid))
 

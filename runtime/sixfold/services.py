@@ -55,6 +55,8 @@ class Service:
     """Modules that `run` imports. The supervisor imports them before it forks, so that the instances share them."""
     settings_file: str | None
     """A path in the data directory. The supervisor starts the service only if this file exists."""
+    waits_for: str | None
+    """A topic of the capability. The supervisor starts the service when this topic gets its first record."""
     bus: bool
     """False for a process without access to the bus, for example a deployment agent."""
     starts_last: bool
@@ -83,6 +85,7 @@ def service(
     current: Callable[[Bus, TypeRegistry], Awaitable[Sequence[Options]]] | None = None,
     preload: str | Sequence[str] = (),
     settings_file: str | None = None,
+    waits_for: str | None = None,
     bus: bool = True,
     starts_last: bool = False,
     outside_home: bool = False,
@@ -119,6 +122,7 @@ def service(
             current=current,
             preload=_to_names(preload),
             settings_file=settings_file,
+            waits_for=waits_for,
             bus=bus,
             starts_last=starts_last or not bus,
             outside_home=outside_home,

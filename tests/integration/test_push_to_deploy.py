@@ -18,6 +18,8 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
 
+from sixfold.supervisor import control
+
 INSTANCES = ("i-1", "i-2", "i-3")
 
 
@@ -65,6 +67,36 @@ async def wait_for_rollback(tree: ProcessTree) -> None:
         return (newest["creator"], newest["status"]) == (f"rollback:{failed}", "Succeeded")
 
     await eventually(has_succeeded, "the rollback has ended", 120)
+
+
+async def list_running_agents(tree: ProcessTree) -> list[str]:
+    status = await control.send_request(tree.data_dir, "status")
+    return [
+        process.name.removeprefix("deploy.agent.")
+        for process in status.processes
+        if process.name.startswith("deploy.agent.") and process.state == "running"
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_the_agents_start_at_the_first_use_and_then_with_the_system(tree: ProcessTree) -> None:
+    assert await list_running_agents(tree) == []
+    instances, fleets, group = await asyncio.gather(
+        sixfold(tree, "deploy", "instances", "list"),
+        sixfold(tree, "deploy", "fleets", "list"),
+        sixfold(tree, "deploy", "groups", "create", "web", "all", "--fleet", "production"),
+    )
+    assert [row["instance"] for row in instances] == list(INSTANCES)
+    assert sorted(fleets[0]["instances"]) == group["instances"] == list(INSTANCES)
+
+    await sixfold(tree, "stop", "deploy.agent.i-3")
+    await sixfold(tree, "deploy", "instances", "list")
+    assert await list_running_agents(tree) == ["i-1", "i-2"]
+
+    await tree.stop()
+    await tree.start()
+    assert await list_running_agents(tree) == list(INSTANCES)
 
 
 @pytest.mark.slow

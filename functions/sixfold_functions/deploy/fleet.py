@@ -36,7 +36,9 @@ from sixfold_functions.deploy.entries import ADDRESS_TAG, ZONE_TAG, Fleet, Insta
 from sixfold_functions.deploy.traffic import balancer
 
 INSTANCES = ("i-1", "i-2", "i-3")
-"""Instances that `sixfold up` starts, in the fleet `production`."""
+"""The default instances, in the fleet `production`. See `ensure_default_instances`."""
+AGENT_KEY_FILE = f"deploy/{signed_command.PUBLIC_NAME}"
+"""The supervisor starts local agents only if this file exists. The first use of deployments creates it."""
 CONCURRENCY_MAX = 16
 """Number of instances that are started or ended at the same time."""
 KILL_AFTER_S = 10.0
@@ -81,6 +83,23 @@ async def list_processes(bus: Bus, registry: TypeRegistry) -> list[dict[str, str
         if instance.launched_for and not get_fleet(deploy_catalog, instance.launched_for).start
     ]
     return [{"instance": name} for name in (*INSTANCES, *launched)]
+
+
+async def ensure_default_instances(process: Process) -> None:
+    """Starts the agents of `INSTANCES` at the first use of deployments, and waits until they have registered.
+
+    Call it before you select instances, and without the catalog's lock. It does not start an agent that was stopped, or
+    that the system leaves out. Raises ControlError if an agent does not start.
+    """
+    if system_file.read_if_running(process.data_dir) is not None:
+        with contextlib.suppress(control.NoSystemError):
+            await process.resources.get(_start_default_agents)  # once for each process
+
+
+async def _start_default_agents(process: Process) -> None:
+    if not (process.data_dir / AGENT_KEY_FILE).exists():
+        signed_command.ensure_key_pair(process.data_dir)
+    await control.ensure_started(process.data_dir, [f"{_AGENT}.{instance}" for instance in INSTANCES])
 
 
 async def copy(process: Process, original: str, deployment_id: str, *, size: int) -> tuple[str, list[str]]:

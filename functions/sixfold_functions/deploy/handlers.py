@@ -241,6 +241,7 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     instances=[{"instance": instance} for instance in fleet.INSTANCES],
     current=fleet.list_processes,
     preload="sixfold_functions.deploy.agent.service",
+    settings_file=fleet.AGENT_KEY_FILE,
     bus=False,
 )
 async def run_agent(process: Process) -> None:

@@ -15,6 +15,7 @@ from sixfold_functions.deploy.revision import sources
 
 async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[str, Plan, list[str]]:
     """Returns the artifact, plan and warnings of a deployment. Raises PlanError before any instance is touched."""
+    await fleet.ensure_default_instances(ctx.process)
     deploy_catalog = await catalog.read(ctx.process)
     group = deploy_catalog.groups.get(group_id)
     if group is None:

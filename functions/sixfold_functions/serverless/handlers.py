@@ -15,6 +15,7 @@ __all__ = ["host", "invoke", "release"]
     reads=("serverless.catalog", "serverless.status", "lambda.mappings"),
     writes="serverless.status",
     preload="sixfold_functions.serverless.host.service",
+    waits_for="serverless.catalog",
     starts_last=True,  # released functions use KMS and the gateway
 )
 async def host(process: Process) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, Literal, Protocol, Self
 
@@ -57,6 +57,11 @@ class ProcessStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Path of its log file."""
     crashes: int = 0
     """How often it has ended in a row; 0 if a signal killed it the last time."""
+
+    @property
+    def is_in_first_start(self) -> bool:
+        """Whether it has neither been ready nor ended yet. Its start may not have begun."""
+        return self.state in ("stopped", "starting") and not self.reason
 
     def describe_problem(self) -> str:
         """Returns why the process will not work without help, and what to do; empty if it runs or may run soon."""
@@ -190,6 +195,19 @@ async def _explain(data_dir: Path, wait: Wait) -> None:
             wait.update((await status(data_dir)).describe_pending())
         except errors.SixfoldError as error:
             wait.update(str(error))
+
+
+async def ensure_started(data_dir: Path, names: Collection[str]) -> None:
+    """Starts processes that were not needed so far, and waits until they are ready.
+
+    Ignores those that were stopped, have crashed, or are left out of the system. Raises NoSystemError and ControlError.
+    """
+    system = await send_request(data_dir, "status")
+    if not any(process.name in names for process in system.processes):
+        system = await send_request(data_dir, "plan")
+    pending = [process.name for process in system.processes if process.name in names and process.is_in_first_start]
+    if pending:
+        await send_request(data_dir, "start", pending)
 
 
 async def remove(data_dir: Path, name: str) -> None:

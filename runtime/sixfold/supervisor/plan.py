@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -101,7 +101,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_stopped_after(self, other: ProcessSpec) -> bool:
         """Whether `other` must have ended before this process is asked to stop."""
-        return any(_matches(other.name, name) for name in self.stops_after)
+        return any(matches(other.name, name) for name in self.stops_after)
 
 
 def plan(
@@ -109,24 +109,26 @@ def plan(
     settings: Settings,
     current: Mapping[str, Sequence[Mapping[str, str]]] | None = None,
     own_functions: Iterable[str] = (),
+    empty_topics: Collection[str] = (),
 ) -> tuple[ProcessSpec, ...]:
     """Returns the processes that `sixfold up` must run, in the order of their start.
 
     Some services have instances that come and go. `current` maps the name of such a service to the options of each
     instance that it has now. `own_functions` names the user's functions that each get their own process. Services
-    without bus access come last, because they need the gateway.
+    without bus access come last, because they need the gateway. A service that waits for one of `empty_topics` is left
+    out.
     """
     capabilities = tuple(capabilities)
-    specs = [
-        _build_spec(settings, service, options)
+    services_by_spec = {
+        _build_spec(settings, service, options): service
         for capability in capabilities
         for service in load_services(capability)
         if not (service.outside_home and settings.home)
-        if service.settings_file is None or (settings.data_dir / service.settings_file).exists()
         for options in (current or {}).get(service.name, service.instances)
-    ]
+    }
+    specs = [spec for spec, service in services_by_spec.items() if _is_needed(service, settings, empty_topics)]
     if settings.apps or any(load_functions(capability) for capability in capabilities):
-        others = [name for name in settings.without if not any(_matches(spec.name, name) for spec in specs)]
+        others = [name for name in settings.without if not any(matches(spec.name, name) for spec in services_by_spec)]
         left_out = (f"--{WITHOUT}", ",".join(others)) if others else ()
         specs.append(ProcessSpec(name=FUNCTIONS, command=(*run_command(settings, ALL), *left_out)))
     specs += [ProcessSpec(name=f"{FUNCTIONS}.{name}", command=run_command(settings, name)) for name in own_functions]
@@ -134,7 +136,7 @@ def plan(
     for options in [{"number": str(number)} for number in numbers] or [{}]:
         spec = _build_spec(settings, GATEWAY, options | settings.tls.to_options())
         specs.append(msgspec.structs.replace(spec, listens=True))
-    selected = [spec for spec in specs if not any(_matches(spec.name, name) for name in settings.without)]
+    selected = [spec for spec in specs if not any(matches(spec.name, name) for name in settings.without)]
     return tuple(sorted(selected, key=lambda spec: (spec.stage, spec.name)))
 
 
@@ -153,7 +155,14 @@ def format_instance_name(service: Service, options: Mapping[str, str]) -> str:
     return ".".join((service.name, *(options[name] for name in service.options if name in options)))
 
 
-def _matches(name: str, prefix: str) -> bool:
+def _is_needed(service: Service, settings: Settings, empty_topics: Collection[str]) -> bool:
+    if service.waits_for in empty_topics:
+        return False
+    return service.settings_file is None or (settings.data_dir / service.settings_file).exists()
+
+
+def matches(name: str, prefix: str) -> bool:
+    """Whether `name` is `prefix`, or a name below it."""
     return name == prefix or name.startswith(f"{prefix}.")
 
 

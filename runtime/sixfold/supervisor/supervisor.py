@@ -19,10 +19,14 @@ import structlog
 from sixfold import bus, clock_guard, errors, zones
 from sixfold import clock as clocks
 from sixfold.auth import credentials
+from sixfold.bus import reader
+from sixfold.bus.base import EARLIEST
 from sixfold.catalog import Catalog
+from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
+from sixfold.services import Service
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer
@@ -188,11 +192,14 @@ class Supervisor:
             for service in self._catalog.services.values()
             if service.current is not None
         }
+        awaited_topics = [service.waits_for for service in self._catalog.services.values() if service.waits_for]
+        empty_topics = [topic for topic in awaited_topics if await _is_empty(self._bus, topic)]
         for spec in plan.plan(
             self._catalog.capabilities,
             self._settings,
             current,
             plan.list_consuming_functions(self._catalog.user_functions),
+            empty_topics,
         ):
             if spec.name not in self._children:
                 self._children[spec.name] = Child(
@@ -284,6 +291,31 @@ class Supervisor:
             if child not in self._stopped_children:
                 child.apply(ChildEvent.START)
         _notify(lambda: self._status_listener.on_started(self.status()))
+        await asyncio.gather(*map(self._start_at_first_record, self._catalog.services.values()))
+
+    async def _start_at_first_record(self, service: Service) -> None:
+        """Starts the processes of `service` when the topic that it waits for has a record. Retries after errors."""
+        if service.waits_for is None:
+            return
+        assert self._bus is not None
+        backoff = Backoff(0.1, 10.0)
+        while True:
+            try:
+                await _wait_for_first_record(self._bus, service.waits_for)
+                await self.plan()
+                break
+            except (errors.SixfoldError, OSError) as error:
+                structlog.get_logger().warning(
+                    "cannot check whether a service is needed; retrying",
+                    action="service_check_failed",
+                    name=service.name,
+                    reason=str(error),
+                )
+                await self._clock.sleep(backoff.next_delay_s())
+        for name, child in list(self._children.items()):
+            is_new = child.status().is_in_first_start and child not in self._stopped_children
+            if is_new and plan.matches(name, service.name):
+                child.apply(ChildEvent.START)
 
     async def _try_start(self, child: Child, *, crashes_max: int | None = control.CRASHES_MAX) -> None:
         """Starts a process, unless it was stopped. Returns when it is ready, or has crashed `crashes_max` times."""
@@ -296,6 +328,22 @@ class Supervisor:
             await _stop_in_order([child for child in self._children.values() if child.spec.stage == stage])
         for child in list(self._children.values()):
             await child.close()
+
+
+async def _is_empty(event_bus: bus.Bus, topic: str) -> bool:
+    """Whether `topic` has never had a record."""
+    ranges = await event_bus.written_offsets(await reader.list_partitions(event_bus, topic))
+    return not any(offsets.end for offsets in ranges.values())
+
+
+async def _wait_for_first_record(event_bus: bus.Bus, topic: str) -> None:
+    if await _is_empty(event_bus, topic):
+        partitions = await reader.list_partitions(event_bus, topic)
+        async with (
+            event_bus.assign(partitions, start=EARLIEST) as consumer,
+            contextlib.aclosing(reader.follow(consumer)) as batches,
+        ):
+            await anext(batches)
 
 
 async def _stop_in_order(children: Sequence[Child]) -> None:

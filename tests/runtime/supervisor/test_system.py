@@ -20,8 +20,12 @@ from tests.support.waiting import eventually
 from sixfold import Context, Event, Field, bus, errors, function, service
 from sixfold.capability import Capability
 from sixfold.catalog import SYSTEM, Catalog, load_catalog
+from sixfold.clock import SystemClock
 from sixfold.files import system_file
+from sixfold.process import Process
 from sixfold.supervisor import child, control, plan, supervisor
+from sixfold_functions.deploy import signed_command
+from sixfold_functions.serverless.catalog import RELEASES, STORE
 
 
 class Paid(Event, key="order"):
@@ -69,6 +73,15 @@ def test_the_plan_has_a_process_for_each_instance(
     assert not [spec for spec in specs if spec.stage and "--bus" in spec.command], "an agent gets no way to the bus"
 
 
+def test_a_service_that_is_not_needed_yet_is_left_out_and_changes_no_other_process(tmp_path: Path) -> None:
+    capabilities = load_catalog().capabilities
+    settings = plan.Settings(data_dir=tmp_path, without=("deploy.agent.i-3", "serverless"))
+    before = plan.plan(capabilities, settings, empty_topics=["serverless.catalog"])
+    signed_command.ensure_key_pair(tmp_path)
+    after = plan.plan(capabilities, settings)
+    assert {spec.name for spec in set(before) ^ set(after)} == {"deploy.agent.i-1", "deploy.agent.i-2"}
+
+
 def test_a_capability_is_selected_with_what_it_and_the_users_functions_need() -> None:
     """A function with an encrypted field needs the key service."""
     for functions, only, names in (([], "pipeline", "git iam pipeline"), ([pay], "iam", "iam kms")):
@@ -77,12 +90,13 @@ def test_a_capability_is_selected_with_what_it_and_the_users_functions_need() ->
         assert "deploy.step" not in catalog.functions
 
 
-def test_a_process_can_parse_its_planned_command() -> None:
+def test_a_process_can_parse_its_planned_command(tmp_path: Path) -> None:
     catalog = load_catalog()
+    signed_command.ensure_key_pair(tmp_path)  # so that the plan has agents
     custom_settings = plan.Settings(
         data_dir=Path("/run"), bus_url="kafka://k:9092", apps=("run", "/b.py"), only=("deploy", "volume"), gateways=2
     )
-    for settings in (SETTINGS, custom_settings):
+    for settings in (SETTINGS, custom_settings, plan.Settings(data_dir=tmp_path)):
         for spec in plan.plan(catalog.capabilities, settings, own_functions=["pay"]):
             if "sixfold" not in spec.command:  # a service with a module of its own
                 continue
@@ -162,6 +176,27 @@ async def _kill_gateway(system: supervisor.Supervisor) -> int:
     os.kill(before, signal.SIGKILL)
     await eventually(lambda: _pid(system) not in (None, before), "it runs again")
     return _pid(system) or 0
+
+
+@pytest.mark.slow
+async def test_a_service_starts_at_the_first_record_of_its_topic_and_then_with_the_system(tmp_path: Path) -> None:
+    capabilities = [provider for provider in load_catalog(only=["serverless"]).capabilities if provider is not SYSTEM]
+    options = {"only": ("serverless",), "without": ("functions", "gateway")}
+
+    def list_processes(system: supervisor.Supervisor) -> list[tuple[str, str]]:
+        return [(process.name, process.state) for process in system.status().processes]
+
+    async with running(tmp_path, *capabilities, **options) as system:
+        assert list_processes(system) == []
+        async with bus.open_bus("embedded:", data_dir=tmp_path) as event_bus:
+            process = Process(
+                name="test", data_dir=tmp_path, registry=load_catalog().registry, clock=SystemClock(), bus=event_bus
+            )
+            await STORE.write(process, RELEASES.delete("r-1"))
+            await process.resources.close()
+        await eventually(lambda: list_processes(system) == [("serverless.host", "running")], "the host runs")
+    async with running(tmp_path, *capabilities, **options) as system:
+        assert list_processes(system) == [("serverless.host", "running")]
 
 
 @pytest.mark.slow

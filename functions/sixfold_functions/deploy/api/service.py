@@ -11,7 +11,7 @@ from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
 from sixfold.process import Process
-from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy import catalog, fleet
 from sixfold_functions.deploy.api import (
     applications,
     cloudwatch,
@@ -159,6 +159,7 @@ CODEDEPLOY = frame.Api(
     request_type=Request,
     source=SOURCE,
     validate=_validate,
+    prepare=fleet.ensure_default_instances,
 )
 CLOUDWATCH = frame.Api(
     name="cloudwatch",

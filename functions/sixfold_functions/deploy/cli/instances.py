@@ -36,8 +36,10 @@ async def list_(process: Process) -> Result:
 
     Example:  sixfold deploy instances list
     """
+    from sixfold_functions.deploy import fleet
     from sixfold_functions.iam.client import instance_profiles
 
+    await fleet.ensure_default_instances(process)
     deploy_catalog = await catalog.read(process)
     profiles = await instance_profiles(process)
     last_seen = await client.read_last_seen(process)

@@ -223,6 +223,7 @@ async def list_fleets(process: Process) -> Result:
     """
     from sixfold_functions.deploy import fleet
 
+    await fleet.ensure_default_instances(process)
     deploy_catalog = await catalog.read(process)
     rows = [_describe_fleet(deploy_catalog, name) for name in fleet.list_names(deploy_catalog)]
     view = table(

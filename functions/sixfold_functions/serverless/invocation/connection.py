@@ -13,6 +13,8 @@ import msgspec
 
 from sixfold import platform
 from sixfold.aws_lambda.invoke import Outcome
+from sixfold.errors import SixfoldError
+from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.supervisor import control
@@ -48,8 +50,16 @@ def get_socket_path(data_dir: Path) -> Path:
     return data_dir / control.DIRECTORY / "serverless.sock"
 
 
+async def _wait_for_host(process: Process) -> None:
+    """The host starts when the first function is created, so it may not be ready for the first call."""
+    if system_file.read_if_running(process.data_dir) is not None:
+        with contextlib.suppress(SixfoldError):  # the call reports that the host does not run
+            await control.ensure_started(process.data_dir, ["serverless.host"])
+
+
 async def call(process: Process, request: Request) -> Outcome:
     """Sends a call to the host, and returns its outcome. Raises AwsError if it is rejected or the host does not run."""
+    await process.resources.get(_wait_for_host)  # once for each process
     try:
         with platform.open_socket_address(get_socket_path(process.data_dir)) as address:
             reader, writer = await asyncio.open_unix_connection(address)

@@ -11,7 +11,7 @@ import functools
 import os
 import pwd
 import uuid
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
@@ -55,6 +55,8 @@ class Api(Generic[D, R]):
     """The `source` of the audit records' events."""
     validate: Callable[[OperationModel, Mapping[str, Any]], None] | None = None
     """Checks parameters against the model, for a service with its own error codes. Raises AwsError."""
+    prepare: Callable[[Process], Awaitable[None]] | None = None
+    """Runs before each call reads or locks the catalog."""
     translate_errors: Callable[[OperationModel], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
     """Returns a context manager that turns the service's own exceptions into AwsError."""
     allows_large_bodies: bool = False
@@ -185,6 +187,8 @@ async def _open_request(
     api: Api[D, R], context: ApiContext[D], api_call: Call, access: Access, catalog_age_s_max: float = 0.0
 ) -> AsyncIterator[R]:
     """Yields the request for an operation, and records a rejection or a failure in the audit trail."""
+    if api.prepare is not None:
+        await api.prepare(context.process)
     async with _open_catalog(context, access, catalog_age_s_max) as catalog:
         request = api.request_type(context, api_call, catalog)
         if context.gateway is None:
