@@ -345,8 +345,10 @@ async def list_open(spec: Spec, table: Table[Any], key: str) -> list[OpenWindow]
         values = [_TimedValue(*pair) for pair in await table.get(_VALUES + key, [])]
         return [_compute_sliding_window(spec, key, values, values[-1].at_ms)] if values else []
     rows = await table.scan(f"{_WINDOW}{key}/")
-    found = [OpenWindow(*_parse_window_row(row), aggregate) for row, aggregate in rows]
-    open_windows = [window for window in found if window.key == key]  # the prefix of "a" also matches the key "a/b"
+    candidates = [OpenWindow(*_parse_window_row(row), aggregate) for row, aggregate in rows]
+    open_windows = [
+        window for window in candidates if window.key == key
+    ]  # the prefix of "a" also matches the key "a/b"
     return sorted(open_windows, key=lambda window: window.start_ms)
 
 

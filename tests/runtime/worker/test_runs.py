@@ -89,14 +89,14 @@ class Basket(Event, topic="shop.orders"):
 
 
 async def test_each_attempt_gets_the_event_as_it_was_published() -> None:
-    seen = []
+    items = []
 
     @function(on=Basket, retry=Retry(attempts_max=2, backoff_s=0))
     async def empty(basket: Basket, ctx: Context) -> None:
-        seen.append(basket.items.pop())
+        items.append(basket.items.pop())
         if ctx.attempt == 1:
             raise TemporaryError("once more")
 
     async with Harness(empty, topics=ONE) as harness:
         await deliver(harness, Basket(items=["a"]), Basket(items=["b"]))
-    assert seen == ["a", "a", "b", "b"]
+    assert items == ["a", "a", "b", "b"]

@@ -819,14 +819,14 @@ def take_fetched(consumer: AIOKafkaConsumer) -> dict[TopicPartition, list[Partit
     A second `getmany` could wait for a rebalance or raise an error, and the first one's records would be lost.
     """
     results = consumer._fetcher._records
-    taken = {}
+    fetched = {}
     for partition, result in list(results.items()):
         if not isinstance(result, FetchResult):
             break
         del results[partition]
         if records := result.getall():
-            taken[partition] = records
-    return taken
+            fetched[partition] = records
+    return fetched
 
 
 class _FetchResults(OrderedDict[TopicPartition, FetchResult | FetchError]):
