@@ -17,7 +17,7 @@ import functools
 import re
 import types
 import typing
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
@@ -39,6 +39,9 @@ _PLAIN_TYPES: dict[str, type] = {
     "FutureDate": datetime.date,
 }
 """Types of pydantic that only restrict a plain type."""
+
+
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def _cache(function: Callable[[Any], T]) -> Callable[[Any], T]:
@@ -285,8 +288,38 @@ def _check_model(cls: type) -> None:
 
 
 def snapshot(event: object) -> Any:
-    """Returns a deep copy of an event with models, so that later changes do not reach it; else `event` itself."""
-    return copy.deepcopy(event) if has_models(type(event)) else event
+    """Returns a copy of `event` that later changes do not reach; `event` itself if nothing in it can change."""
+    if _is_immutable(type(event)):
+        return event
+    return copy.deepcopy(event) if has_models(type(event)) else _copy_containers(event)
+
+
+@_cache
+def _is_immutable(cls: Any) -> bool:
+    for part in _walk(cls):
+        kind = typing.get_origin(part.hint) or part.hint
+        is_frozen = not isinstance(kind, msgspec.StructMeta) or kind.__struct_config__.frozen
+        is_container = isinstance(kind, type) and issubclass(kind, Collection) and not issubclass(kind, str | bytes)
+        if kind is Any or is_model(kind) or is_container or not is_frozen:
+            return False
+    return True
+
+
+def _copy_containers(value: Any) -> Any:
+    """Does the same as `copy.deepcopy` for Structs and built-in containers, but faster."""
+    if type(value) in _SCALARS:
+        return value
+    if isinstance(value, list):
+        return [item if type(item) in _SCALARS else _copy_containers(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _copy_containers(item) for key, item in value.items()}
+    if type(value) is tuple:
+        return tuple(map(_copy_containers, value))
+    copied = copy.copy(value) if isinstance(value, msgspec.Struct | set | bytearray) else value
+    for name in value.__struct_fields__ if isinstance(value, msgspec.Struct) else ():
+        if type(item := getattr(value, name)) not in _SCALARS:
+            msgspec.structs.force_setattr(copied, name, _copy_containers(item))
+    return copied
 
 
 def get_values(value: Any) -> dict[str, Any]:

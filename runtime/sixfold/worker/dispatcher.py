@@ -125,6 +125,8 @@ class Dispatcher:
 
         Each of these tasks waits until the delay of a record queue ends.
         """
+        for slot in self._slots:
+            slot.is_closed = True
         self._executor.close()
         return self._delayed.list_tasks()
 

@@ -7,6 +7,7 @@ output goes to the output of the parent. It is killed when its parent dies.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 import importlib
 import importlib.util
@@ -29,6 +30,7 @@ import structlog
 from sixfold import errors, platform
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.concurrency.commands import describe_exit
+from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
@@ -455,7 +457,7 @@ class HandlerProcess:
 class WorkerSlot:
     """One of the concurrent tasks that call a function's handler, with the state of the task's current call."""
 
-    __slots__ = ("interrupt", "number", "partitions", "started_s", "task", "thread", "timeout_s")
+    __slots__ = ("interrupt", "is_closed", "number", "partitions", "started_s", "task", "thread", "timeout_s")
 
     def __init__(self, number: int = 0, timeout_s: float | None = None) -> None:
         self.number = number
@@ -463,6 +465,8 @@ class WorkerSlot:
         self.timeout_s = timeout_s
         """The time limit of a call that is not the handler's, such as a step of a workflow."""
         self.task: asyncio.Task[Any] | None = None
+        self.is_closed = False
+        """Set before the task is cancelled for good. Any other cancellation ends only the current call."""
         self.partitions: Sequence[Partition] = ()
         """The partitions whose records this slot is handling. The worker does not give them up meanwhile."""
         self.started_s: float | None = None
@@ -480,15 +484,13 @@ class WorkerSlot:
             self.interrupt = error
             self.task.cancel()
 
-    @property
-    def cancelled(self) -> bool:
-        """Whether the task that calls the handler was cancelled and must stop.
+    def forget_cancellations(self) -> None:
+        """Resets the task's count of cancellations, so that later handlers can use timeouts and task groups.
 
-        A cancellation by the method `cancel_call` does not count: that method stops only the current handler call, not
-        the task.
+        Before Python 3.13, a task group that has failed leaves that count positive.
         """
-        own_cancellations = 1 if self.interrupt is not None else 0
-        return self.task is not None and self.task.cancelling() > own_cancellations
+        while self.task is not None and self.task.cancelling() and not self.is_closed:
+            self.task.uncancel()
 
     def take_interrupt(self) -> BaseException:
         """Returns the error with which the handler call was cancelled. Undoes the cancellation of the task."""
@@ -521,17 +523,18 @@ class HandlerExecutor:
         """Calls the handler with an event or a list of events, and with a context that adds to `effects`.
 
         Await the result, and pass it to `apply_worker_result`. A CPU-bound handler runs in the child process of
-        `slot`; its hooks run here.
+        `slot`; its hooks run here. The call has its own copy of the context variables, so no later one sees its values.
         """
         if self._is_direct:
             ctx = Context(effects) if isinstance(effects, Effects) else BatchContext(effects)
-            call: Awaitable[Any] = self._function.handler(event, ctx)
-            return call
-        if self._function.cpu_bound:
+            call = self._function.handler(event, ctx)
+        elif self._function.cpu_bound:
             child = self._children.setdefault(slot, HandlerProcess(self._function))
             call_child = functools.partial(child.call, event, effects)
-            return handler_call.call_with_hooks(self._function.around, call_child, event, effects)
-        return handler_call.call_handler(event, effects, functools.partial(self._submit, slot))
+            call = handler_call.call_with_hooks(self._function.around, call_child, event, effects)
+        else:
+            call = handler_call.call_handler(event, effects, functools.partial(self._submit, slot))
+        return await_in_steps(call, contextvars.copy_context().run)
 
     def _submit(self, slot: WorkerSlot, call: Callable[[], Any]) -> futures.Future[Any]:
         if self._pool is None:

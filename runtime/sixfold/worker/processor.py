@@ -58,7 +58,7 @@ ATTEMPT_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
 
 def to_attempt_error(slot: WorkerSlot, error: BaseException) -> BaseException:
     """Returns the error with which an attempt failed. Raises `error` if it cancels the slot's task, not only the call."""
-    if isinstance(error, asyncio.CancelledError) and slot.cancelled:
+    if isinstance(error, asyncio.CancelledError) and slot.is_closed:
         raise error
     return retry.to_handler_exited_error(error) if isinstance(error, SystemExit) else error
 
@@ -143,6 +143,7 @@ class Processor(abc.ABC):
             if not partition.accepting:
                 self._on_partition_idle()
         slot.partitions = ()
+        slot.forget_cancellations()
 
     async def _encode_results(self, effects: Effects) -> Results:
         """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""

@@ -7,14 +7,14 @@ completed before its task waits for anything, and before a batch of results is c
 
 from __future__ import annotations
 
-import types
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
 import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Record, State
+from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.invocation.outputs import Output, build_records
 from sixfold.state.window_store import WindowChanges
 from sixfold.telemetry.metrics import Counters
@@ -104,24 +104,15 @@ class Run:
         self._counters.records += len(records)
         self._committer.add(partition, size_bytes, records=len(records))
 
-    @types.coroutine
-    def complete_before_waits(self, coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
+    def complete_before_waits(self, coroutine: Coroutine[Any, Any, None]) -> Awaitable[None]:
         """Does the same as `await coroutine`, but completes the run whenever `coroutine` waits or ends."""
-        resume: Callable[[Any], Any] = coroutine.send
-        argument = None
-        while True:
-            try:
-                awaited = resume(argument)
-            except StopIteration:
-                return
-            finally:
-                self.complete()
-            try:
-                argument = yield awaited
-                resume = coroutine.send
-            except BaseException as error:  # such as a cancellation
-                argument = error
-                resume = coroutine.throw
+        return await_in_steps(coroutine, self._run_and_complete)
+
+    def _run_and_complete(self, resume: Callable[[Any], Any], argument: Any) -> Any:
+        try:
+            return resume(argument)
+        finally:
+            self.complete()
 
     def _start(self, partition: Partition) -> None:
         self.complete()

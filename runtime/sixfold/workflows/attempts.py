@@ -190,7 +190,7 @@ class Attempt:
         try:
             await _wait_for_thread(thread)
         except asyncio.CancelledError:
-            if self.slot.cancelled:
+            if self.slot.is_closed or self.slot.interrupt is None:
                 raise
             self.slot.take_interrupt()  # the worker releases the partition
 

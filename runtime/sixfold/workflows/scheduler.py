@@ -138,6 +138,7 @@ class Scheduler:
         self.queues.pop(state, None)
         for attempt in [attempt for attempt in self._attempts if attempt.state is state]:
             if attempt.slot.task is not None:
+                attempt.slot.is_closed = True
                 attempt.slot.task.cancel()
             self._free(attempt)
 

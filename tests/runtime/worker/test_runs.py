@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import contextvars
 import dataclasses
 import random
 from collections.abc import Callable, Sequence
@@ -17,7 +19,7 @@ from sixfold import Context, Event, PermanentError, Retry, TemporaryError, funct
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
 from sixfold.declaration.functions import SEEN_TABLE
-from sixfold.testing import LIMITS, Harness
+from sixfold.testing import LIMITS, Harness, simulation
 
 TOPICS = [*ONE, TopicSpec(name="shop.bills", partitions=1)]
 COUNT = 300
@@ -84,7 +86,7 @@ async def test_a_handler_that_waits_does_not_hold_back_the_outputs_before_it() -
         released.set()
 
 
-class Basket(Event, topic="shop.orders"):
+class Basket(Event, topic="shop.baskets", partitions=1):
     items: list[str] = msgspec.field(default_factory=list)
 
 
@@ -97,6 +99,62 @@ async def test_each_attempt_gets_the_event_as_it_was_published() -> None:
         if ctx.attempt == 1:
             raise TemporaryError("once more")
 
-    async with Harness(empty, topics=ONE) as harness:
+    async with Harness(empty) as harness:
         await deliver(harness, Basket(items=["a"]), Basket(items=["b"]))
     assert items == ["a", "a", "b", "b"]
+
+
+async def test_an_emitted_event_does_not_change_with_its_lists() -> None:
+    @function(on=Order, emits=Basket)
+    async def fill(order: Order, ctx: Context) -> None:
+        items = ["a"]
+        ctx.emit(Basket(items=items))
+        items.clear()
+
+    async with Harness(fill) as harness:
+        await deliver(harness, Order(number=1))
+        assert await harness.emitted(Basket) == [Basket(items=["a"])]
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_context_variable_does_not_reach_the_next_event(waits: bool) -> None:
+    tenant = contextvars.ContextVar("tenant", default="")
+    tenants = []
+
+    @function(on=Order)
+    async def note(order: Order, ctx: Context) -> None:
+        if order.text:
+            tenant.set(order.text)
+        if waits:
+            await asyncio.sleep(0)
+        tenants.append(tenant.get())
+
+    async with Harness(note, topics=ONE) as harness:
+        await deliver(harness, Order(number=1, text="acme"), Order(number=2))
+    assert tenants == ["acme", ""]
+
+
+def test_a_task_group_that_has_failed_does_not_turn_a_timeout_into_a_stop() -> None:
+    """Before Python 3.13, the handler's task then counts as cancelled."""
+    attempts = []
+
+    async def fail() -> None:
+        raise ConnectionError
+
+    @function(on=Order, timeout_s=0.05, retry=Retry(attempts_max=2, backoff_s=0.01))
+    async def hang(order: Order, ctx: Context) -> None:
+        task = asyncio.current_task()
+        attempts.append((order.number, ctx.attempt, task and task.cancelling()))
+        with contextlib.suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        if order.number == 0:
+            await asyncio.Future()
+
+    async def scenario() -> None:
+        async with Harness(hang, clock=simulation.VirtualClock(), topics=ONE) as harness:
+            await deliver(harness, *orders(2))
+            assert attempts == [(0, 1, 0), (0, 2, 0), (1, 1, 0)]
+            assert len(await harness.dead_letters(hang)) == 1
+
+    simulation.run(scenario())
