@@ -8,6 +8,7 @@ happen, and failed attempts are not retried.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -20,6 +21,7 @@ import msgspec
 from sixfold import encryption, errors
 from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
+from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
@@ -250,7 +252,8 @@ class DryRun:
         limit = asyncio.timeout(limit_s)
         try:
             async with limit:
-                return await handler_call.call_handler(event, effects, _get_thread_pool().submit)
+                call = handler_call.call_handler(event, effects, _get_thread_pool().submit)
+                return await await_in_steps(call, contextvars.copy_context().run)  # as in a worker
         except SystemExit as error:
             raise retry.to_handler_exited_error(error) from error
         except TimeoutError as error:
