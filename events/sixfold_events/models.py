@@ -315,10 +315,11 @@ def _copy_containers(value: Any) -> Any:
         return {key: _copy_containers(item) for key, item in value.items()}
     if type(value) is tuple:
         return tuple(map(_copy_containers, value))
-    copied = copy.copy(value) if isinstance(value, msgspec.Struct | set | bytearray) else value
-    for name in value.__struct_fields__ if isinstance(value, msgspec.Struct) else ():
-        if type(item := getattr(value, name)) not in _SCALARS:
-            msgspec.structs.force_setattr(copied, name, _copy_containers(item))
+    if not isinstance(value, msgspec.Struct):
+        return copy.copy(value) if isinstance(value, set | bytearray) else value
+    copied = copy.copy(value)
+    for name in value.__struct_fields__:
+        msgspec.structs.force_setattr(copied, name, _copy_containers(getattr(value, name)))
     return copied
 
 
