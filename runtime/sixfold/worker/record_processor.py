@@ -36,6 +36,9 @@ DECODED_BYTES_MAX = 128 * 1024
 class RecordProcessor(Processor):
     """Calls a handler with one record at a time."""
 
+    _emitted_before = 0
+    """Number of emitted events before the last run. Reading causes ahead pays only if most records have outputs."""
+
     async def _process_queue(self, slot: WorkerSlot, queue: RecordQueue, *, exclusive: bool) -> None:
         """Handles the records of `queue` in order, until it is empty, must wait, or has used up its time slice."""
         now_s = self._monotonic()
@@ -91,7 +94,9 @@ class RecordProcessor(Processor):
     def _read_headers(self, items: Sequence[QueuedRecord]) -> None:
         """Sets the causes and the digests of `items`, as far as the function needs them."""
         function = self._function
-        if function.emits and not (function.raw_topics or ALL in function.key_by.values()):
+        is_emitting = self._counters.emitted - self._emitted_before >= len(items) // 2
+        self._emitted_before = self._counters.emitted
+        if is_emitting and function.emits and not (function.raw_topics or ALL in function.key_by.values()):
             for item in items:
                 item.cause = outputs.read_cause(item.record)
         if function.delivery != "effectively-once":
@@ -179,8 +184,10 @@ class RecordProcessor(Processor):
             raise classify_row_key_error(error, [effects.record], [event]) from None
         if result is not None:
             handler_call.apply_worker_result(effects, result)
+        if effects.is_empty():
+            return NO_RESULTS
         if effects.timers or self._encrypts_output:
-            return NO_RESULTS if effects.is_empty() else await self._encode_results(effects)
+            return await self._encode_results(effects)
         return self._encode_nowait(effects)
 
     async def _decode_in_attempt(self, item: QueuedRecord, effects: Effects) -> Any:
