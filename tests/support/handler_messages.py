@@ -15,4 +15,6 @@ def send_message(value: Any) -> None:
 
 def read_messages() -> list[Any]:
     path = Path(os.environ[FILE])
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+    text = path.read_text() if path.exists() else ""
+    *lines, _ = text.split("\n")  # a handler may still be writing the last one
+    return [json.loads(line) for line in lines]
