@@ -35,6 +35,7 @@ import sixfold
 import sixfold_functions
 from sixfold.bus import changes
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
+from sixfold.files import object_store
 
 T = TypeVar("T")
 Moment = Literal["before", "after"]
@@ -183,6 +184,9 @@ class Injector:
                 patch.setattr(module, "open", self._wrap_file_call(module.open, _has_write_mode))
             for name in {"fsync", "fdatasync"} & set(dir(os)):
                 patch.setattr(os, name, self._wrap_sync(getattr(os, name)))
+            for store in (object_store.ObjectsStore, object_store.DirectoryStore):
+                for name in ("read", "names"):
+                    patch.setattr(store, name, self._wrap_store_read(getattr(store, name)))
             patch.setattr(subprocess.Popen, "__init__", self._wrap_spawn(subprocess.Popen.__init__))
             yield
 
@@ -220,6 +224,14 @@ class Injector:
                 raise OSError(errno.EIO, MESSAGE)
 
         return sync
+
+    def _wrap_store_read(self, method: Callable[..., T]) -> Callable[..., T]:
+        def read(*arguments: Any, **options: Any) -> T:
+            if self._register_system_call("file", f"store.{method.__name__}", has_effect=False):
+                raise object_store.StoreError(MESSAGE)
+            return method(*arguments, **options)
+
+        return read
 
     def _wrap_spawn(self, initialize: Callable[..., None]) -> Callable[..., None]:
         def spawn(child: subprocess.Popen[Any], *arguments: Any, **options: Any) -> None:

@@ -239,7 +239,7 @@ def main() -> None:
     replies.flush()
     while import_error is None and (call := read_message(requests)) is not None:
         try:
-            reply = to_message(call_handler(function, call))
+            reply = to_message(contextvars.copy_context().run(call_handler, function, call))
         except Exception as error:  # the result cannot be pickled
             reply = to_message(
                 CallResponse({}, {}, RemoteError(f"the result of the handler cannot be pickled: {error}"))

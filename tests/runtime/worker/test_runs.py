@@ -15,9 +15,10 @@ import pytest
 from tests.runtime.sample_events import ONE, Bill, Order, batched, orders, read_billed_numbers
 from tests.support.waiting import deliver, wait_until_equal
 
-from sixfold import Context, Event, PermanentError, Retry, TemporaryError, function
+from sixfold import Context, Event, PermanentError, Retry, SyncContext, TemporaryError, function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
+from sixfold.clock import SystemClock
 from sixfold.declaration.functions import SEEN_TABLE
 from sixfold.testing import LIMITS, Harness, simulation
 
@@ -132,6 +133,22 @@ async def test_a_context_variable_does_not_reach_the_next_event(waits: bool) -> 
     async with Harness(note, topics=ONE) as harness:
         await deliver(harness, Order(number=1, text="acme"), Order(number=2))
     assert tenants == ["acme", ""]
+
+
+TENANT = contextvars.ContextVar("tenant", default="")
+
+
+@function(on=Order, emits=Bill, cpu_bound=True)
+def bill_tenant(order: Order, ctx: SyncContext) -> None:
+    if order.text:
+        TENANT.set(order.text)
+    ctx.emit(Bill(number=order.number, text=TENANT.get()))
+
+
+async def test_a_context_variable_does_not_reach_the_next_event_in_a_child_process() -> None:
+    async with Harness(bill_tenant, topics=TOPICS, clock=SystemClock()) as harness:
+        await deliver(harness, Order(number=1, text="acme"), Order(number=2))
+        assert [bill.text for bill in await harness.emitted(Bill)] == ["acme", ""]
 
 
 def test_a_task_group_that_has_failed_does_not_turn_a_timeout_into_a_stop() -> None:
