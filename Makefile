@@ -35,7 +35,7 @@ DEMO_STAMP := $(VENV)/.installed-demo
 TEST_STAMP := $(VENV)/.installed-test
 STAMP := $(VENV)/.installed
 # For every Python and platform at once.
-LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock' pyproject.toml --extra services
+LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock' pyproject.toml --extra services --extra kubernetes
 TEST_EXTRAS := --extra hsm --extra otel --extra protobuf --extra reload
 UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
