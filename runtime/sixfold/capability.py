@@ -90,6 +90,8 @@ class Capability:
     """Names of the capabilities that must also run, because this one calls their clients."""
     extra: str | None = None
     """The extra of Sixfold that installs its dependencies. Without that extra, `load_catalog` leaves it out."""
+    client_extra: str | None = None
+    """A smaller extra that is enough for its `command_groups` and `applications`, if it can run elsewhere."""
     handlers: str | None = None
     """The module that declares its functions and services, with `@function` and `@service`."""
     events: tuple[str, ...] = ()

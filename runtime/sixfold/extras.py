@@ -18,6 +18,7 @@ MODULES = {
         *("asyncssh", "boto3", "dulwich", "h11", "joserfc", "markdown_it", "obstore", "packaging", "pygments"),
         *("tzdata", "uv"),
     ),
+    "kubernetes": (*_GATEWAY, "lightkube"),
     "reload": ("watchfiles",),
 }
 """The top-level modules that each extra installs."""

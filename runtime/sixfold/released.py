@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import capability, errors
+from sixfold import bus, capability, errors, extras
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
@@ -33,16 +33,21 @@ class StoredTypeError(errors.UsageError):
     """The stored schema of an event type is not enough to publish its events."""
 
 
-def may_exist(data_dir: Path) -> bool:
-    """Whether anything can have been released in a data directory. If not, a command need not open the bus."""
-    return (data_dir / content_store.DIRECTORY).exists()
+def may_exist(data_dir: Path, bus_url: str) -> bool:
+    """Whether anything can have been released, here or on Kubernetes. If not, a command need not open the bus."""
+    return bus.has_changelogs(bus_url) or (data_dir / content_store.DIRECTORY).exists()
 
 
 async def list_applications(process: Process, catalog: Catalog) -> list[Application]:
     """Returns the released applications. Raises BusError."""
-    readers = [installed.applications for installed in catalog.capabilities if installed.applications]
-    if not may_exist(process.data_dir):
+    if not may_exist(process.data_dir, process.bus_url):
         return []
+    remote = [
+        other
+        for other in capability.discover()
+        if other.client_extra and extras.is_installed(other.client_extra) and not extras.is_installed(other.extra)
+    ]
+    readers = dict.fromkeys(other.applications for other in (*catalog.capabilities, *remote) if other.applications)
     return [application for name in readers for application in await capability.resolve(name)(process)]
 
 

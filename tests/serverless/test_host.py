@@ -23,7 +23,7 @@ from sixfold.cli.functions import read_latest_reports
 from sixfold.gateway.function_status import summarize_reports
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import STORE
-from sixfold_functions.serverless.host import checks, fork_server
+from sixfold_functions.serverless.host import checks, fork_server, local
 from sixfold_functions.serverless.isolation import launch
 from sixfold_functions.serverless.model import Canary, Declaration, Version
 
@@ -280,7 +280,7 @@ async def test_an_unused_fork_server_ends_and_is_started_again(host: Host, monke
         "from sixfold import App, Event\nclass A(Event): a: int\napp = App('shop', events=[A])", []
     )
     monkeypatch.setenv(fork_server.IDLE_VARIABLE, "0.01")
-    pool = await host.process.resources.get(fork_server.ForkServerPool)
+    pool = await host.process.resources.get(local.open_fork_servers)
     async with pool.acquire(version) as first, pool.acquire(version) as same:
         assert same is first
     await eventually(lambda: first.server.returncode is not None, "the fork server ends")

@@ -38,7 +38,7 @@ from sixfold.workflows.functions import list_functions
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, VERSIONS
-from sixfold_functions.serverless.host import autoscaler, worker_group
+from sixfold_functions.serverless.host import autoscaler, processes
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.service import run_host
 from sixfold_functions.serverless.model import (
@@ -152,7 +152,7 @@ def build_functions(note: Callable[[str], None]) -> tuple[AnyFunction, ...]:
 
 
 class TaskWorker:
-    """What `WorkerGroup` needs of a `Worker`, with a task in place of the process."""
+    """What `WorkerProcesses` needs of a `Worker`, with a task in place of the process."""
 
     def __init__(
         self,
@@ -161,6 +161,7 @@ class TaskWorker:
         __: Any,
         ___: Any,
         spec: WorkerSpec,
+        _prefix: str,
         slot: int,
         ____: float,
         on_change: Any,
@@ -215,7 +216,8 @@ class TaskWorker:
         await self.task
 
     def get_status(self) -> WorkerStatus:
-        return WorkerStatus(process="", version_id="", number=1, revision=self.spec.revision, state="running")
+        status = WorkerStatus(process="", version_id="", number=1, revision=self.spec.revision, state="running")
+        return status if self.is_running else msgspec.structs.replace(status, state="starting")
 
     def find_problem(self) -> str:
         return ""
@@ -395,7 +397,7 @@ def simulate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., N
 
     async def run(scenario: Callable[[System], Awaitable[None]], seed: int) -> None:
         system = System(tmp_path, seed)
-        monkeypatch.setattr(worker_group, "Worker", functools.partial(TaskWorker, system))
+        monkeypatch.setattr(processes, "Worker", functools.partial(TaskWorker, system))
         async with system.run():
             await scenario(system)
 

@@ -27,6 +27,17 @@ class ServerlessStatusChanged(Event, topic="serverless.status", key="entry"):
     """The entry before this change; empty if it is new."""
 
 
+class ServerlessObjectChanged(Event, topic="serverless.objects", key="entry"):
+    """The controller on Kubernetes has stored or deleted the manifest of a version, or the offsets of a release."""
+
+    entry: str
+    """`<kind>/<key>`."""
+    document: str
+    """The entry as JSON; empty if it was deleted."""
+    previous: str = ""
+    """The entry before this change; empty if it is new."""
+
+
 class ReleaseRequested(Event, topic="serverless.releases", key="release_id", type="serverless.release.requested"):
     """A release or a rollback was requested. It starts a run of the workflow `serverless.release`."""
 

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import asdict, replace
 
+from sixfold import extras
+from sixfold.bus import has_changelogs
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -22,10 +24,14 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import client
+from sixfold_functions.serverless.catalog import ForeignCatalogError, find_controller
+from sixfold_functions.serverless.kubernetes import images
 from sixfold_functions.serverless.release import env_file, view
 from sixfold_functions.shared.aws import frame
 
 if TYPE_CHECKING:
+    from sixfold.gateway.function_status import FunctionStatus
+    from sixfold_functions.serverless.build.archive import Archive
     from sixfold_functions.serverless.health import Health
 
 app = typer.Typer(no_args_is_help=True, help="Released applications. `sixfold release FILE` creates a new version.")
@@ -57,9 +63,20 @@ UnsetEnvOption = Annotated[list[str] | None, typer.Option(metavar="NAME", help="
 @command()
 async def release(
     ctx: typer.Context,
-    file: Annotated[Path, typer.Argument(help="The file with the functions. Its project is released.")],
+    file: Annotated[
+        Path | None, typer.Argument(help="The file with the functions. Its project is released.", show_default=False)
+    ] = None,
+    image: Annotated[
+        str | None,
+        typer.Option(
+            help="Release this image on Kubernetes. FILE is then in it; by default its SIXFOLD_APP or app.py."
+        ),
+    ] = None,
+    pod_template: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="With --image: resources, Secrets and the ServiceAccount.")
+    ] = None,
     name: Annotated[
-        str | None, typer.Option(help="The application.", show_default="the directory's name, as in shop/app.py")
+        str | None, typer.Option(help="The application.", show_default="the name of the directory or of the image")
     ] = None,
     canary: CanaryOption = None,
     canary_partitions: CanaryPartitionsOption = 1,
@@ -76,15 +93,14 @@ async def release(
 ) -> Result:
     """Check your functions, and let the system run them as a new version.
 
-    The memory limit, the role and the variables carry over from the live version. Exits with 1 if the release is
-    rejected, rolled back or untested.
+    The memory limit, the role, the variables and the pod template carry over from the live version. Exits with 1 if
+    the release is rejected, rolled back or untested.
 
     Example:  sixfold release app.py --canary 10m
     """
-    if not file.is_file() or file.suffix != ".py":
-        raise UsageError(f"expected a Python file such as app.py, found {'no file ' * (not file.exists())}{file}")
-    file = file.parent.resolve() / file.name
-    application = client.derive_name(file.parent.name, file.name) if name is None else name
+    code = _locate_code(file, image, pod_template)
+    project = code.repository.rpartition("/")[2] if isinstance(code, client.Image) else code.parent.name
+    application = client.derive_name(project, file.name if file else "app.py") if name is None else name
     options = client.Options(
         memory_mb=memory,
         role=role,
@@ -97,21 +113,42 @@ async def release(
         check_only=check,
     )
     options.validate()
-    async with _open_call(ctx, "UpdateFunctionCode", application) as call:
-        with Wait(f"packing {file.parent}"):
-            archive = await asyncio.to_thread(client.pack, file, excluded=[call.process.data_dir, *(env_files or ())])
-        if archive.left_out:
-            output.errors.print(
-                f"Left out: {', '.join(archive.left_out)}", markup=False, highlight=False, soft_wrap=True
-            )
-        options = replace(options, entry_point=archive.entry_point)
-        started = await client.start_release(
-            call, application, archive.data, options, source=str(file), is_default_name=name is None
-        )
+    is_image = isinstance(code, client.Image)
+    async with _open_call(ctx, "UpdateFunctionCode", application, needs_controller=is_image) as call:
+        start = functools.partial(client.start_release, call, application, is_default_name=name is None)
+        if isinstance(code, client.Image):
+            started = await start(code, replace(options, entry_point=str(file or "")), source=code.repository)
+        else:
+            archive = await _pack(call.process, code, env_files or ())
+            started = await start(archive.data, replace(options, entry_point=archive.entry_point), source=str(code))
         if canary and started.previous_number is None:
             output.errors.print("No version is live yet, so this release has no canary.", highlight=False)
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
     return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
+
+
+def _locate_code(file: Path | None, image: str | None, pod_template: Path | None) -> Path | client.Image:
+    """Returns the absolute path of the file to release, or the image."""
+    if image is not None:
+        return images.parse(image, images.read_pod_template(pod_template) if pod_template else "")
+    if pod_template is not None:
+        raise UsageError("a pod template is only for Kubernetes; add --image IMAGE")
+    if file is None:
+        raise UsageError("expected a Python file such as app.py, or --image IMAGE; found neither")
+    extras.require("services", "`sixfold release FILE`")
+    if not file.is_file() or file.suffix != ".py":
+        raise UsageError(f"expected a Python file such as app.py, found {'no file ' * (not file.exists())}{file}")
+    return file.parent.resolve() / file.name
+
+
+async def _pack(process: Process, file: Path, env_files: Sequence[Path]) -> Archive:
+    if controller := await find_controller(process):
+        raise ForeignCatalogError(controller)
+    with Wait(f"packing {file.parent}"):
+        archive = await asyncio.to_thread(client.pack, file, excluded=[process.data_dir, *env_files])
+    if archive.left_out:
+        output.errors.print(f"Left out: {', '.join(archive.left_out)}", markup=False, highlight=False, soft_wrap=True)
+    return archive
 
 
 @command(app)
@@ -271,20 +308,50 @@ async def _read_health(
     from sixfold.cli.system import fetch_function_statuses
     from sixfold_functions.serverless import health
 
-    statuses = {status.name: status for status in await fetch_function_statuses(ctx) or ()}
+    if await find_controller(process):
+        statuses = await _summarize_reports(process)
+    else:
+        statuses = {status.name: status for status in await fetch_function_statuses(ctx) or ()}
     count = functools.partial(health.count_dead_letters, process)
     applications = [description.application for description in descriptions]
     return {entry.name: await health.read(process, entry, statuses, count) for entry in applications}
 
 
+async def _summarize_reports(process: Process) -> dict[str, FunctionStatus]:
+    """Returns the statuses of the functions without a gateway, by name."""
+    from sixfold.cli.functions import read_latest_reports
+    from sixfold.gateway.function_status import FunctionStatus, summarize_reports
+
+    statuses = {}
+    for name, reports in (await read_latest_reports(process)).items():
+        status, reason = summarize_reports(reports)
+        retrying = sum(report.retrying for report in reports)
+        statuses[name] = FunctionStatus(name=name, status=status, reason=reason, retrying=retrying)
+    return statuses
+
+
 @contextlib.asynccontextmanager
-async def _open_call(ctx: typer.Context, operation: str, name: str) -> AsyncIterator[iam.ApiCall]:
-    """Yields a call of the operator. Raises UsageError unless a system runs, which does the work."""
-    client.require_system(base.get_settings(ctx).data_dir)
+async def _open_call(
+    ctx: typer.Context, operation: str, name: str, *, needs_controller: bool = False
+) -> AsyncIterator[iam.ApiCall]:
+    """Yields a call of the operator. Raises UsageError unless there is a system or a controller, which does the work."""
+    settings = base.get_settings(ctx)
+
+    def require_system() -> None:
+        if needs_controller:
+            raise UsageError(
+                f"expected the bus of a controller on Kubernetes, found none on {settings.bus_url}; name its brokers "
+                "with --bus or SIXFOLD_BUS, or install one with `sixfold generate controller`"
+            )
+        client.require_system(settings.data_dir)
+
+    if not has_changelogs(settings.bus_url):
+        require_system()  # before the embedded log is created
     async with base.process(ctx) as process:
-        call = frame.build_local_call("lambda", operation, {"functionName": name})
+        if not await find_controller(process):
+            require_system()
         try:
-            yield iam.ApiCall(process, call, iam.CallRecorder(process, "/serverless"))
+            yield await client.open_call(process, frame.build_local_call("lambda", operation, {"functionName": name}))
         except AwsError as rejection:
             raise frame.CallRejectedError(rejection) from rejection
 
@@ -299,12 +366,14 @@ async def _follow(process: Process, started: client.Release, *, is_quiet: bool, 
         goes_on += f", and `sixfold releases rollback {name}` ends it"
     progress = view.Progress()
     latest = started
+    is_local = not await find_controller(process)
     try:
-        with Wait(client.summarize(started), needs="functions", outcome=goes_on) as wait:
+        with Wait(client.summarize(started), outcome=goes_on) as wait:
             async for latest in client.follow(process, started.id):
                 wait.activity = client.summarize(latest)
                 wait.is_endless = latest.state is client.ReleaseState.CANARY
-                wait.needs = "functions" if latest.state is client.ReleaseState.CHECKING else "serverless.host"
+                if is_local:
+                    wait.needs = "functions" if latest.state is client.ReleaseState.CHECKING else "serverless.host"
                 for line in () if is_quiet else progress.list_news(latest, process.clock.monotonic()):
                     output.print_view(line)
     except asyncio.CancelledError:

@@ -7,6 +7,7 @@ raises AwsError if the call is denied, UnknownNameError, ConflictError, or anoth
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import uuid
 from collections.abc import AsyncIterator, Sequence
@@ -20,16 +21,26 @@ from sixfold import errors
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
-from sixfold.publisher import Publisher
-from sixfold_events.types.serverless import ReleaseRequested
+from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.build.archive import pack
 from sixfold_functions.serverless.build.objects import store_code
-from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, Catalog
+from sixfold_functions.serverless.catalog import (
+    APPLICATIONS,
+    FUNCTIONS,
+    RELEASES,
+    STATUS,
+    STORE,
+    Catalog,
+    ForeignCatalogError,
+    find_controller,
+)
 from sixfold_functions.serverless.invocation.routing import find_application
 from sixfold_functions.serverless.isolation.role import format_function_arn as format_arn
+from sixfold_functions.serverless.kubernetes.images import Image
 from sixfold_functions.serverless.model import (
     LATEST,
     LIVE,
@@ -43,14 +54,15 @@ from sixfold_functions.serverless.model import (
     Version,
 )
 from sixfold_functions.serverless.pauses import list_paused
-from sixfold_functions.serverless.release import latest
 from sixfold_functions.serverless.release import plan as plans
+from sixfold_functions.serverless.release import requests
 from sixfold_functions.serverless.release.plan import ConflictError, Options, Plan, derive_name, parse_duration_s
 from sixfold_functions.serverless.release.summary import summarize
 
 __all__ = [
     "ConflictError",
     "Description",
+    "Image",
     "Options",
     "Release",
     "ReleaseState",
@@ -63,6 +75,7 @@ __all__ = [
     "follow",
     "format_arn",
     "list_applications",
+    "open_call",
     "pack",
     "parse_duration_s",
     "promote",
@@ -105,10 +118,25 @@ def require_system(data_dir: Path) -> None:
         raise errors.UsageError("this system runs no released functions; add serverless to `sixfold up --only`")
 
 
+class _NoRecorder(iam.CallRecorder):
+    """For the bus of a controller, which may have no IAM. Its topic of requests is the audit trail."""
+
+    async def record(self, record: IamCallRecorded) -> None:
+        pass
+
+
+async def open_call(process: Process, call: Call) -> iam.ApiCall:
+    """Returns the `call` of a command or of the dashboard for the other functions. Raises AwsError and BusError."""
+    is_operator = call.principal is not None and call.principal.kind == "operator"
+    is_unaudited = is_operator and await find_controller(process)
+    recorder_type = _NoRecorder if is_unaudited else iam.CallRecorder
+    return iam.ApiCall(process, call, recorder_type(process, "/serverless"))
+
+
 async def start_release(
     call: iam.ApiCall,
     name: str,
-    archive: bytes,
+    code: bytes | Image,
     options: Options,
     *,
     source: str = "",
@@ -117,7 +145,7 @@ async def start_release(
     release_id: str = "",
     left_out: Sequence[str] = (),
 ) -> Release:
-    """Starts the release of a ZIP archive as the application `name`, and returns its first state.
+    """Starts the release of a ZIP archive or an image as the application `name`, and returns its first state.
 
     `source` says where the code comes from. With `is_default_name`, an application from another source is not replaced.
     A repeated call with the same `release_id` starts nothing. A new application needs lambda:CreateFunction. Another one
@@ -128,6 +156,9 @@ async def start_release(
         return release
     application = await check_release(call, name, options)
     catalog = await STORE.read(process)
+    if catalog.controller and not isinstance(code, Image):
+        raise ForeignCatalogError(catalog.controller)
+    assert catalog.controller or not isinstance(code, Image), "only a controller runs images"
     previous = catalog.get_alias(name, LIVE) if application else None
     live = catalog.get_version(name, previous.number) if previous else None
     async with _audit_rejection(call, name):
@@ -137,15 +168,21 @@ async def start_release(
                 f"To replace it, name it (`--name {name}`, or `application: {name}` in a pipeline); or choose another name"
             )
         application_id = application.id if application else uuid.uuid4().hex
-        ends_digest = await latest.store_ends(process, application_id)
+        configuration = live.configuration if live else Configuration()
+        if isinstance(code, Image):
+            stored = code.to_code(options.entry_point)
+            configuration = Configuration(memory_mb=0, pod_template=code.pod_template or configuration.pod_template)
+        else:
+            stored = await store_code(process, application_id, code, options.entry_point)
         release = replace(_create_release(call, name, previous, release_id), left_out=tuple(left_out))
         draft = Version(
             id=uuid.uuid4().hex,
             application=name,
             application_id=application_id,
             number=LATEST,
-            code=replace(await store_code(process, application_id, archive, options.entry_point), commit=commit),
-            configuration=live.configuration if live else Configuration(),
+            code=replace(stored, commit=commit),
+            configuration=configuration,
+            description=stored.image,
             secrets=live.secrets if live else Secrets(),
             created_at_ms=release.started_at_ms,
             created_by=release.started_by,
@@ -153,7 +190,7 @@ async def start_release(
         # A release by hand does not take the application from its pipeline. Only the source of a command is a path.
         is_of_pipeline = application is not None and application.source and not os.path.isabs(application.source)
         source = "" if is_of_pipeline and os.path.isabs(source) else source
-        plan = Plan(release=release, candidate=draft, previous=previous, source=source, ends_digest=ends_digest)
+        plan = Plan(release=release, candidate=draft, previous=previous, source=source)
         return await _start(call, await _apply_options(call, plan, live, options))
 
 
@@ -182,8 +219,7 @@ async def start_configuration(call: iam.ApiCall, name: str, options: Options) ->
             created_at_ms=release.started_at_ms,
             created_by=release.started_by,
         )
-        ends_digest = await latest.store_ends(call.process, live.application_id)
-        plan = Plan(release=release, candidate=draft, previous=previous, ends_digest=ends_digest)
+        plan = Plan(release=release, candidate=draft, previous=previous)
         plan = await _apply_options(call, plan, live, options)
         if plan.canary_s and plan.candidate.secrets != live.secrets and changes.has_same_content(live, plan.candidate):
             raise errors.UsageError("a secret changes for all versions at once, so it cannot have a canary; omit that")
@@ -193,6 +229,11 @@ async def start_configuration(call: iam.ApiCall, name: str, options: Options) ->
 async def _apply_options(call: iam.ApiCall, plan: Plan, live: Version | None, options: Options) -> Plan:
     from sixfold_functions.serverless.release import settings  # slow
 
+    if plan.candidate.code.image and options.has_settings:
+        raise errors.UsageError(
+            "an image gets its memory, role, variables and secrets from its pod template; put them there, and run "
+            "`sixfold release --image IMAGE --pod-template FILE`"
+        )
     candidate = await settings.apply(call, plan.candidate, options)
     changed_settings = await settings.list_changes(call.process, live, candidate) if live else ()
     return replace(
@@ -279,28 +320,21 @@ async def redrive_left_letters(call: iam.ApiCall, name: str, release_id: str) ->
     async with _audit_rejection(call, name):
         catalog = await STORE.read(process)
         plans.require_no_open_release(catalog, name)
-        release = _get_release(catalog, release_id)
+        release = requests.get_release(catalog, release_id)
         alias = catalog.get_alias(name, LIVE)
         left = release.left_letters if release.application == name else None
         if left is None or alias is None or alias.number == left.number:
             raise errors.UsageError(f"expected a rollback of {name} that has left dead letters; see `sixfold dlq list`")
         await call.record(details={"release": release.id, "redrive": str(left.number)}, resource=format_arn(name))
         count, left = await dead_letters.handle_left(process, catalog, name, left.number, should_redrive=True)
-    async with STORE.lock(process) as catalog:
-        release = _get_release(catalog, release_id)
-        release = replace(release, redriven=release.redriven + count, left_letters=left)
-        await STORE.write(process, RELEASES.put(release.id, release))
-    return release
+    await requests.submit(process, requests.NoteRedrive(release.id, release.redriven + count, left))
+    return await _read_known_release(process, release_id)
 
 
 async def abort(process: Process, release_id: str, reason: str) -> Release:
     """Makes a release undo its changes, unless it has ended or is doing so. The caller checks the permission."""
-    async with STORE.lock(process) as catalog:
-        release = _get_release(catalog, release_id)
-        if release.finished_at_ms is None and release.decision != "abort" and not release.reason:
-            release = replace(release, decision="abort", reason=reason)
-            await STORE.write(process, RELEASES.put(release.id, release))
-        return release
+    await requests.submit(process, requests.Decide(release_id, "abort", reason))
+    return await _read_known_release(process, release_id)
 
 
 async def promote(call: iam.ApiCall, name: str) -> Release:
@@ -308,16 +342,12 @@ async def promote(call: iam.ApiCall, name: str) -> Release:
     catalog = await STORE.read(call.process)
     name = _resolve_name(catalog, name)
     await _authorize(call, catalog, name, "UpdateAlias")
-    async with _audit_rejection(call, name), STORE.lock(call.process) as catalog:
+    async with _audit_rejection(call, name):
         release = plans.find_open_release(catalog, _get_application(catalog, name).name)
-        if release is None or release.state is not ReleaseState.CANARY or release.decision == "abort":
-            raise errors.UsageError(
-                f"expected a running canary of {name}, found none; see `sixfold releases show {name}`"
-            )
-        await call.record(details={"release": release.id}, resource=format_arn(name))
-        release = replace(release, decision="promote")
-        await STORE.write(call.process, RELEASES.put(release.id, release))
-        return release
+        if release is None or not requests.is_promotable(release):
+            raise requests.no_canary_error(name)
+        await _submit(call, name, requests.Decide(release.id, "promote"), {"release": release.id})
+    return await _read_known_release(call.process, release.id)
 
 
 async def delete_application(call: iam.ApiCall, name: str) -> None:
@@ -325,11 +355,9 @@ async def delete_application(call: iam.ApiCall, name: str) -> None:
     await _authorize(call, await STORE.read(call.process), name, "DeleteFunction")
     async with _audit_rejection(call, name):
         await _close_abandoned_release(call.process, name)
-        async with STORE.lock(call.process) as catalog:
-            _require_module(_get_application(catalog, name))
-            plans.require_no_open_release(catalog, name)
-            await call.record(resource=format_arn(name))
-            await STORE.write(call.process, *changes.delete_application(catalog, name))
+        application = _get_application(await STORE.read(call.process), name)
+        _require_module(application)
+        await _submit(call, name, requests.Delete(name, application.id), {})
 
 
 async def describe(call: iam.ApiCall, name: str) -> Description:
@@ -395,7 +423,7 @@ async def follow(process: Process, release_id: str) -> AsyncIterator[Release]:
     """Yields the state of a release after each change, until it has ended. Raises UnknownNameError."""
     last: Release | None = None
     while last is None or last.finished_at_ms is None:
-        release = _get_release(await STORE.read(process), release_id)
+        release = await _read_known_release(process, release_id)
         if release != last:
             last = release
             yield release
@@ -411,31 +439,30 @@ async def wait(process: Process, release_id: str) -> Release:
 
 
 async def _start(call: iam.ApiCall, plan: Plan) -> Release:
-    """Starts the workflow. If this process dies between the two writes, the workflow stores the first state."""
     from sixfold_functions.serverless.isolation import permissions  # slow
 
-    process = call.process
     release = plan.release
     await permissions.authorize(call, plan.candidate, plan.previous)  # a draft gets its ACLs in its checks
-    plan = replace(plan, caller=call.caller)
-    async with STORE.lock(process) as catalog:
-        if release.id in catalog[RELEASES]:
-            return catalog[RELEASES][release.id]
-        plans.require_current(catalog, plan)
-        configuration = plan.candidate.configuration
-        details = {
-            "release": release.id,
-            "codeSha256": plan.candidate.code.digest,
-            "role": configuration.role_arn,
-            "variableNames": ",".join(configuration.variable_names),
-            "secretNames": ",".join(plan.candidate.secrets.names),
-            "checks": plan.checks,
-        }
-        await call.record(details=details, resource=format_arn(release.application))
-        publisher = Publisher(process.require_bus(), source="/serverless", clock=process.clock)
-        await publisher.publish(ReleaseRequested(release_id=release.id, plan=msgspec.json.encode(plan).decode()))
-        await STORE.write(process, RELEASES.put(release.id, release))
+    configuration = plan.candidate.configuration
+    details = {
+        "release": release.id,
+        "codeSha256": plan.candidate.code.digest,
+        "role": configuration.role_arn,
+        "variableNames": ",".join(configuration.variable_names),
+        "secretNames": ",".join(plan.candidate.secrets.names),
+        "checks": plan.checks,
+    }
+    await _submit(call, release.application, requests.Start(replace(plan, caller=call.caller)), details)
     return release
+
+
+async def _submit(call: iam.ApiCall, name: str, request: requests.Request, details: dict[str, str]) -> None:
+    record = functools.partial(call.record, details=details, resource=format_arn(name))
+    await requests.submit(call.process, request, record)
+
+
+async def _read_known_release(process: Process, release_id: str) -> Release:
+    return requests.get_release(await STORE.read(process), release_id)
 
 
 def _create_release(call: iam.ApiCall, name: str, previous: Alias | None, release_id: str = "") -> Release:
@@ -463,13 +490,9 @@ async def _close_abandoned_release(process: Process, name: str) -> None:
     run = await RunReader(process.require_bus(), process.clock, plans.WORKFLOW).read_info(release.id)
     if run is None or not run.has_ended:
         return
-    async with STORE.lock(process) as catalog:
-        release = _get_release(catalog, release.id)
-        if release.finished_at_ms is None:
-            reason = f"its run has ended as {run.status}, so nothing was undone"
-            now_ms = clocks.now_ms(process.clock)
-            release = replace(release, state=ReleaseState.REJECTED, reason=reason, finished_at_ms=now_ms)
-            await STORE.write(process, RELEASES.put(release.id, release))
+    await requests.submit(
+        process, requests.Close(release.id, f"its run has ended as {run.status}, so nothing was undone")
+    )
 
 
 async def _authorize(call: iam.ApiCall, catalog: Catalog, name: str, action: str) -> None:
@@ -496,12 +519,6 @@ def _get_application(catalog: Catalog, name: str) -> Application:
     if name not in catalog[APPLICATIONS]:
         raise errors.unknown_name_error("application", name[:100], (), "`sixfold releases list` lists the applications")
     return catalog[APPLICATIONS][name]
-
-
-def _get_release(catalog: Catalog, release_id: str) -> Release:
-    if release_id not in catalog[RELEASES]:
-        raise errors.UnknownNameError(f"there is no release {release_id[:100]}; its application may have been deleted")
-    return catalog[RELEASES][release_id]
 
 
 def _require_module(application: Application) -> None:

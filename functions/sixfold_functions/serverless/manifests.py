@@ -16,7 +16,6 @@ from sixfold.process import Process
 from sixfold.release import stored_functions
 from sixfold.release.checks.protocol import Manifest
 from sixfold_events.stored_types import StoredType
-from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless.build.objects import read_manifest
 from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
 from sixfold_functions.serverless.model import LIVE, Version
@@ -26,8 +25,7 @@ TYPES_MAX = 1000
 
 
 class _Cache:
-    def __init__(self, process: Process) -> None:
-        process.registry.add(ServerlessCatalogChanged)  # a command may have loaded only its own types
+    def __init__(self, _process: Process) -> None:
         self.by_version_id: dict[str, released.Application] = {}
 
 

@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from sixfold.bus.acls import Acl
+from sixfold.bus.base import Placement
 from sixfold.worker.load import Idle
 from sixfold.worker.start_offsets import StartOffsets
 
@@ -41,10 +42,10 @@ class Application(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Code(msgspec.Struct, frozen=True, kw_only=True):
-    """The code of a version. All digests are SHA-256, of objects in the content store."""
+    """The code of a version. All digests are SHA-256. Except for that of an image, they name stored objects."""
 
     digest: str
-    """A ZIP archive."""
+    """A ZIP archive, or the image."""
     size_bytes: int
     entry_point: str
     """A file in the archive such as `app.py`, or a handler of Lambda such as `orders.handler`."""
@@ -54,13 +55,15 @@ class Code(msgspec.Struct, frozen=True, kw_only=True):
     """The schemas of its events and tables, which the checks of later versions compare; empty before its checks."""
     commit: str = ""
     """The Git commit from which a pipeline has released it."""
+    image: str = ""
+    """On Kubernetes: the container image. After the checks it is `REPOSITORY@sha256:DIGEST`."""
 
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     """What the processes of a version get besides the code."""
 
     memory_mb: int = MEMORY_MB
-    """The limit of each process."""
+    """The limit of each process; 0 for an image, whose limits Kubernetes enforces."""
     role_arn: str = ""
     """The IAM role whose session credentials the code gets; empty for none."""
     role_id: str = ""
@@ -78,6 +81,8 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     """Only for a handler of Lambda: the region in which the function was created, and in which it runs."""
     description: str = ""
     """Only for a handler of Lambda: that of the function. A version can get another one when it is published."""
+    pod_template: str = ""
+    """Only for an image: the user's PodTemplateSpec as JSON. It replaces all other settings."""
 
 
 class Declaration(msgspec.Struct, frozen=True, kw_only=True):
@@ -282,6 +287,8 @@ class Sleep(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `Bus.save_offsets`, because Kafka deletes the offsets of a group that has no members."""
     committed_total: int = 0
     """The sum of its committed offsets, which tells whether they have changed."""
+    start_ms: int = 0
+    """How long its next worker is expected to take to start."""
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -315,3 +322,42 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Set while the function sleeps."""
     problem: str = ""
     """Why the wanted workers cannot start, keep crashing or have halted."""
+
+
+class Controller(msgspec.Struct, frozen=True, kw_only=True):
+    """The controller on Kubernetes that has last taken over the catalog."""
+
+    id: str
+    """Unique for each of its processes."""
+    namespace: str
+
+
+class AssignedWorker(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker that each pod of a Deployment runs."""
+
+    revision: int
+    placement: Placement
+    is_canary: bool = False
+    stops_at_dead_letter: bool = False
+
+
+class Assignment(msgspec.Struct, frozen=True, kw_only=True):
+    """On Kubernetes: the Deployment of one function in one version, and what its pods run."""
+
+    version: Version
+    """Without its configuration, its declarations and its ACLs."""
+    declaration: Declaration
+    replicas: int
+    workers: tuple[AssignedWorker, ...]
+    """More than one while a revision takes over from the one before."""
+    timeout_s: float
+    """The longest time limit of a call in any worker of the function."""
+
+
+class StoredObject(msgspec.Struct, frozen=True, kw_only=True):
+    """On Kubernetes: the manifest of a version, or the offsets of a release."""
+
+    application: str
+    created_at_ms: int
+    compressed: bytes
+    """By zlib."""

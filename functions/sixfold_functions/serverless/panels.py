@@ -145,7 +145,7 @@ async def _build_rollback_actions(view: View, catalog: Catalog, application: App
         return []
 
     async def roll_back(_text: str) -> str:
-        await client.start_rollback(_build_call(view, name), name, number=number)
+        await client.start_rollback(await _open_call(view, name), name, number=number)
         return f"The rollback of {name} has started."
 
     about = release.id if release else f"{application.id} {alias.revision}"
@@ -189,7 +189,8 @@ async def _render_list(view: View, catalog: Catalog) -> Page:
             )
         )
     columns = ("Application", "Live", "Functions", "Workers", "Last release", "Actions")
-    return Page("Releases", [Table("", columns, rows, "No applications. Release one with: sixfold release app.py")])
+    code = "--image IMAGE" if catalog.controller else "app.py"
+    return Page("Releases", [Table("", columns, rows, f"No applications. Release one with: sixfold release {code}")])
 
 
 def _summarize_health(functions: Sequence[FunctionStatus], entries: Mapping[str, Health]) -> list[Status]:
@@ -235,7 +236,7 @@ async def _build_redrive_actions(view: View, application: Application, release: 
         return []
 
     async def redrive(_text: str) -> str:
-        ended = await client.redrive_left_letters(_build_call(view, name), name, release.id)
+        ended = await client.redrive_left_letters(await _open_call(view, name), name, release.id)
         (await view.process.resources.get(panels.Inventory)).dead_letters.clear_counts()
         return f"Dead letters redriven: {ended.redriven - release.redriven}."
 
@@ -243,9 +244,8 @@ async def _build_redrive_actions(view: View, application: Application, release: 
     return [view.action("Redrive", redrive, about=release.id, confirm=question)]
 
 
-def _build_call(view: View, name: str) -> iam.ApiCall:
-    recorder = iam.CallRecorder(view.process, "/serverless")
-    return iam.ApiCall(view.process, view.build_call("lambda", "UpdateAlias", FunctionName=name), recorder)
+async def _open_call(view: View, name: str) -> iam.ApiCall:
+    return await client.open_call(view.process, view.build_call("lambda", "UpdateAlias", FunctionName=name))
 
 
 def _build_mappings_table(entries: Mapping[str, Health]) -> Table:
@@ -357,6 +357,8 @@ def _build_versions_table(view: View, catalog: Catalog, application: str) -> Tab
         )
         for version in view.limit(versions[::-1], VERSIONS_MAX, "versions, the newest,")
     ]
+    if catalog.controller:  # the other columns are about sandboxes
+        return Table("Versions", ("Version", "Created", "Image", "Digest"), [row[:4] for row in rows])
     return Table(
         "Versions", ("Version", "Created", "Description", "Code", "Commit", "Memory", "Role", "Variables"), rows
     )

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from sixfold_functions.serverless.catalog import STATUS, STORE
+from sixfold_functions.serverless.catalog import OBJECT_STORE, STATUS, STORE
 
-TOPICS = (STORE.topic, STATUS.topic)
+TOPICS = (STORE.topic, STATUS.topic, OBJECT_STORE.topic)

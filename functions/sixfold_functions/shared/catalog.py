@@ -17,9 +17,9 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -27,7 +27,7 @@ from sixfold.bus import Cleanup, TopicSpec
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold_events import Event
+from sixfold_events import Event, Tombstone
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -110,6 +110,42 @@ class Entries:
         """
 
 
+class Writer(Protocol):
+    """How a process excludes other writers of a catalog, and stores its changes. Get it with `open_writer`."""
+
+    def lock(self, topic: str) -> contextlib.AbstractAsyncContextManager[object]:
+        """Excludes other changes of the catalog in `topic` during the block."""
+
+    async def publish(self, topic: str, events: Sequence[Event | Tombstone]) -> None:
+        """Returns when `events` are durable and readable. Raises BusError."""
+
+
+class DirectoryWriter:
+    """The `Writer` of the processes that share a data directory."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._locks: dict[str, FileLock] = {}
+
+    def lock(self, topic: str) -> contextlib.AbstractAsyncContextManager[object]:
+        if topic not in self._locks:
+            self._locks[topic] = FileLock(self._process.data_dir / f"{topic}.lock")
+        return self._locks[topic].hold(self._process.clock)
+
+    async def publish(self, topic: str, events: Sequence[Event | Tombstone]) -> None:
+        await create_publisher(self._process, topic).publish(*events)
+
+
+def open_writer(process: Process) -> Writer:
+    """The resource for the catalogs of a process. One without a lasting data directory provides another `Writer`."""
+    return DirectoryWriter(process)
+
+
+def create_publisher(process: Process, topic: str) -> Publisher:
+    """Returns the publisher for the catalog in `topic`."""
+    return Publisher(process.require_bus(), source="/" + topic.replace(".", "/"), clock=process.clock)
+
+
 D = TypeVar("D", bound=Entries)
 
 
@@ -126,12 +162,10 @@ class Store(Generic[D]):
         self.topic = TopicSpec(name=event.__event__.topic, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 
     async def _create_topic(self, process: Process) -> None:
+        process.registry.add(self._event)  # a command may have loaded only its own types
         bus = process.require_bus()
         if self.topic.name not in await bus.topics([self.topic.name]):
             await bus.create_topics([self.topic])
-
-    def _create_lock(self, process: Process) -> FileLock:
-        return FileLock(process.data_dir / f"{self.topic.name}.lock")
 
     async def read(self, process: Process, *, age_s_max: float = 0.0) -> D:
         """Returns the catalog's entries. The data is at most `age_s_max` seconds old. Raises BusError."""
@@ -145,8 +179,8 @@ class Store(Generic[D]):
         Use it to read and then change entries without overwriting another change. The lock is shared by all processes
         with the same data directory. Do not nest these blocks.
         """
-        lock = await process.resources.get(self._create_lock)
-        async with lock.hold(process.clock):
+        writer = await process.resources.get(open_writer)
+        async with writer.lock(self.topic.name):
             yield await self.read(process)
 
     async def write(self, process: Process, *changes: Change) -> None:
@@ -155,9 +189,16 @@ class Store(Generic[D]):
             return
         entries = await self.read(process)
         events = [self.to_event(change, entries.get_previous(change)) for change in changes]
-        source = "/" + self.topic.name.replace(".", "/")
-        await Publisher(process.require_bus(), source=source, clock=process.clock).publish(*events)
+        writer = await process.resources.get(open_writer)
+        await writer.publish(self.topic.name, events)
         await self.read(process)
+
+    async def purge(self, process: Process, *deletions: Change) -> None:
+        """Lets compaction remove the records of deleted entries whose keys are never used again. Raises BusError."""
+        if deletions:
+            tombstones = [Tombstone(self._event, f"{change.kind}/{change.key}") for change in deletions]
+            writer = await process.resources.get(open_writer)
+            await writer.publish(self.topic.name, tombstones)
 
     def to_event(self, change: Change, previous: msgspec.Struct | None = None) -> Event:
         """Returns the event that stores `change`, without publishing it.

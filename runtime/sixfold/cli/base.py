@@ -106,7 +106,7 @@ def get_function(ctx: typer.Context, name: str) -> AnyFunction:
     try:
         return get_catalog(ctx).function(name)
     except UnknownNameError as error:
-        if not released.may_exist(get_settings(ctx).data_dir):
+        if not released.may_exist(get_settings(ctx).data_dir, get_settings(ctx).bus_url):
             raise
         raise UnknownNameError(f"{error}. A released function needs --app too, because this uses its code") from None
 
@@ -205,7 +205,7 @@ async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = Non
 
 async def list_released(ctx: typer.Context) -> list[released.Application]:
     """Returns the released applications. Opens the bus, unless nothing can have been released."""
-    if not released.may_exist(get_settings(ctx).data_dir):
+    if not released.may_exist(get_settings(ctx).data_dir, get_settings(ctx).bus_url):
         return []
     async with process(ctx, ()) as cli_process:
         return await released.list_applications(cli_process, get_catalog(ctx))

@@ -1,4 +1,4 @@
-"""`sixfold generate …`: writes a function for a topic, and Kafka ACLs, a ScaledObject or AsyncAPI for functions."""
+"""`sixfold generate …`: writes a function for a topic, Kafka ACLs, objects of Kubernetes, or AsyncAPI."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from sixfold.cli import base, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.declaration.topology import Topology
 from sixfold.devtools import asyncapi as asyncapi_document
-from sixfold.devtools import event_class, keda
+from sixfold.devtools import event_class, keda, release_controller
 from sixfold.devtools.kafka_acls import PRINCIPAL, Grant, list_required_grants, to_commands, to_strimzi
 from sixfold.errors import UsageError
 from sixfold.schema_registry import NotRegisteredError
@@ -123,6 +123,22 @@ def scaled_object(
         authentication=authentication,
     )
     return Result(document, Verbatim(_to_yaml(document)))
+
+
+@command()
+def controller(
+    ctx: typer.Context,
+    image: Annotated[str, typer.Argument(help="An image that has Sixfold with the extra `kubernetes`.")],
+) -> Result:
+    """Print the objects of the controller that carries out `sixfold release --image` in one namespace.
+
+    Example:  sixfold --bus kafka://kafka.kafka.svc:9092 generate controller registry.example/shop:1
+    """
+    bus_url = base.get_settings(ctx).bus_url
+    if not bus_url.startswith("kafka://"):
+        raise UsageError("expected --bus kafka://HOST:PORT; name the brokers as pods reach them")
+    documents = release_controller.build_objects(image, bus_url)
+    return Result(documents, Verbatim("---\n".join(map(_to_yaml, documents))))
 
 
 def asyncapi(

@@ -214,6 +214,7 @@ _GENERATE_COMMANDS = {
     "function": CommandEntry("sixfold.cli.generate:write_function", "Write a function for an existing topic."),
     "acls": CommandEntry("sixfold.cli.generate:acl", "Print the minimal Kafka ACLs of functions."),
     "keda": CommandEntry("sixfold.cli.generate:scaled_object", "Print a ScaledObject for KEDA."),
+    "controller": CommandEntry("sixfold.cli.generate:controller", "Print the controller of releases on Kubernetes."),
     "asyncapi": CommandEntry("sixfold.cli.generate:asyncapi", "Describe functions and topics as AsyncAPI."),
 }
 
@@ -251,7 +252,7 @@ COMMANDS = {
     "rewind": CommandEntry("sixfold.cli.pause:rewind_function", _REWIND_GROW, _FUNCTIONS),
     "grow": CommandEntry("sixfold.cli.pause:grow_function", _REWIND_GROW, _FUNCTIONS),
     "generate": CommandEntry(
-        "", "Write a function, Kafka ACLs, KEDA or AsyncAPI files.", _FUNCTIONS, members=_GENERATE_COMMANDS
+        "", "Write a function, ACLs, Kubernetes or AsyncAPI files.", _FUNCTIONS, members=_GENERATE_COMMANDS
     ),
     "start": CommandEntry("sixfold.cli.system:start", _START_STOP, _MAINTENANCE),
     "stop": CommandEntry("sixfold.cli.system:stop", _START_STOP, _MAINTENANCE),
@@ -310,7 +311,8 @@ def _find_service_commands() -> dict[str, CommandEntry]:
         for name, (reference, summary) in installed.command_groups.items():
             if " " not in name:
                 panel = _EVERYDAY if name in _EVERYDAY_SERVICE_COMMANDS else _SERVICES
-                entries.setdefault(name, CommandEntry(reference, summary, panel, installed.extra))
+                extra = installed.client_extra or installed.extra
+                entries.setdefault(name, CommandEntry(reference, summary, panel, extra))
     return entries
 
 

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import functools
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -35,6 +35,7 @@ READINESS_PATH = "/readyz"
 METRICS_PATH = "/metrics"
 
 ListProcesses = Callable[[], Sequence[control.ProcessStatus]]
+Probe = Callable[[Request], Awaitable[Response]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,13 +68,21 @@ class FunctionServer:
     ) -> AsyncIterator[str]:
         """Serves during the block, and yields the local URL. `list_processes` returns those that run `functions`."""
         catalog = Catalog([SYSTEM], functions)
+        process = Process(name="run", data_dir=self.data_dir, registry=catalog.registry, bus=bus)
+        async with self.serve_app(
+            process, functools.partial(self._create_app, process, catalog, list_processes)
+        ) as url:
+            yield url
+
+    @contextlib.asynccontextmanager
+    async def serve_app(self, process: Process, create_app: Callable[[str], ASGIApp]) -> AsyncIterator[str]:
+        """As `serve`, for the app that `create_app` returns for the URL. `process` is only for this server."""
         started = asyncio.Event()
-        process = Process(name="run", data_dir=self.data_dir, registry=catalog.registry, bus=bus, ready=started.set)
+        process.ready = started.set
         async with contextlib.AsyncExitStack() as stack:
             listen = stack.enter_context(listener.open_listener(self.host, self.port))
             url = _get_local_url(listen)
             stack.push_async_callback(process.resources.close)
-            create_app = functools.partial(self._create_app, process, catalog, list_processes)
             plain_paths = [LIVENESS_PATH, READINESS_PATH, *([METRICS_PATH] if self.has_public_metrics else [])]
             serving = asyncio.create_task(server.serve(process, listen, create_app, plain_paths), name="serve HTTP")
             serving.add_done_callback(lambda _: started.set())
@@ -95,9 +104,15 @@ class FunctionServer:
         gateway = Gateway(process, url, catalog.functions, list_own_processes=list_processes)
         monitoring = MonitoringApi(gateway, catalog)
         probes = Probes(gateway, monitoring, list_processes)
+        return self.assemble(gateway, catalog, monitoring, probes.serve_liveness, probes.serve_readiness)
+
+    def assemble(
+        self, gateway: Gateway, catalog: Catalog, monitoring: MonitoringApi, liveness: Probe, readiness: Probe
+    ) -> ASGIApp:
+        """Returns an app with these probes, the metrics and the dashboard."""
         routes = [
-            Route(path=LIVENESS_PATH, endpoint=probes.serve_liveness, public=True),
-            Route(path=READINESS_PATH, endpoint=probes.serve_readiness, public=True),
+            Route(path=LIVENESS_PATH, endpoint=liveness, public=True),
+            Route(path=READINESS_PATH, endpoint=readiness, public=True),
             Route(path=METRICS_PATH, endpoint=monitoring.serve_metrics, public=self.has_public_metrics),
             Route(path="/functions", endpoint=monitoring.serve_functions),
         ]
@@ -106,7 +121,7 @@ class FunctionServer:
             verifier = credentials.TokenFileVerifier(token_file)
         else:
             credentials.bootstrap(self.data_dir)
-            verifier = credentials.Verifier(self.data_dir, process.clock)
+            verifier = credentials.Verifier(self.data_dir, gateway.process.clock)
         return app.assemble(gateway, catalog, monitoring, routes, verifier)
 
 

@@ -11,6 +11,7 @@ from sixfold.process import Process
 from sixfold_functions.serverless import catalog, changes
 from sixfold_functions.serverless.build import checks, installation
 from sixfold_functions.serverless.model import LIVE, Application, CheckResult, Declaration
+from sixfold_functions.serverless.release import checking
 
 APP = """\
 import asyncio, os
@@ -43,7 +44,7 @@ def build_app(*, prelude: str = "", resource: str = "1", name: str = "count", fi
     return APP.format(prelude=prelude, resource=resource, name=name, field=field)
 
 
-def get_problems(checked: checks.Checked) -> dict[str, str]:
+def get_problems(checked: checking.Checked) -> dict[str, str]:
     return {result.name: "\n".join(result.problems) for result in checked.results if result.problems}
 
 
@@ -121,7 +122,7 @@ async def test_a_failure_says_why(process: Process, files: dict[str, str], name:
 
 @pytest.mark.slow
 async def test_an_import_that_does_not_end_is_stopped(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "IMPORT_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(checking, "IMPORT_TIMEOUT_S", 1.0)
     version = await store_version(process, {"app.py": "import time\ntime.sleep(600)"})
     problems = get_problems(await checks.check(process, version, None))
     assert problems["code"].startswith("the import did not end within 1 s")

@@ -9,14 +9,14 @@ import stat
 import zipfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import NamedTuple
-
-from dulwich.errors import NoIndexPresent, NotGitRepository
-from dulwich.ignore import IgnoreFilter
+from typing import TYPE_CHECKING, NamedTuple
 
 from sixfold.files import archive
 from sixfold.supervisor import formats
 from sixfold_functions.serverless.build.errors import BuildError
+
+if TYPE_CHECKING:
+    from dulwich.ignore import IgnoreFilter
 
 PACKED_BYTES_MAX = 50 << 20
 UNPACKED_BYTES_MAX = 250 << 20
@@ -93,11 +93,13 @@ def _is_project(directory: Path, names: Collection[str] = _PROJECT_FILES) -> boo
     return any((directory / name).exists() for name in names)
 
 
-_Filters = tuple[tuple[Path, IgnoreFilter], ...]
+_Filters = tuple[tuple[Path, "IgnoreFilter"], ...]
 """The `.gitignore` files that apply, each with its directory, innermost first."""
 
 
 def _read_filter(directory: Path) -> _Filters:
+    from dulwich.ignore import IgnoreFilter  # the controller on Kubernetes lacks it
+
     path = directory / ".gitignore"
     return ((directory, IgnoreFilter.from_path(path)),) if path.is_file() and not path.is_symlink() else ()
 
@@ -115,6 +117,7 @@ def _read_outer_filters(directory: Path, working_copy: Path) -> _Filters:
 
 def _list_tracked(working_copy: Path) -> set[Path]:
     """Returns the files in Git's index, and the directories that lead to them. Raises BuildError."""
+    from dulwich.errors import NoIndexPresent, NotGitRepository
     from dulwich.repo import Repo  # large, and an idle system does not need it
 
     try:

@@ -1,25 +1,31 @@
-"""Stores the archives of applications in the object store."""
+"""Stores the archives and manifests of applications: in the object store, or for an image on the bus."""
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import tempfile
+import zlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from sixfold import clock as clocks
 from sixfold.files import archive
-from sixfold.files.content_store import Owner
+from sixfold.files.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 from sixfold.process import Process
 from sixfold_functions.serverless.build.archive import FILES_MAX, PACKED_BYTES_MAX, UNPACKED_BYTES_MAX
 from sixfold_functions.serverless.build.errors import BuildError
-from sixfold_functions.serverless.model import Code, Version
+from sixfold_functions.serverless.catalog import OBJECT_STORE, OBJECTS
+from sixfold_functions.serverless.model import Code, StoredObject, Version
 
 if TYPE_CHECKING:
     from sixfold.release.checks.protocol import Manifest
 
 OWNER_KIND = "released-application"
+COMPRESSED_BYTES_MAX = 350_000
+"""The limit of an object on the bus. A record has it in base64, and twice if it is replaced."""
 
 
 def build_owner(application_id: str) -> Owner:
@@ -47,8 +53,41 @@ async def read_manifest(process: Process, version: Version | None) -> Manifest:
 
     if version is None or not version.code.manifest_digest:
         return Manifest()
-    data = await process.objects.get(build_owner(version.application_id), version.code.manifest_digest)
-    return msgspec.json.decode(data, type=Manifest)
+    return msgspec.json.decode(await read_object(process, version, version.code.manifest_digest), type=Manifest)
+
+
+async def store_object(process: Process, version: Version, data: bytes) -> str:
+    """Stores `data` for the application of `version`, and returns its digest. Raises ObjectTooLargeError and BusError.
+
+    It is deleted later, unless it is the manifest of a version in the catalog.
+    """
+    if not version.code.image:
+        return await process.objects.put(build_owner(version.application_id), data)
+    compressed = zlib.compress(data)
+    if len(compressed) > COMPRESSED_BYTES_MAX:
+        raise ObjectTooLargeError(
+            f"expected schemas of at most {COMPRESSED_BYTES_MAX:,} bytes when compressed, found {len(compressed):,}; "
+            "split the application"
+        )
+    digest = hashlib.sha256(data).hexdigest()
+    now_ms = clocks.now_ms(process.clock)
+    stored = StoredObject(application=version.application, created_at_ms=now_ms, compressed=compressed)
+    async with OBJECT_STORE.lock(process):
+        await OBJECT_STORE.write(process, OBJECTS.put(digest, stored))
+    return digest
+
+
+async def read_object(process: Process, version: Version, digest: str) -> bytes:
+    """Returns what `store_object` has stored. Raises ObjectError and BusError."""
+    if not version.code.image:
+        return await process.objects.get(build_owner(version.application_id), digest)
+    stored = (await OBJECT_STORE.read(process))[OBJECTS].get(digest)
+    if stored is None:
+        raise ObjectNotFoundError(
+            f"the topic {OBJECT_STORE.topic.name} lacks the object {digest[:12]} of {version.application}; restore the "
+            "topic, or delete the application and release it again"
+        )
+    return zlib.decompress(stored.compressed)
 
 
 def _check_members(data: bytes) -> None:

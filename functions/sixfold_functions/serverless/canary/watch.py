@@ -104,8 +104,8 @@ class _Pair:
         self.group_obstacle = f"the consumer group of {self.function} cannot be read"
         self.due_offsets: dict[TopicPartition, int] | None = None
         """The ends of the canary's partitions when its time was up, for those that it has not finished yet."""
-        self._progress: dict[bool, tuple[int, float]] = {}
-        """By `is_canary`: the number of finished records, and since when it is the same."""
+        self._progress: dict[bool, tuple[object, float]] = {}
+        """By `is_canary`: the number of finished records with the workers, and since when they are the same."""
 
     def find_obstacle(self, reports: Reports, status: FunctionStatus | None) -> str:
         """Returns why the canary is not being tested now; empty if it is."""
@@ -142,10 +142,12 @@ class _Pair:
         workers = _list_workers(spec, status)
         delays_s = [delay_s for number, delay_s in self.delays_s.items() if spec.placement.accepts(number)]
         delay_s = max(delays_s, default=0.0)
-        records, since_s = self._progress.get(spec.is_canary, (None, now_s))
-        if records != sample.records:
+        # Events also wait while a pod is replaced. That says nothing about the code, unless it has crashed.
+        started = {worker.process for worker in workers if worker.state == "running" or worker.crashes}
+        progress, since_s = self._progress.get(spec.is_canary, (None, now_s))
+        if progress != (sample.records, started) or not started:
             since_s = now_s
-            self._progress[spec.is_canary] = sample.records, since_s
+            self._progress[spec.is_canary] = (sample.records, started), since_s
         return dataclasses.replace(
             sample,
             partitions=len(delays_s),

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 
 import structlog
+from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold.declaration.functions import Workers
@@ -38,6 +39,7 @@ class Autoscaler:
         self._scalers: dict[WorkerSpec, Scaler] = {}
         self._idle: Idle | None = None
         """Set while its last worker is stopping."""
+        self._start_ms = 0
         self.is_waking = False
         """Whether it sleeps although it needs a worker."""
 
@@ -46,9 +48,9 @@ class Autoscaler:
         self.sleep = sleep
         self._waker.add(self._name, sleep, self._wake)
 
-    def update(self, specs: Sequence[WorkerSpec]) -> None:
-        """Sets what should run. A new revision starts with as many workers as the last one had."""
-        count = max((scaler.count for scaler in self._scalers.values()), default=1)
+    def update(self, specs: Sequence[WorkerSpec], *, count: int = 1) -> None:
+        """Sets what should run. A new revision starts with as many workers as the last one had, the first with `count`."""
+        count = max((scaler.count for scaler in self._scalers.values()), default=count)
         now_s = self._process.clock.monotonic()
         self._scalers = {spec: self._scalers.get(spec) or Scaler(_get_range(spec), count, now_s) for spec in specs}
         self._idle = None
@@ -63,15 +65,19 @@ class Autoscaler:
     def count_wanted(self, spec: WorkerSpec) -> int:
         return 0 if self.sleep is not None or self._idle is not None else self._scalers[spec].count
 
-    def add_loads(self, spec: WorkerSpec, loads: Sequence[Load], *, is_alone: bool) -> None:
-        """Takes the newest loads of the workers of `spec`. `is_alone`: the function has one worker and no other spec."""
+    def add_loads(self, spec: WorkerSpec, loads: Sequence[Load], *, is_alone: bool, start_ms: int) -> None:
+        """Takes the newest loads of the workers of `spec`.
+
+        `is_alone`: the function has one worker and no other spec. `start_ms`: how long a worker takes to start.
+        """
         clock = self._process.clock
         scaler = self._scalers[spec]
         before = self.count_wanted(spec)
         scaler.update(loads, clock.monotonic())
         may_stop = is_alone and not spec.declaration.workers_min and scaler.count == 1
-        if may_stop and wakers.may_sleep(loads[0], self._idle_timeout_s, clocks.now_ms(clock)):
+        if may_stop and wakers.may_sleep(loads[0], self._idle_timeout_s, clocks.now_ms(clock), start_ms):
             self._idle = loads[0].idle
+            self._start_ms = start_ms
         if (count := self.count_wanted(spec)) != before:
             structlog.get_logger().info(
                 "the load needs another number of workers", action="function.scaled", function=self._name, workers=count
@@ -84,7 +90,8 @@ class Autoscaler:
         if (idle := self._idle) is not None:
             [spec] = self._scalers
             self._idle = None  # after an error, it gets a worker again
-            self.restore(await wakers.create_sleep(bus, self._name, idle, spec.version.id, spec.revision))
+            sleep = await wakers.create_sleep(bus, self._name, idle, spec.version.id, spec.revision)
+            self.restore(replace(sleep, start_ms=self._start_ms))
             self._wake_if_outdated()
         if self.sleep is not None and self.is_waking and self._scalers:
             await wakers.prepare_offsets(bus, self._name, self.sleep)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sixfold.bus.base import Placement, TopicSpec
+from sixfold.bus.base import ANY_PARTITION, Placement, TopicSpec
 from sixfold_functions.serverless.canary.partitions import select_partitions
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, Catalog
 from sixfold_functions.serverless.model import LIVE, Alias, Declaration, ReleaseState, Version
@@ -63,11 +63,14 @@ def _map_predecessors(catalog: Catalog, alias: Alias) -> dict[str, WorkerSpec]:
         else:
             is_starting = release.state is ReleaseState.CANARY and release.canary_ends_at_ms is None
         if is_starting and (version := catalog.get_version(alias.application, release.previous_number)):
-            placement = Placement(alias.revision)  # the priority of the revision before
-            return {
-                item.name: WorkerSpec(version, item, alias.revision - 1, placement) for item in version.declarations
-            }
+            specs = [WorkerSpec(version, item, alias.revision, ANY_PARTITION) for item in version.declarations]
+            return {spec.declaration.name: build_predecessor(spec) for spec in specs}
     return {}
+
+
+def build_predecessor(spec: WorkerSpec) -> WorkerSpec:
+    """Returns a spec of the same code that accepts all partitions, with the priority of the revision before."""
+    return WorkerSpec(spec.version, spec.declaration, spec.revision - 1, Placement(spec.revision))
 
 
 def _list_specs(

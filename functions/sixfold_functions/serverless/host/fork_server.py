@@ -10,7 +10,7 @@ import contextlib
 import os
 import signal
 import socket
-from collections.abc import AsyncIterator, Collection, Hashable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,11 +20,9 @@ from sixfold import errors, platform
 from sixfold.process import Process
 from sixfold.release.protocol import FORKED, Setup
 from sixfold.supervisor import child, fork_channel, spawn
-from sixfold.telemetry import logs
-from sixfold_functions.serverless.build.installation import install
 from sixfold_functions.serverless.host.output import Output
-from sixfold_functions.serverless.isolation.launch import Launch, open_launch
 from sixfold_functions.serverless.isolation.limits import Limits
+from sixfold_functions.serverless.launches import Launch
 from sixfold_functions.serverless.model import Version
 
 IDLE_VARIABLE = "SIXFOLD_FORKSERVER_IDLE_TIMEOUT_S"
@@ -36,6 +34,8 @@ _MODULE = "sixfold.release.fork_server"
 _STATUS_BYTES_MAX = 1024
 _STATUS_TIMEOUT_S = 5.0
 _STOP_TIMEOUT_S = 1.0
+
+OpenLaunch = Callable[[Version], contextlib.AbstractAsyncContextManager[Launch]]
 
 
 class StartError(errors.SixfoldError):
@@ -112,7 +112,7 @@ class ForkServer:
         module_file: str,
         server: spawn.ChildProcess,
         channel: socket.socket,
-        log_dir: Path,
+        log_dir: Path | None,
         limit: Limits,
     ) -> None:
         self.launch = launch
@@ -183,13 +183,13 @@ class ForkServer:
 
 
 @contextlib.asynccontextmanager
-async def _open_fork_server(process: Process, version: Version) -> AsyncIterator[ForkServer]:
-    """Installs `version`, and runs its fork server during the block. Raises SixfoldError and OSError."""
-    installation = await install(process, version)
-    log_dir = process.data_dir / logs.DIRECTORY
+async def _open_fork_server(
+    process: Process, version: Version, open_launch: OpenLaunch, log_dir: Path | None
+) -> AsyncIterator[ForkServer]:
+    """Runs the fork server of `version` during the block. Raises SixfoldError and OSError."""
     async with contextlib.AsyncExitStack() as stack:
-        launch = await stack.enter_async_context(open_launch(process, version, installation))
-        module_file = str(installation.code_dir / version.code.entry_point)
+        launch = await stack.enter_async_context(open_launch(version))
+        module_file = str(launch.directory / version.code.entry_point)
         setup = msgspec.json.encode(Setup(module_file=module_file, bus_url=launch.bus_url)).decode()
         name = f"{spawn.FORKSERVER}.{version.application}"
         output = stack.enter_context(contextlib.closing(Output(log_dir, name)))
@@ -262,10 +262,12 @@ class _Entry:
 
 
 class ForkServerPool:
-    """The fork servers of a process, one for each version. Get it with `process.resources.get(ForkServerPool)`."""
+    """The fork servers of a process, one for each version. Without `log_dir`, they write to the standard output."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Process, open_launch: OpenLaunch, log_dir: Path | None) -> None:
+        self.log_dir = log_dir
         self._process = process
+        self._open_launch = open_launch
         self._idle_s = read_timeout_s(os.environ, IDLE_VARIABLE, IDLE_S)
         self._entries: dict[Hashable, _Entry] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -312,7 +314,7 @@ class ForkServerPool:
 
     async def _run(self, version: Version, entry: _Entry) -> None:
         try:
-            async with _open_fork_server(self._process, version) as server:
+            async with _open_fork_server(self._process, version, self._open_launch, self.log_dir) as server:
                 entry.started.set_result(server)
                 await server.server.wait()
                 self._remove(version.launch_key, entry)

@@ -6,6 +6,7 @@ import asyncio
 import codecs
 import contextlib
 import os
+import sys
 from pathlib import Path
 
 from sixfold.telemetry import logs
@@ -16,17 +17,39 @@ _DRAIN_CHUNKS_MAX = 16
 _TAIL_CHARS = 4096
 
 
+class _StandardOutput:
+    """The log of a pod. Its processes share it, so only whole lines are written."""
+
+    def __init__(self) -> None:
+        self._rest = ""
+
+    def write(self, text: str) -> None:
+        lines, newline, self._rest = (self._rest + text).rpartition("\n")
+        sys.stdout.write(lines + newline)
+        sys.stdout.flush()
+        if len(self._rest) > _CHUNK_BYTES:
+            self.write("\n")
+
+    def close(self) -> None:
+        if self._rest:
+            self.write("\n")
+
+
+def _open_log(log_dir: Path | None, name: str) -> logs.BoundedFile | _StandardOutput:
+    return _StandardOutput() if log_dir is None else logs.BoundedFile(log_dir / f"{name}{logs.SUFFIX}")
+
+
 def append_line(log_dir: Path, name: str, text: str) -> None:
     """Adds a line to the log `name`, for a process that cannot write it itself."""
-    with contextlib.suppress(OSError), contextlib.closing(logs.BoundedFile(log_dir / f"{name}{logs.SUFFIX}")) as file:
+    with contextlib.suppress(OSError), contextlib.closing(_open_log(log_dir, name)) as file:
         file.write(f"{text}\n")
 
 
 class Output:
-    """A pipe whose content is appended to the log `name`."""
+    """A pipe whose content is appended to the log `name`, or without `log_dir` to the standard output."""
 
-    def __init__(self, log_dir: Path, name: str) -> None:
-        self._file = logs.BoundedFile(log_dir / f"{name}{logs.SUFFIX}")
+    def __init__(self, log_dir: Path | None, name: str) -> None:
+        self._file = _open_log(log_dir, name)
         reader, writer = os.pipe()
         os.set_blocking(reader, False)
         self._reader = os.fdopen(reader, "rb", buffering=0)

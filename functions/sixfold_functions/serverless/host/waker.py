@@ -33,6 +33,8 @@ from sixfold_functions.serverless.model import Sleep
 
 WAKE_AHEAD_MS = 5_000
 """A worker starts this long before a timer is due. Kafka delays the first member of a group by 3 s."""
+START_MARGIN = 2
+"""A worker that takes time to start, as a pod does, starts earlier by this multiple of that time."""
 SCHEDULED_SLEEP_MS_MAX = 12 * 3_600_000
 """A scheduled function must pass the ticks of other functions before they are deleted, or it reports them as lost."""
 PARTITIONS_MAX = 1000
@@ -45,13 +47,17 @@ RETRY_S = 1.0
 _TICKS = TopicPartition(TICKS.name, 0)
 
 
-def may_sleep(load: Load, idle_timeout_s: float, now_ms: int) -> bool:
+def may_sleep(load: Load, idle_timeout_s: float, now_ms: int, start_ms: int) -> bool:
     """Whether the only worker of a function has been idle for long enough, and is not needed again immediately."""
     if load.idle is None or load.idle_s < idle_timeout_s:
         return False
     if len(load.idle.offsets) > PARTITIONS_MAX or len(msgspec.json.encode(load.idle)) > IDLE_BYTES_MAX:
         return False
-    return load.idle.wake_at_ms is None or load.idle.wake_at_ms - now_ms > 2 * WAKE_AHEAD_MS
+    return load.idle.wake_at_ms is None or load.idle.wake_at_ms - now_ms > 2 * _compute_ahead_ms(start_ms)
+
+
+def _compute_ahead_ms(start_ms: int) -> int:
+    return WAKE_AHEAD_MS + START_MARGIN * start_ms
 
 
 async def create_sleep(bus: Bus, name: str, idle: Idle, version_id: str, revision: int) -> Sleep:
@@ -88,6 +94,7 @@ class Waker:
         self._clock = clock
         self._sleepers: dict[str, Idle] = {}
         self._committed_totals: dict[str, int] = {}
+        self._alarms_ms: dict[str, int | None] = {}
         self._callbacks: dict[str, Callable[[], None]] = {}
         self._added = asyncio.Event()
         self._alarms_changed = asyncio.Event()
@@ -100,6 +107,7 @@ class Waker:
         self._callbacks[name] = on_wake
         self._sleepers[name] = sleep.idle
         self._committed_totals[name] = sleep.committed_total
+        self._alarms_ms[name] = _compute_alarm_ms(sleep.idle, sleep.start_ms)
         self._added.set()
         self._alarms_changed.set()
 
@@ -107,6 +115,7 @@ class Waker:
         """Stops watching a function, if it is watched."""
         self._sleepers.pop(name, None)
         self._committed_totals.pop(name, None)
+        self._alarms_ms.pop(name, None)
         self._callbacks.pop(name, None)
 
     async def run(self) -> None:
@@ -133,12 +142,12 @@ class Waker:
             self._alarms_changed.clear()
             now_ms = clocks.now_ms(self._clock)
             for name, idle in list(self._sleepers.items()):
-                alarm_ms = _compute_alarm_ms(idle)
+                alarm_ms = self._alarms_ms[name]
                 if alarm_ms is not None and alarm_ms <= now_ms:
                     self._wake(name, idle, "a timer")
                 elif alarm_ms is not None and now_ms < idle.at_ms - clocks.STEP_BACK_US_MAX // 1000:
                     self._wake(name, idle, "the clock was set back")  # its worker corrects its timers
-            alarms_ms = filter(None, map(_compute_alarm_ms, self._sleepers.values()))
+            alarms_ms = filter(None, self._alarms_ms.values())
             await clocks.wait_until(self._clock, self._alarms_changed, min(alarms_ms, default=None))
 
     async def _poll_topics(self) -> None:
@@ -223,10 +232,10 @@ class Waker:
             del offsets[tp]
 
 
-def _compute_alarm_ms(idle: Idle) -> int | None:
+def _compute_alarm_ms(idle: Idle, start_ms: int) -> int | None:
     if idle.wake_at_ms is None:
         return None
-    alarm_ms = idle.wake_at_ms - WAKE_AHEAD_MS
+    alarm_ms = idle.wake_at_ms - _compute_ahead_ms(start_ms)
     return min(alarm_ms, idle.at_ms + SCHEDULED_SLEEP_MS_MAX) if TICKS.name in idle.description.topics else alarm_ms
 
 

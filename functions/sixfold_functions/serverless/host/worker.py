@@ -18,7 +18,6 @@ from sixfold.supervisor import spawn
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
 from sixfold.supervisor.entrypoint import FINISHED_CODE
 from sixfold.supervisor.plan import ProcessSpec
-from sixfold.telemetry import logs
 from sixfold.worker import settings
 from sixfold.worker.load import Load
 from sixfold_functions.serverless.host.desired import WorkerSpec
@@ -26,11 +25,11 @@ from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServe
 from sixfold_functions.serverless.host.members import Members
 from sixfold_functions.serverless.host.output import append_line
 from sixfold_functions.serverless.host.reports import end_reports
-from sixfold_functions.serverless.isolation.launch import Launch
+from sixfold_functions.serverless.launches import Launch
 from sixfold_functions.serverless.model import WorkerStatus
 
 PREFIX = "released"
-"""Worker processes and their logs are named `released.FUNCTION.SLOT`."""
+"""Worker processes and their logs are named `released.FUNCTION.SLOT`, and in a pod `released.POD.SLOT`."""
 CRASH_LOOP = 3
 """After this many failures in a row, a worker is a problem of its function."""
 _ENTRY = "sixfold.release.worker:main"
@@ -75,18 +74,19 @@ class Worker:
         pool: ForkServerPool,
         members: Members,
         spec: WorkerSpec,
+        prefix: str,
         slot: int,
         timeout_s: float,
         on_change: Callable[[], None],
         on_load: Callable[[WorkerSpec], None],
     ) -> None:
-        """Starts the worker. No other worker of its function may have the number `slot`.
+        """Starts the worker. No other worker with this `prefix` may have the number `slot`.
 
         `timeout_s` is the longest time limit of a call in any worker of the function.
         """
         self.spec = spec
         self.slot = slot
-        self.name = f"{PREFIX}.{spec.declaration.name}.{slot}"
+        self.name = f"{prefix}.{slot}"
         self.has_been_ready = False
         self.load: Load | None = None
         """The last report of its running process."""
@@ -169,9 +169,8 @@ class Worker:
         self.has_been_ready |= child.state is ChildState.RUNNING
         if child.state is ChildState.WAITING:
             self._crashes += 1
-            append_line(
-                self._process.data_dir / logs.DIRECTORY, self.name, f"will be restarted: {child.status().reason}"
-            )
+            if self._pool.log_dir is not None:  # otherwise `Child` has written to the same log
+                append_line(self._pool.log_dir, self.name, f"will be restarted: {child.status().reason}")
         self._on_change()
 
     async def spawn(self, launch: spawn.Launch) -> spawn.ChildProcess:

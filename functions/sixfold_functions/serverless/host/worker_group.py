@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
-from collections.abc import Callable, Collection
+import collections
+from collections.abc import Callable, Collection, Sequence
 
 import structlog
 
@@ -13,44 +13,39 @@ from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.topics import TICKS
 from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
-from sixfold_functions.serverless.host.desired import WorkerSpec, Workload
-from sixfold_functions.serverless.host.fork_server import ForkServerPool
-from sixfold_functions.serverless.host.members import Members
+from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, build_predecessor
+from sixfold_functions.serverless.host.platform import Platform, Workers, WorkerState
 from sixfold_functions.serverless.host.waker import Waker
-from sixfold_functions.serverless.host.worker import Worker
-from sixfold_functions.serverless.model import FunctionStatus, Sleep
+from sixfold_functions.serverless.model import FunctionStatus
 
 _RETRY_S = 1.0
 
 
 class WorkerGroup:
-    """Brings the workers of one function to its `Workload`, while `run` runs."""
+    """Brings the workers of one function to its `Workload`. Call `open`, and then `run`."""
 
-    def __init__(
-        self,
-        process: Process,
-        pool: ForkServerPool,
-        waker: Waker,
-        workload: Workload,
-        sleep: Sleep | None,
-        host_id: str,
-        on_change: Callable[[], None],
-    ) -> None:
-        """`sleep` is from the stored status. `on_change` is called when the result of `get_status` may have changed."""
+    _workers: Workers
+
+    def __init__(self, process: Process, waker: Waker, workload: Workload, on_change: Callable[[], None]) -> None:
+        """`on_change` is called when the result of `get_status` may have changed."""
         self.workload = workload
-        self.workers: list[Worker] = []
         self._process = process
-        self._pool = pool
-        self._members = Members(process, workload.function, host_id)
         self._on_change = on_change
         self._applied_revision = 0
         self._changed = asyncio.Event()
         self._counters: Counters | None = None
         """The function's metrics, from the start of a sleep until a worker reports them again."""
         self._autoscaler = Autoscaler(process, workload.function, waker, self._changed.set)
-        if sleep is not None:
-            self._autoscaler.restore(sleep)
-        self._autoscaler.update(workload.specs)
+
+    async def open(self, platform: Platform, stored: FunctionStatus | None) -> None:
+        """Continues from the status that an earlier host has stored, and with its workers. Raises BusError."""
+        self._workers = await platform.open_workers(self.workload.function, self._changed.set, self._on_load)
+        counts = _count_active(self._workers.list_states())
+        if stored is not None and counts:
+            self._applied_revision = stored.applied_revision
+        if stored is not None and stored.sleep is not None:
+            self._autoscaler.restore(stored.sleep)
+        self._autoscaler.update(self.workload.specs, count=max(counts.values(), default=1))
 
     def update(self, workload: Workload) -> None:
         """Sets what should run. Without specs, all workers stop, and `run` returns."""
@@ -67,26 +62,32 @@ class WorkerGroup:
         """Follows changes of the workload and of the workers, until no worker is wanted and none is left."""
         while True:
             self._changed.clear()
-            for worker in [worker for worker in self.workers if worker.is_retired and worker.has_ended]:
-                await worker.close()
-                self.workers.remove(worker)
-            if not self.workers:
-                await self._prepare_autoscaler()
-            self._reconcile()
+            try:
+                await self._reconcile()
+            except BusError as error:
+                structlog.get_logger().warning(
+                    "the bus has failed; retrying",
+                    action="host.waiting",
+                    function=self.workload.function,
+                    reason=str(error),
+                )
+                await self._process.clock.sleep(_RETRY_S)
+                self._changed.set()
             self._update_counters()
             self._on_change()
-            if not self.workload.specs and not self.workers:
+            if not (self.workload.specs or self._workers.list_states() or self._changed.is_set()):
                 return
             await self._changed.wait()
 
     def get_status(self) -> FunctionStatus:
-        problems = (worker.find_problem() for worker in self.workers if worker.spec in self.workload.specs)
+        workers = self._workers.list_states()
+        problems = (worker.problem for worker in workers if worker.spec in self.workload.specs)
         return FunctionStatus(
             function=self.workload.function,
             application=self.workload.application,
             applied_revision=self._applied_revision,
             wanted_revision=self.workload.revision,
-            workers=tuple(worker.get_status() for worker in self.workers),
+            workers=tuple(worker.status for worker in workers),
             sleep=self._autoscaler.sleep,
             problem=next(filter(None, problems), ""),
         )
@@ -101,69 +102,62 @@ class WorkerGroup:
             declaration.name, halted=problem, topics=topics, dead_letter_topic=declaration.dead_letter_topic
         )
 
-    async def _prepare_autoscaler(self) -> None:
-        try:
-            await self._autoscaler.prepare()
-        except BusError as error:
-            structlog.get_logger().warning(
-                "the bus has failed; retrying",
-                action="host.waiting",
-                function=self.workload.function,
-                reason=str(error),
-            )
-            await self._process.clock.sleep(_RETRY_S)
-            self._changed.set()
-
     def _update_counters(self) -> None:
         sleep = self._autoscaler.sleep
         if sleep is not None and sleep.idle is not None:
             self._counters = create_counters(self.workload.function, sleep.idle)
-        elif any(worker.is_running for worker in self.workers):
+        elif any(worker.is_running for worker in self._workers.list_states()):
             self._counters = None
 
     def _on_load(self, spec: WorkerSpec) -> None:
-        loads = [worker.load for worker in self._list_active(spec) if worker.load is not None]
+        workers = self._workers.list_states()
+        loads = [worker.load for worker in workers if worker.spec == spec and worker.load is not None]
         if loads and spec in self.workload.specs:
-            self._autoscaler.add_loads(spec, loads, is_alone=len(self.workers) == len(self.workload.specs) == 1)
+            is_alone = len(workers) == len(self.workload.specs) == 1
+            self._autoscaler.add_loads(spec, loads, is_alone=is_alone, start_ms=self._workers.start_ms)
 
-    def _reconcile(self) -> None:
+    async def _reconcile(self) -> None:
+        if not self._workers.list_states():
+            await self._autoscaler.prepare()
+        workload = self.workload
+        counts = {spec: self._autoscaler.count_wanted(spec) for spec in workload.specs}
+        is_ready = _is_ready(self._workers.list_states(), counts)
+        if not is_ready:
+            counts = self._count_substitutes() | counts
+        await self._workers.scale(counts)
+        has_outdated = any(worker.spec not in workload.specs for worker in self._workers.list_states())
+        if workload.specs and is_ready and not has_outdated and not self._autoscaler.is_waking:
+            self._applied_revision = workload.revision
+
+    def _count_substitutes(self) -> dict[WorkerSpec, int]:
+        """Returns the workers that keep the partitions which no wanted one has taken, and get back those of one that fails."""
         specs = self.workload.specs
-        for spec in specs:
-            self._resize(spec, self._autoscaler.count_wanted(spec))
-        is_ready = all(worker.is_running for spec in specs for worker in self._list_active(spec))
-        outdated = [worker for worker in self.workers if worker.spec not in specs]
-        predecessor = (
-            None if is_ready or self._applied_revision == self.workload.revision else self.workload.predecessor
-        )
-        for worker in outdated:
-            if worker.spec.is_canary and specs and all(spec.version.id != worker.spec.version.id for spec in specs):
-                worker.retire()  # it was rolled back, so it must start no further call
-            # Until then it keeps the partitions that no new worker has taken, and gets back those of one that fails.
-            elif worker.spec != predecessor and (is_ready or worker.has_ended or not worker.has_been_ready):
-                worker.retire()
-        if predecessor and not _covers_all([worker.spec.placement for worker in outdated if not worker.is_retired]):
-            self._resize(predecessor, 1)  # the function has slept, or the host has restarted
-        if specs and is_ready and not outdated and not self._autoscaler.is_waking:
-            self._applied_revision = self.workload.revision
+        workers = self._workers.list_states()
+        capable = {worker.spec for worker in workers if worker.has_been_ready and worker.status.state != "halted"}
+        predecessor = self.workload.predecessor
+        if self._applied_revision == self.workload.revision:
+            has_lost_canary = len(specs) > 1 and not any(w.has_been_ready for w in workers if w.spec == specs[1])
+            predecessor = build_predecessor(specs[0]) if has_lost_canary else None
+        version_ids = {spec.version.id for spec in specs}
+        counts = {
+            spec: count
+            for spec, count in _count_active(workers).items()
+            if spec not in specs and (spec in capable or spec == predecessor)
+            if not spec.is_canary or spec.version.id in version_ids  # otherwise it was rolled back
+        }
+        if predecessor and not _covers_all([spec.placement for spec in counts]):
+            counts[predecessor] = 1  # the function has slept, the host has restarted, or a pod was evicted
+        return counts
 
-    def _list_active(self, spec: WorkerSpec) -> list[Worker]:
-        return [worker for worker in self.workers if worker.spec == spec and not worker.is_retired]
 
-    def _resize(self, spec: WorkerSpec, count: int) -> None:
-        active = self._list_active(spec)
-        for worker in active[count:]:
-            worker.retire()
-        for _ in range(count - len(active)):
-            # Slots are reused, so that the logs, journals and metrics of a function do not grow with its releases.
-            used_slots = {worker.slot for worker in self.workers}
-            slot = next(number for number in itertools.count() if number not in used_slots)
-            specs = (spec, *self.workload.specs, *(worker.spec for worker in self.workers))
-            timeout_s = max(other.declaration.timeout_s for other in specs)
-            self.workers.append(
-                Worker(
-                    self._process, self._pool, self._members, spec, slot, timeout_s, self._changed.set, self._on_load
-                )
-            )
+def _count_active(workers: Sequence[WorkerState]) -> dict[WorkerSpec, int]:
+    return collections.Counter(worker.spec for worker in workers if worker.spec is not None)
+
+
+def _is_ready(workers: Sequence[WorkerState], counts: dict[WorkerSpec, int]) -> bool:
+    """Whether as many workers of each spec run as `counts` says."""
+    running = _count_active([worker for worker in workers if worker.is_running])
+    return all(running.get(spec, 0) >= count for spec, count in counts.items())
 
 
 def _covers_all(placements: Collection[Placement]) -> bool:

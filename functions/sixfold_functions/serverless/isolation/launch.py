@@ -9,24 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import json
 import os
 import sys
-import tempfile
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sixfold import bus, platform
 from sixfold.bus.acls import AccessList
 from sixfold.files import private_files, system_file
-from sixfold.files.temporary import remove_directory, reserve_directory
+from sixfold.files.temporary import reserve_directory
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_functions.serverless.isolation import client_settings, role, variables
 from sixfold_functions.serverless.isolation.limits import FILES_MB_MAX, LimitedDirectory
+from sixfold_functions.serverless.launches import SANDBOX_TMP, Launch
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.shared import sandbox
 
@@ -37,11 +35,9 @@ LAUNCHES = "serverless/launches"
 DATA = "serverless/data"
 TASK_ROOT = Path("/var/task")
 """Where a handler of Lambda has its code."""
-_TMP = Path("/tmp")  # noqa: S108 (the sandbox's own)
 _TABLES = "tables"
 """The subdirectory of a data directory with the local copies of Kafka's tables."""
 _SOCKET_DIRECTORY = Path("/run/sixfold-bus")
-_SECRET_CHARS_MIN = 6
 _PASSED_ON = (
     *("TZ", "LANG", "LC_ALL", "SSL_CERT_FILE", "SSL_CERT_DIR"),
     *(account.VARIABLE, "SIXFOLD_ZONE", *variables.TUNABLE),
@@ -52,71 +48,6 @@ _PACKED = "_PACKED_VARIABLES"
 _UNPACK = (
     f"import json,os,sys;os.environ.update(json.loads(os.environ.pop({_PACKED!r})));os.execv(sys.argv[1],sys.argv[1:])"
 )
-
-
-@dataclass(frozen=True, kw_only=True)
-class Launch:
-    """How to start an interpreter for a version. The code and the data have the same paths in the sandbox."""
-
-    command: tuple[str, ...]
-    """Ends with the interpreter, so its arguments can be appended."""
-    environment: dict[str, str] = field(repr=False)
-    """The complete environment of `command`. It has secrets."""
-    directory: Path
-    """The working directory: the code."""
-    data_dir: Path
-    """The data directory of its processes. They can change it, so never follow a link in it."""
-    bus_url: str
-    is_sandboxed: bool
-    variables: dict[str, str] = field(repr=False)
-    """The version's own variables."""
-    task_root: Path
-    """The code as the processes see it."""
-    temporary: LimitedDirectory
-    """The home and the temporary directory of the processes."""
-    data: LimitedDirectory
-    worker_directories: set[str] = field(repr=False)
-    """The subdirectories of `temporary` that belong to running workers."""
-
-    @property
-    def limited_directories(self) -> tuple[LimitedDirectory, ...]:
-        """All directories to which the processes can write."""
-        return self.temporary, self.data
-
-    @contextlib.asynccontextmanager
-    async def open_private(self) -> AsyncIterator[Launch]:
-        """Yields the same launch with a temporary directory of its own, which is deleted after the block."""
-        shared = self.temporary.path
-        async with _create_directory(shared.parent) as path:
-            yield dataclasses.replace(
-                self,
-                command=tuple(str(path) if part == str(shared) else part for part in self.command),
-                environment=self.environment
-                | ({} if self.is_sandboxed else dict.fromkeys(("HOME", "TMPDIR"), str(path))),
-                temporary=LimitedDirectory(path, "its temporary files"),
-            )
-
-    @contextlib.asynccontextmanager
-    async def open_worker_directory(self) -> AsyncIterator[tuple[LimitedDirectory, Path]]:
-        """Yields a temporary directory for a forked process, and its path in the sandbox. Deletes it after the block."""
-        path = self.temporary.path / f"worker-{os.urandom(4).hex()}"
-        path.mkdir(mode=0o700)
-        self.worker_directories.add(str(path))
-        try:
-            yield LimitedDirectory(path, "its temporary files"), _TMP / path.name if self.is_sandboxed else path
-        finally:
-            # Other workers could replace it by a link while it is deleted, so it leaves the sandbox first.
-            with contextlib.suppress(OSError):  # the launch has ended, and has deleted it
-                async with _create_directory(self.temporary.path.parent) as trash:
-                    path.rename(trash / path.name)
-            self.worker_directories.discard(str(path))
-
-    def hide_variables(self, text: str) -> str:
-        """Replaces the values of the variables by their names, in an error that the version's code has caused."""
-        for name, value in sorted(self.variables.items(), key=lambda variable: -len(variable[1])):
-            if len(value) >= _SECRET_CHARS_MIN:
-                text = text.replace(value, f"${name}")
-        return text
 
 
 @contextlib.asynccontextmanager
@@ -167,7 +98,7 @@ async def open_launch(
             owner_socket = _SOCKET_DIRECTORY / owner_socket.name
         bus_url = f"embedded:{owner_socket}" if owner_socket else bus_url
 
-        home = str(_TMP if wrapper else temporary)
+        home = str(SANDBOX_TMP if wrapper else temporary)
         environment = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
         environment |= {"PATH": sandbox.search_path(), "HOME": home, "TMPDIR": home}
         environment |= {"SIXFOLD_DATA_DIR": str(data_dir), "SIXFOLD_BUS": bus_url, **installation.variables}
@@ -220,12 +151,3 @@ def _build_task_options(code_dir: Path) -> tuple[str, ...]:
 
 def _format_library_path(task_root: Path) -> str:
     return f"{task_root}:{task_root}/lib"
-
-
-@contextlib.asynccontextmanager
-async def _create_directory(parent: Path) -> AsyncIterator[Path]:
-    directory = Path(tempfile.mkdtemp(dir=parent))
-    try:
-        yield directory
-    finally:
-        await asyncio.to_thread(remove_directory, directory)

@@ -65,7 +65,9 @@ class Limits:
         return limits
 
     def watch(self, pid: int) -> None:
-        """Starts to measure the process `pid` and its descendants."""
+        """Starts to measure the process `pid` and its descendants, unless the memory limit is 0."""
+        if not self._memory_mb:
+            return
         self._watched_pids.add(pid)
         self._task = asyncio.create_task(
             enforce_limits(self._clock, pid, self._memory_mb, self._directories, exempt=self._watched_pids)

@@ -11,23 +11,27 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold.bus.base import BusError
+from sixfold.files.content_store import ObjectTooLargeError
 from sixfold.process import Process
 from sixfold.worker import start_offsets
 from sixfold.worker.start_offsets import StartOffsets
-from sixfold_functions.serverless.build.objects import build_owner
+from sixfold_functions.serverless.build.objects import read_object, store_object
 from sixfold_functions.serverless.model import Declaration, Version
 
 _READ_TIMEOUT_S = 5.0
 
 
-async def store_ends(process: Process, application_id: str) -> str:
-    """Stores the ends of all topics for a day, and returns their digest. Empty if one of them is unavailable."""
+async def store_ends(process: Process, version: Version) -> str:
+    """Stores the ends of all topics for a day, and returns their digest. Empty if that is impossible."""
     try:
         async with asyncio.timeout(_READ_TIMEOUT_S):
             ends = await start_offsets.read_ends(process.require_bus(), ["*"])
     except (BusError, TimeoutError):  # another team's topic must not prevent a release
         return ""
-    return await process.objects.put(build_owner(application_id), msgspec.msgpack.encode(ends))
+    try:
+        return await store_object(process, version, msgspec.msgpack.encode(ends))
+    except ObjectTooLargeError:
+        return ""
 
 
 async def add_start_offsets(process: Process, version: Version, live: Version | None, ends_digest: str) -> Version:
@@ -36,7 +40,7 @@ async def add_start_offsets(process: Process, version: Version, live: Version | 
     if not patterns:
         return version
     if ends_digest:
-        data = await process.objects.get(build_owner(version.application_id), ends_digest)
+        data = await read_object(process, version, ends_digest)
         ends: StartOffsets = msgspec.msgpack.decode(data, type=StartOffsets)
     else:
         ends = await _find_ends_by_time(process, patterns, version.created_at_ms)

@@ -67,7 +67,7 @@ class Readiness:
         elif pending and now_s - self._started_s >= self._timeout_s:
             self.failure = (
                 f"the workers of {', '.join(sorted(set(pending)))} were not ready within {self._timeout_s:g} s; see "
-                "`sixfold logs serverless.host`"
+                "`sixfold logs serverless.host`, or on Kubernetes their pods"
             )
         self.is_ready = not self.failure and not pending and now_s - self._stable_since_s >= self._stable_s
 

@@ -56,6 +56,8 @@ async def list_changes(process: Process, before: Version, after: Version) -> tup
     changes = []
     if old.memory_mb != new.memory_mb:
         changes.append(f"the memory from {old.memory_mb} to {new.memory_mb} MB")
+    if old.pod_template != new.pod_template:
+        changes.append("the pod template")
     if old.role_id != new.role_id:
         old_role, new_role = (arn.rpartition("/")[2] or "none" for arn in (old.role_arn, new.role_arn))
         changes.append(f"the role from {old_role} to {new_role}")

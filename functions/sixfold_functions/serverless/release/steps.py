@@ -16,10 +16,7 @@ from msgspec.structs import replace
 from sixfold import Retry, StepContext, errors, step
 from sixfold import clock as clocks
 from sixfold.concurrency.tasks import race
-from sixfold.publisher import Publisher
 from sixfold.worker.settings import HANDOVER_MAX_S
-from sixfold_events import Tombstone
-from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.canary.trial import Trial
 from sixfold_functions.serverless.catalog import (
@@ -118,8 +115,7 @@ async def check(plan: Plan, ctx: StepContext) -> Rollout:
 
 
 async def _check(plan: Plan, ctx: StepContext) -> Rollout:
-    from sixfold_functions.serverless.build import checks
-    from sixfold_functions.serverless.isolation import permissions
+    from sixfold_functions.serverless.host.local import open_platform
 
     live = _get_previous_version(await STORE.read(ctx.process), plan)
     results: list[CheckResult] = []
@@ -128,8 +124,8 @@ async def _check(plan: Plan, ctx: StepContext) -> Rollout:
         results.append(result)
         await _update(ctx, checks=tuple(results))
 
-    call = permissions.open_call(ctx.process, plan.caller, ctx.run_id) if plan.caller else None
-    checked = await checks.check(ctx.process, plan.candidate, live, on_result=on_result, call=call)
+    platform = await ctx.process.resources.get(open_platform)
+    checked = await platform.check(plan, live, on_result)
     await _update(ctx, checks=checked.results)
     if failed := [result for result in checked.results if result.problems]:
         raise ReleaseError(f"the check `{failed[0].name}` has failed: {failed[0].problems[0]}"[:REASON_CHARS_MAX])
@@ -356,9 +352,7 @@ async def finish(ending: Ending, ctx: StepContext) -> None:
             await STORE.write(process, RELEASES.put(release.id, release))
         deletions = changes.delete_history(await STORE.read(process), release.application)
         await STORE.write(process, *deletions)
-        if deletions:  # their keys are never used again, so compaction alone would keep them
-            tombstones = [Tombstone(ServerlessCatalogChanged, f"{change.kind}/{change.key}") for change in deletions]
-            await Publisher(process.require_bus(), source="/serverless", clock=process.clock).publish(*tombstones)
+        await STORE.purge(process, *deletions)
 
 
 STEPS = (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from rich.table import Table
@@ -105,7 +105,7 @@ def advise_redrive(release: Release) -> list[View]:
 def format_applications(descriptions: Sequence[Description], health: Mapping[str, Sequence[Health]]) -> View:
     """Returns a table with a row for each application."""
     if not descriptions:
-        return "No application is released. Release one with `sixfold release app.py`."
+        return "No application is released. Release one with `sixfold release`."
     return table(
         descriptions,
         {
@@ -153,20 +153,7 @@ def _format_live(description: Description) -> str:
 
 def format_application(description: Description, health: Sequence[Health]) -> list[View]:
     """Returns tables of an application's versions, functions and last releases."""
-    versions = table(
-        description.versions,
-        {
-            "Version": lambda version: "$LATEST" if version.number == LATEST else version.number,
-            "Alias": lambda version: _list_aliases(description, version),
-            "Created": lambda version: times.format_time(version.created_at_ms, "seconds"),
-            "By": lambda version: _shorten_arn(version.created_by),
-            "Code": _format_code,
-            "Memory": lambda version: f"{version.configuration.memory_mb} MB",
-            "Role": lambda version: version.configuration.role_arn.rpartition("/")[2],
-            "Variables": lambda version: version.configuration.variable_names,
-        },
-    )
-    views: list[View] = [output.fit(versions, "By", "Variables", "Role")]
+    views: list[View] = [_build_versions_table(description)]
     if secrets := [name for alias in description.aliases for name in alias.secrets.names]:
         views.append(f"Secrets of all versions: {', '.join(secrets)}")
     if health:
@@ -176,6 +163,25 @@ def format_application(description: Description, health: Sequence[Health]) -> li
         if release.finished_at_ms is None:
             views += [f"  {_format_comparison(comparison)}" for comparison in release.comparisons]
     return views
+
+
+def _build_versions_table(description: Description) -> View:
+    columns: dict[str, Callable[[Version], object]] = {
+        "Version": lambda version: "$LATEST" if version.number == LATEST else version.number,
+        "Alias": lambda version: _list_aliases(description, version),
+        "Created": lambda version: times.format_time(version.created_at_ms, "seconds"),
+    }
+    if any(version.code.image for version in description.versions):
+        columns |= {"Image": lambda version: version.description.partition("@")[0], "Digest": _format_code}
+        return output.fit(table(description.versions, columns), "Created")
+    columns |= {
+        "By": lambda version: _shorten_arn(version.created_by),
+        "Code": _format_code,
+        "Memory": lambda version: f"{version.configuration.memory_mb} MB",
+        "Role": lambda version: version.configuration.role_arn.rpartition("/")[2],
+        "Variables": lambda version: version.configuration.variable_names,
+    }
+    return output.fit(table(description.versions, columns), "By", "Variables", "Role")
 
 
 def _format_code(version: Version) -> str:

@@ -1,0 +1,171 @@
+"""The API server of Kubernetes, in one namespace. No other module imports lightkube."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import httpx2
+import lightkube
+import structlog
+from lightkube.resources import apps_v1, core_v1
+from lightkube.types import CascadeType, PatchType
+
+from sixfold import errors
+from sixfold.clock import Clock
+from sixfold.concurrency.backoff import Backoff
+from sixfold_functions.serverless.kubernetes import objects, pods
+from sixfold_functions.serverless.kubernetes.pods import PodState
+
+_WATCH_S = 120.0
+"""After this time, the objects are listed again, in case the watch has stalled."""
+_EVENTS_S = 3.0
+_KINDS: Mapping[str, Any] = {"Deployment": apps_v1.Deployment, "Pod": core_v1.Pod}
+
+
+class ApiUnavailableError(errors.TemporaryError):
+    """The API server cannot be reached, or asks for a retry."""
+
+
+class ApiRejectedError(errors.SixfoldError):
+    """The API server has rejected a request. The message is its reason."""
+
+
+class DeploymentState(NamedTuple):
+    """What the controller needs to know about a Deployment."""
+
+    replicas: int
+    problem: str
+    """Why it cannot create pods, for example because of a quota."""
+
+
+class Api:
+    """Keeps the controller's pods and Deployments in memory while `run` runs. They stay during an outage."""
+
+    def __init__(self, clock: Clock) -> None:
+        """Raises UsageError outside a pod, unless there is a kubeconfig."""
+        try:
+            self._client = lightkube.AsyncClient(field_manager="sixfold-controller")
+        except lightkube.ConfigError as error:
+            raise errors.UsageError(f"found no Kubernetes ({error}); see `sixfold generate controller`") from error
+        self.namespace: str = self._client.namespace
+        self.pods: dict[str, PodState] = {}
+        self.deployments: dict[str, DeploymentState] = {}
+        self.on_change: Callable[[], None] = lambda: None
+        self._clock = clock
+        self._objects: dict[str, dict[str, Any]] = {}
+        """By kind and name."""
+        self._events: dict[str, list[pods.Event]] = {}
+        """Those of the pending pods, by name."""
+
+    @property
+    def has_listed(self) -> bool:
+        return self._objects.keys() == _KINDS.keys()
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for kind in _KINDS:
+                tasks.create_task(self._follow(kind), name=f"watch {kind}")
+            tasks.create_task(self._poll_events(), name="poll events")
+
+    async def aclose(self) -> None:
+        await self._client.close()
+
+    async def apply(self, document: dict[str, Any]) -> None:
+        """Creates or changes an object by server-side apply, which rejects unknown fields. Raises both errors."""
+        resource = _KINDS[document["kind"]]
+        with _translate_errors():
+            await self._client.patch(
+                resource, document["metadata"]["name"], document, patch_type=PatchType.APPLY, force=True
+            )
+
+    async def delete(self, kind: str, name: str) -> None:
+        """Deletes an object if it exists. Raises both errors."""
+        with _translate_errors():
+            try:
+                await self._client.delete(_KINDS[kind], name, cascade=CascadeType.BACKGROUND)
+            except lightkube.ApiError as error:
+                if error.status.code != 404:
+                    raise
+
+    async def _follow(self, kind: str) -> None:
+        backoff = Backoff(0.2, 3.0)
+        while True:
+            try:
+                with _translate_errors():
+                    version = await self._list(kind)
+                    backoff.reset()
+                    await self._watch(kind, version)
+            except (ApiUnavailableError, ApiRejectedError) as error:
+                structlog.get_logger().warning(
+                    "cannot watch Kubernetes; retrying", action="kubernetes.failed", kind=kind, reason=str(error)
+                )
+                await self._clock.sleep(backoff.next_delay_s())
+
+    async def _list(self, kind: str) -> str:
+        """Returns the resource version of the list."""
+        listing = self._client.list(_KINDS[kind], labels=dict(objects.MANAGED_BY))
+        self._objects[kind] = {item.metadata.name: item.to_dict() async for item in listing}
+        self._update()
+        return listing.resourceVersion
+
+    async def _watch(self, kind: str, version: str) -> None:
+        changes = self._client.watch(_KINDS[kind], labels=dict(objects.MANAGED_BY), resource_version=version)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_WATCH_S):
+                async for change, item in changes:
+                    if change == "DELETED":
+                        self._objects[kind].pop(item.metadata.name, None)
+                    else:
+                        self._objects[kind][item.metadata.name] = item.to_dict()
+                    self._update()
+
+    async def _poll_events(self) -> None:
+        pending: set[str] = set()
+        while True:
+            await self._clock.sleep(_EVENTS_S)
+            earlier = pending
+            pending = {name for name, pod in self.pods.items() if pod.is_pending}
+            with contextlib.suppress(ApiUnavailableError, ApiRejectedError), _translate_errors():
+                self._events = {name: await self._list_events(name) for name in pending & earlier}
+                self._update()
+
+    async def _list_events(self, pod: str) -> list[pods.Event]:
+        listing = self._client.list(core_v1.Event, fields={"involvedObject.kind": "Pod", "involvedObject.name": pod})
+        return [pods.Event(event.reason or "", event.message or "") async for event in listing]
+
+    def _update(self) -> None:
+        self.pods = {
+            name: pods.describe(pod, self._events.get(name, ())) for name, pod in self._objects.get("Pod", {}).items()
+        }
+        self.deployments = {
+            name: _describe_deployment(item) for name, item in self._objects.get("Deployment", {}).items()
+        }
+        self.on_change()
+
+
+def _describe_deployment(deployment: Mapping[str, Any]) -> DeploymentState:
+    conditions = deployment.get("status", {}).get("conditions", ())
+    failures = [item for item in conditions if (item["type"], item["status"]) == ("ReplicaFailure", "True")]
+    return DeploymentState(deployment["spec"]["replicas"], failures[0].get("message", "") if failures else "")
+
+
+@contextlib.contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except lightkube.ApiError as error:
+        code = error.status.code or 500
+        message = error.status.message or f"HTTP status {code}"
+        # Server-side apply answers an unknown field with 500.
+        is_invalid = message.startswith("failed to create typed patch object")
+        if not is_invalid and (code in (401, 409, 410, 429) or code >= 500):
+            raise ApiUnavailableError(f"the API server of Kubernetes has failed: {message}") from error
+        raise ApiRejectedError(message) from error
+    except (httpx2.HTTPError, ssl.SSLError, OSError) as error:
+        reason = str(error) or type(error).__name__
+        raise ApiUnavailableError(f"the API server of Kubernetes does not respond: {reason}") from error

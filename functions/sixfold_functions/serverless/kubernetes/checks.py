@@ -1,0 +1,121 @@
+"""Runs the checks of a release in a pod of the new image, and pins the image by the digest that the pod has pulled."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+import zlib
+
+import msgspec
+from msgspec.structs import replace
+
+from sixfold import errors
+from sixfold.process import Process
+from sixfold.release.checks import protocol
+from sixfold_functions.serverless.kubernetes import images, objects
+from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError
+from sixfold_functions.serverless.kubernetes.pods import PodState
+from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, CheckReport, Reports
+from sixfold_functions.serverless.model import Version
+from sixfold_functions.serverless.release import checking, readiness
+from sixfold_functions.serverless.release.checking import Checked, OnResult
+
+START_TIMEOUT_S = 600.0
+"""How long the pod may take to start while Kubernetes reports no problem, for example to pull a large image."""
+_POLL_INTERVAL_S = 0.1
+
+
+class PodError(errors.SixfoldError):
+    """The pod of the checks does not start, or has ended without a result."""
+
+
+class DisruptedError(errors.TemporaryError):
+    """The pod of the checks was evicted or deleted."""
+
+
+async def check(
+    process: Process, api: Api, reports: Reports, candidate: Version, live: Version | None, on_result: OnResult
+) -> Checked:
+    """Implements `Platform.check`. The platform deletes the pod when it is no longer in `reports.checks`."""
+    results = checking.Results(on_result)
+    name = objects.format_check_name(candidate.application, uuid.uuid4().hex)
+    reports.checks[name] = asyncio.get_running_loop().create_future()
+    try:
+        await api.apply(objects.build_check_pod(name, candidate, live, process.bus_url))
+        report = await _wait_for_report(process, api, reports, name)
+        version = _pin_image(candidate, api.pods[name].image_id, report.entry_point)
+    except (ApiRejectedError, PodError) as error:
+        await results.add("image", [str(error)])
+        return results.finish(candidate)
+    finally:
+        del reports.checks[name]
+    await results.add("image", detail=version.code.image)
+
+    code, *others = _decode(report)
+    await results.add("code", code.problems, code.detail)
+    if code.problems:
+        return results.finish(candidate)
+    if not version.declarations:
+        version = replace(version, declarations=checking.list_declarations(code), acls=code.acls)
+    positions = {function.name: function.position for function in code.functions}
+    await results.add("names", await checking.check_names(process, version, positions))
+    for check_name, other in zip(protocol.NAMES[1:], others, strict=False):
+        await results.add(check_name, other.problems, other.detail)
+    if results.has_problems():
+        return results.finish(candidate)
+    return results.finish(await checking.add_manifest(process, version, code))
+
+
+async def _wait_for_report(process: Process, api: Api, reports: Reports, name: str) -> CheckReport:
+    """Returns when the pod has reported, and its status has its image. Raises PodError and DisruptedError."""
+    result = reports.checks[name]
+    started_s = without_problem_s = process.clock.monotonic()
+    running_ticks = reports.ticks
+    has_appeared = False
+    problem = ""
+    while True:
+        await process.clock.sleep(_POLL_INTERVAL_S)
+        now_s = process.clock.monotonic()
+        has_appeared |= name in api.pods
+        pod = api.pods.get(name, PodState("", is_pending=not has_appeared, is_leaving=has_appeared))
+        if result.done() and pod.image_id:
+            return result.result()
+        if pod.is_leaving and not pod.has_exited:
+            raise DisruptedError(f"the pod {name} of the checks was evicted or deleted")
+        if not pod.has_exited:
+            running_ticks = reports.ticks
+        elif reports.ticks - running_ticks >= LOST_TICKS:  # its report would have arrived
+            raise PodError(
+                f"the pod has ended without a result ({pod.ending}); it needs `python3` with Sixfold in its image, and "
+                "access to Kafka"
+            )
+        # Later messages about an image only say that the kubelet waits.
+        problem = pod.problem and (problem or pod.problem)
+        if not problem:
+            without_problem_s = now_s
+        elif now_s - without_problem_s >= readiness.PROBLEM_TIMEOUT_S:
+            raise PodError(f"the pod does not start: {problem}")
+        if pod.is_pending and now_s - started_s >= START_TIMEOUT_S:
+            raise PodError(f"the pod has not started within {START_TIMEOUT_S:g} s; see `kubectl get events`")
+
+
+def _pin_image(version: Version, image_id: str, entry_point: str) -> Version:
+    """Raises PodError. `image_id` is from the status of the pod."""
+    image = images.parse(version.code.image)
+    digest = image.digest or image_id.partition("@sha256:")[2]
+    if not digest:
+        raise PodError(
+            f"expected the digest of {image.reference} in the status of its pod, found {image_id!r}; name the image "
+            f"as {image.repository}@sha256:DIGEST"
+        )
+    code = replace(version.code, image=f"{image.repository}@sha256:{digest}", digest=digest, entry_point=entry_point)
+    return replace(version, code=code)
+
+
+def _decode(report: CheckReport) -> list[protocol.Report]:
+    try:
+        data = zlib.decompressobj().decompress(report.compressed, checking.REPORT_BYTES_MAX)
+        return msgspec.json.decode(data, type=list[protocol.Report])
+    except (zlib.error, msgspec.DecodeError) as error:
+        problem = f"its result cannot be read ({error}); give the image the same version of Sixfold as the controller"
+        return [protocol.Report(problems=(problem,))]

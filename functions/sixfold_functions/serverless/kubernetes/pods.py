@@ -1,0 +1,99 @@
+"""Reads the status of a pod. Free of I/O.
+
+Source: Kubernetes documentation, "Pod Lifecycle" and "Disruptions".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from sixfold_functions.serverless.kubernetes.objects import DEPLOYMENT_LABEL
+
+_NORMAL_WAITS = ("ContainerCreating", "PodInitializing")
+_SETUP_FAILURES = ("FailedMount", "FailedAttachVolume", "FailedCreatePodSandBox")
+"""Only events report these. They are over when the kubelet pulls the image."""
+_NEW_NODE_EVENTS = ("TriggeredScaleUp", "Nominated")
+"""The Cluster Autoscaler and Karpenter report with these that they add a node for the pod."""
+_MESSAGE_CHARS_MAX = 700
+
+
+class Event(NamedTuple):
+    """An event of Kubernetes about a pod."""
+
+    reason: str
+    message: str
+
+
+class PodState(NamedTuple):
+    """What Kubernetes knows about a pod and its first container."""
+
+    deployment: str
+    """Empty for a pod of the checks."""
+    is_pending: bool = False
+    is_running: bool = False
+    """Whether the container runs, as far as Kubernetes knows."""
+    is_leaving: bool = False
+    """Whether it was deleted or evicted, or has ended. That is no fault of its code."""
+    restarts: int = 0
+    ending: str = ""
+    """How the container has last ended."""
+    has_exited: bool = False
+    """Whether the container has ended by itself, and stays ended."""
+    problem: str = ""
+    """Kubernetes' reason why it does not start."""
+    image_id: str = ""
+
+
+def describe(pod: Mapping[str, Any], events: Sequence[Event] = ()) -> PodState:
+    """Returns the state of a Pod object."""
+    status = pod.get("status", {})
+    name = pod["spec"]["containers"][0]["name"]
+    container: Mapping[str, Any] = next(
+        (item for item in status.get("containerStatuses", ()) if item["name"] == name), {}
+    )
+    state = container.get("state", {})
+    conditions = {item["type"]: item for item in status.get("conditions", ())}
+    has_ended = status.get("phase") in ("Failed", "Succeeded")
+    is_disrupted = (
+        "deletionTimestamp" in pod["metadata"] or conditions.get("DisruptionTarget", {}).get("status") == "True"
+    )
+    termination = state.get("terminated") or container.get("lastState", {}).get("terminated")
+    return PodState(
+        deployment=pod["metadata"].get("labels", {}).get(DEPLOYMENT_LABEL, ""),
+        is_pending=status.get("phase", "Pending") == "Pending",
+        is_running="running" in state and not has_ended,
+        is_leaving=has_ended or is_disrupted,
+        restarts=container.get("restartCount", 0),
+        ending=_describe_termination(termination) if termination else _format(status),
+        has_exited=not is_disrupted and ("terminated" in state or has_ended),
+        problem=_find_problem(status, conditions.get("PodScheduled", {}), events),
+        image_id=container.get("imageID", ""),
+    )
+
+
+def _find_problem(status: Mapping[str, Any], scheduled: Mapping[str, Any], events: Sequence[Event]) -> str:
+    reasons = {event.reason for event in events}
+    if scheduled.get("status") == "False":
+        return "" if reasons.intersection(_NEW_NODE_EVENTS) else _format(scheduled)
+    for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
+        waiting = container.get("state", {}).get("waiting")
+        if waiting and waiting.get("reason") not in _NORMAL_WAITS:
+            termination = container.get("lastState", {}).get("terminated")
+            is_crash = termination and waiting.get("reason") == "CrashLoopBackOff"
+            return f"CrashLoopBackOff after {_describe_termination(termination)}" if is_crash else _format(waiting)
+    failures = [event for event in events if event.reason in _SETUP_FAILURES]
+    if failures and reasons.isdisjoint(("Pulling", "Pulled")) and status.get("phase") == "Pending":
+        return _format(failures[-1]._asdict())
+    return ""
+
+
+def _describe_termination(termination: Mapping[str, Any]) -> str:
+    last_line = termination.get("message", "").strip().rpartition("\n")[2]
+    return _format(
+        {"reason": f"{termination.get('reason')}, exit code {termination['exitCode']}", "message": last_line}
+    )
+
+
+def _format(detail: Mapping[str, Any]) -> str:
+    return ": ".join(filter(None, (detail.get("reason"), detail.get("message"))))[:_MESSAGE_CHARS_MAX]
