@@ -157,13 +157,13 @@ class KubernetesPlatform:
             await race(self._has_changes.wait(), self._process.clock.sleep(_RECONCILE_S))
 
     async def _apply_assignments(self) -> None:
-        wanted = dict((await STATUS.read(self._process))[ASSIGNMENTS])
-        self._rejections = {name: reason for name, reason in self._rejections.items() if name in wanted}
-        for name, assignment in wanted.items():
+        stored = dict((await STATUS.read(self._process))[ASSIGNMENTS])
+        self._rejections = {name: reason for name, reason in self._rejections.items() if name in stored}
+        for name, assignment in stored.items():
             deployment = self._api.deployments.get(name)
             if deployment is None or deployment.replicas != assignment.replicas:
                 await self._apply_deployment(name, assignment)
-        for name in self._api.deployments.keys() - wanted.keys():
+        for name in self._api.deployments.keys() - stored.keys():
             await self._delete("Deployment", name)
         for name in [name for name, pod in self._api.pods.items() if not pod.deployment]:
             if name not in self._reports.checks:

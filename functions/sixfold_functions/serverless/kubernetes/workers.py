@@ -72,18 +72,18 @@ class PodWorkers:
         return max(self._starts_ms, default=START_MS)
 
     async def scale(self, counts: Mapping[WorkerSpec, int]) -> None:
-        wanted = assignments.build_assignments(counts)
-        if wanted != self.assignments:
+        by_name = assignments.build_assignments(counts)
+        if by_name != self.assignments:
             async with STATUS.lock(self._process) as stored:
                 own = [name for name, item in stored[ASSIGNMENTS].items() if item.declaration.name == self._function]
-                deletions = [ASSIGNMENTS.delete(name) for name in own if name not in wanted]
-                changes = [ASSIGNMENTS.put(name, assignment) for name, assignment in wanted.items()]
+                deletions = [ASSIGNMENTS.delete(name) for name in own if name not in by_name]
+                changes = [ASSIGNMENTS.put(name, assignment) for name, assignment in by_name.items()]
                 await STATUS.write(self._process, *changes, *deletions)
                 await STATUS.purge(self._process, *deletions)
-            self.assignments = wanted
+            self.assignments = by_name
             versions = {spec.version.id: spec.version for spec in counts}
             self._specs = {
-                name: assignments.list_specs(item, versions[item.version.id]) for name, item in wanted.items()
+                name: assignments.list_specs(item, versions[item.version.id]) for name, item in by_name.items()
             }
             self._on_change()
 
