@@ -10,6 +10,7 @@ DEFAULT = "system"
 """The area of all tests that no pattern names."""
 PATTERNS = {
     "kafka": "integration/test_kafka_* runtime/bus/kafka/*",
+    "kubernetes": "kubernetes/*",
     "serverless": "serverless/* runtime/aws_lambda/* clients/test_lambda.py",
     "mysql": "functions/mysql/* faults/test_database.py models/test_failover.py",
     "volume": "functions/volume/* simulation/* faults/*",
