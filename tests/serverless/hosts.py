@@ -20,10 +20,9 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold.bus.acls import Acl
 from sixfold.process import Process
-from sixfold_events.types.serverless import ServerlessCatalogChanged, ServerlessStatusChanged
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.build.objects import store_code
-from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, STATUS, STORE
+from sixfold_functions.serverless.catalog import APPLICATIONS, EVENTS, FUNCTIONS, OBJECT_STORE, STATUS, STORE
 from sixfold_functions.serverless.model import (
     LIVE,
     Application,
@@ -40,7 +39,7 @@ EVERYTHING = (Acl("topic", "*", ("Read", "Write", "Describe", "Create")), Acl("g
 
 def rename_topics(suffix: str, assign: Callable[[Any, str, Any], None] = setattr) -> None:
     """Gives the catalog and the status their own topics, so that tests can share a Kafka cluster."""
-    for store, event in ((STORE, ServerlessCatalogChanged), (STATUS, ServerlessStatusChanged)):
+    for store, event in zip((STORE, STATUS, OBJECT_STORE), EVENTS, strict=True):
         name = store.topic.name + suffix
         assign(store, "topic", msgspec.structs.replace(store.topic, name=name))
         assign(event, "__event__", event.__event__._replace(topic=name))

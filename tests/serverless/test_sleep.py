@@ -520,3 +520,22 @@ def test_a_timer_keeps_its_delay_if_the_clock_is_set_back_during_the_sleep(simul
         assert system.finished_s["reminder"]
 
     simulate(scenario)
+
+
+def test_a_timer_wakes_a_worker_early_enough_for_a_slow_start(
+    simulate: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_s = 20
+    monkeypatch.setattr(processes.WorkerProcesses, "start_ms", start_s * 1000)
+
+    async def scenario(system: System) -> None:
+        await system.publish(Reminder(name="slow", wait_s=5 * WAIT_S))
+        due_s = system.clock.now() + 5 * WAIT_S
+        await asyncio.sleep(1)
+        await wait_for_sleep(system, "remind")
+        system.imports_s[1] = start_s
+        await asyncio.sleep(due_s + LATE_S - system.clock.now())
+        lags = await system.bus.lag("finish", [Reminded.__event__.topic])
+        assert sum(lags.values()) + len(system.finished_s["slow"]) == 1
+
+    simulate(scenario)

@@ -18,7 +18,16 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import BusError, BusUnavailableError, Consumer, FencedError, NewRecord, Record, TopicPartition
+from sixfold.bus.base import (
+    BusError,
+    BusUnavailableError,
+    Consumer,
+    FencedError,
+    NewRecord,
+    Placement,
+    Record,
+    TopicPartition,
+)
 from sixfold.process import Process
 from sixfold_events import Event, Tombstone
 from sixfold_functions.serverless.catalog import CONTROLLERS, LEADER, OBJECT_STORE, STATUS, STORE, VERSIONS, Catalog
@@ -65,7 +74,11 @@ class Leader:
         bus = self._process.require_bus()
         await bus.create_topics([requests.TOPIC, *(store.topic for store in _STORES)])
         self._require_own(await STORE.read(self._process))
-        async with bus.subscribe(GROUP, [PARTITION.topic], listener=self, member=member, tables=()) as self._consumer:
+        seniority = Placement(
+            priority=-clocks.now_ms(self._process.clock)
+        )  # a new candidate does not depose the leader
+        consumer = bus.subscribe(GROUP, [PARTITION.topic], listener=self, member=member, tables=(), placement=seniority)
+        async with consumer as self._consumer:
             yield
 
     def _require_own(self, catalog: Catalog) -> None:
@@ -99,6 +112,7 @@ class Leader:
         self._require_own(await STORE.read(self._process))
         event = STORE.to_event(CONTROLLERS.put(LEADER, self._identity))
         await self._commit([await create_publisher(self._process, STORE.topic.name).record(event)])
+        await STORE.read(self._process)
         self.has_joined = True
 
     async def serve(self) -> None:
@@ -107,9 +121,8 @@ class Leader:
         raise DeposedError("another controller has taken over; this one ends, and stands by after its restart")
 
     async def _serve(self) -> None:
-        while not self._is_deposed:
+        while self._is_own(await STORE.read(self._process, age_s_max=1.0)):
             await self._fetch()
-            self._is_own(await STORE.read(self._process, age_s_max=1.0))
             while self._records and not self._is_deposed:
                 record = self._records[0]
                 if reply := await self._handle(record):
