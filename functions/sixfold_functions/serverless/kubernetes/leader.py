@@ -65,7 +65,7 @@ class Leader:
         """Whether it is known that no other controller has led, and that no write of this one is still open."""
         self.has_joined = False
         """Whether it leads, or stands by for a controller that does."""
-        self._rebalances = 0
+        self._is_assigned = False
         self._is_deposed = False
 
     @contextlib.asynccontextmanager
@@ -99,8 +99,9 @@ class Leader:
         while True:
             try:
                 await self._fetch()
-                if PARTITION in self._consumer.assignment():
-                    return await self._take_over()
+                async with self._committing:
+                    if self._is_assigned:
+                        return await self._take_over()
                 self.has_joined = (await STORE.read(self._process, age_s_max=1.0)).controller is not None
             except (BusUnavailableError, FencedError) as error:
                 structlog.get_logger().warning("cannot lead yet", action="controller.waiting", reason=str(error))
@@ -178,18 +179,16 @@ class Leader:
             await self._confirm()
             self._offset = self._offset if offset is None else offset
             self._is_confirmed = False  # if the commit fails or is cancelled, it may still complete
-            rebalances = self._rebalances
             await self._commit(records)
-            self._is_confirmed = rebalances == self._rebalances
+            self._is_confirmed = True
 
     async def _confirm(self) -> None:
         """After a rebalance or a failed write: waits for the result of all writes, and looks who leads."""
-        if self._is_deposed:
+        if self._is_deposed or not self._is_assigned:
             raise _not_leading_error()
         if not self._is_confirmed:
-            rebalances = self._rebalances
             await self._commit([])
-            if not self._is_own(await STORE.read(self._process)) or rebalances != self._rebalances:
+            if not self._is_own(await STORE.read(self._process)):
                 raise _not_leading_error()
             self._is_confirmed = True
 
@@ -217,18 +216,16 @@ class Leader:
                 await self._process.clock.sleep(_VISIBILITY_POLL_S)
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
-        self._on_rebalance()
+        self._is_assigned = PARTITION in partitions
 
     async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
-        self._on_rebalance()
+        await self.on_lost(partitions)
 
     async def on_lost(self, partitions: Sequence[TopicPartition]) -> None:
-        self._on_rebalance()
-
-    def _on_rebalance(self) -> None:
-        self._rebalances += 1
-        self._is_confirmed = False
-        self._records.clear()  # they are fetched again
+        self._is_assigned = False
+        async with self._committing:  # so no commit spans a rebalance
+            self._is_confirmed = False
+            self._records.clear()  # they are fetched again
 
 
 class _Header(msgspec.Struct):
