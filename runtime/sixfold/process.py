@@ -7,6 +7,7 @@ store) at first use and closes them at the end.
 from __future__ import annotations
 
 import asyncio
+import enum
 import functools
 import gc
 import inspect
@@ -77,6 +78,17 @@ REPLACED_CODE = 80
 `FINISHED_CODE`."""
 
 
+class WorkerState(enum.Enum):
+    """The state of a function's worker, or of all workers of a process. The value is its byte for the supervisor."""
+
+    JOINING = ord("j")
+    """Has not joined its group and restored its tables yet, or waits for its restart."""
+    WORKING = ord("w")
+    """Has joined its group. Or it needs none, because it is paused or waits for its topics."""
+    HALTED = ord("h")
+    """Cannot run until a person acts."""
+
+
 @dataclass(kw_only=True)
 class Process:
     """What the functions and services of one operating-system process share: bus, clock, data directory, and more."""
@@ -102,6 +114,8 @@ class Process:
     """Set when the process is asked to stop. A service then finishes its current work and returns."""
     ready: Callable[[], None] = lambda: None
     """Reports to the supervisor that the process is ready to serve. Later calls have no effect."""
+    report_worker_state: Callable[[WorkerState], None] = lambda state: None
+    """Reports the state of the process's workers to the supervisor."""
     finished: bool = False
     """Set by a service whose work is complete, so that the supervisor does not restart it."""
     replace: Callable[[str], None] | None = None

@@ -106,6 +106,13 @@ def open_bus(
     raise errors.UsageError(f"bus {url!r}: expected embedded: or kafka://HOST:PORT[,HOST:PORT…]")
 
 
+def read_session_timeout_s(data_dir: Path) -> float:
+    """Returns how long Kafka keeps a member that sends no heartbeats, by the settings that `open_bus` reads."""
+    from sixfold.bus.kafka import settings as kafka_settings
+
+    return kafka_settings.read(dict(os.environ), data_dir).session_timeout_s
+
+
 def import_back_end(url: str) -> None:
     """Imports the code that `open_bus` needs for `url`, so that forked processes share it."""
     modules = ("kafka.bus", "kafka.client_thread") if url.startswith("kafka:") else ("embedded.bus",)

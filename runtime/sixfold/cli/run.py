@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from sixfold import capability, extras, platform, user_code
+from sixfold import capability, extras, kubernetes, platform, user_code
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
 from sixfold.concurrency.waits import Wait
@@ -507,6 +507,7 @@ def _run_child_processes(
             member_prefix=processes.member_prefix,
             detached=processes.on_ready,
             serve=functools.partial(processes.server.serve, functions) if processes.server else None,
+            is_pod=kubernetes.is_pod(os.environ),
         )
     )
 

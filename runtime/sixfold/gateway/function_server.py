@@ -132,7 +132,7 @@ class Probes:
         return _to_response(is_ok=self._is_bus_usable)
 
     async def serve_readiness(self, _request: Request) -> Response:
-        """Succeeds while each process has started its function and reaches the bus, and no function is halted."""
+        """Succeeds while each process has joined its groups and reaches the bus, without a halt or a recent crash."""
         problem = self._find_problem()
         if problem and problem != self._logged_problem:
             structlog.get_logger().info("the readiness probe fails", action="probe.failed", reason=problem)
@@ -143,6 +143,8 @@ class Probes:
         processes = self._list_processes()
         reports = {report.pid: report for report in self._monitoring.list_own_reports(processes)}
         for status in processes:
+            if status.unready_reason:
+                return f"{status.name} {status.unready_reason}"
             if status.state != "running":
                 return f"{status.name} is {status.state}"
             if not (self._process.data_dir / control.DIRECTORY / f"{status.name}{entrypoint.READY_SUFFIX}").exists():

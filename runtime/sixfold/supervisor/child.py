@@ -21,6 +21,7 @@ from sixfold import clock as clocks
 from sixfold.concurrency import commands
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.process import WorkerState
 from sixfold.supervisor import control, entrypoint, spawn, supervisor_channel
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
@@ -30,6 +31,8 @@ from sixfold.worker import settings
 
 SHUTDOWN_S = 5.0
 """Time for a process to leave its consumer groups and close its files, after its workers have stopped."""
+CRASH_LOOP_FAILURES = 2
+"""This many crashes in a row are a crash loop. One crash can be an accident."""
 
 
 class ChildState(enum.Enum):
@@ -100,7 +103,10 @@ class RestartPolicy:
     jitter: float = 0.2
     """Share by which each wait is randomly longer or shorter, so that processes do not restart at the same moment."""
     steady_s: float = 30.0
-    """After running this long, a process counts as recovered, and its next crash as the first one."""
+    """After running this long, a process counts as recovered, and its next crash as the first one. The time until its
+    workers have joined their groups does not count, because a crash in a handler cannot happen earlier."""
+    unready_s: float = 5.0
+    """After a single crash, a process must run this long to pass a readiness probe. So no probe misses the crash."""
     stop_s: float = settings.DEFAULT.stop_s + SHUTDOWN_S
     """Time between the stop request (SIGTERM) and SIGKILL. A worker may need all of its own timeouts."""
 
@@ -162,7 +168,9 @@ class Child:
         self._explain = explain
         self._process: spawn.ChildProcess | None = None
         self._started_at_ms: int | None = None
-        self._started = 0.0
+        self._working_since_s: float | None = None
+        self.worker_state: WorkerState | None = None
+        """What the process reported last; None if it runs no functions."""
         self.failures = 0
         """Crashes and failed starts in a row."""
         self._restarts = 0
@@ -185,7 +193,26 @@ class Child:
             reason=self._reason,
             log=str(self._log or ""),
             crashes=0 if self.was_killed else self.failures,
+            unready_reason=self._find_unready_reason(),
         )
+
+    @property
+    def is_in_crash_loop(self) -> bool:
+        """Whether the process has crashed repeatedly, and has not recovered yet."""
+        return self.failures >= CRASH_LOOP_FAILURES and self._measure_working_s() < self._policy.steady_s
+
+    def _find_unready_reason(self) -> str:
+        if self.is_in_crash_loop:
+            return f"has crashed {self.failures} times in a row: {self._reason}"
+        if self.failures and self._measure_working_s() < self._policy.unready_s:
+            return f"has crashed: {self._reason}"
+        if self.state is ChildState.RUNNING and self.worker_state is WorkerState.JOINING:
+            return "has not joined its group and restored its tables yet"
+        return ""
+
+    def _measure_working_s(self) -> float:
+        """Returns how long the current process has run, without the time of its first join."""
+        return 0.0 if self._working_since_s is None else self._clock.monotonic() - self._working_since_s
 
     async def start(self, *, crashes_max: int | None = None) -> None:
         """Starts the process if it is not running. Returns when it is ready, or has completed its work.
@@ -282,7 +309,8 @@ class Child:
 
     async def _supervise_run(self) -> None:
         """Runs the process once, notes why it ended, and reports the end to the state machine."""
-        self._started = self._clock.monotonic()
+        self._working_since_s = self._clock.monotonic()
+        self.worker_state = None
         self._started_at_ms = clocks.now_ms(self._clock)
         self._is_unresponsive = False
         end_event = ChildEvent.EXITED
@@ -303,9 +331,9 @@ class Child:
                 end_event = ChildEvent.FINISHED
             else:
                 self._reason = self._describe_exit(code)
-                ran_s = self._clock.monotonic() - self._started
-                self.failures = count_failures_after(self._policy, self.failures, ran_s)
+                self.failures = count_failures_after(self._policy, self.failures, self._measure_working_s())
         self._process = None
+        self._working_since_s = None
         self.apply(end_event)
 
     async def _run(self) -> int:
@@ -353,7 +381,8 @@ class Child:
         if not await supervisor_channel.wait_until_ready(supervisor_end):
             return
         self.apply(ChildEvent.READY)
-        if await supervisor_channel.wait_until_unresponsive(supervisor_end) and self.state is ChildState.RUNNING:
+        is_unresponsive = await supervisor_channel.wait_until_unresponsive(supervisor_end, self._on_worker_state)
+        if is_unresponsive and self.state is ChildState.RUNNING:
             self._is_unresponsive = True
             structlog.get_logger().error(
                 "killing a process that stopped responding: its event loop is blocked",
@@ -362,6 +391,13 @@ class Child:
                 silent_s=supervisor_channel.HEARTBEAT_TIMEOUT_S,
             )
             self._signal(signal.SIGKILL)
+
+    def _on_worker_state(self, state: WorkerState) -> None:
+        if self.worker_state is None:
+            self._working_since_s = None
+        if self._working_since_s is None and state is not WorkerState.JOINING:
+            self._working_since_s = self._clock.monotonic()
+        self.worker_state = state
 
     async def _terminate(self) -> None:
         self._signal(signal.SIGTERM)

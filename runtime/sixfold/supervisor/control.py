@@ -57,6 +57,8 @@ class ProcessStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Path of its log file."""
     crashes: int = 0
     """How often it has ended in a row; 0 if a signal killed it the last time."""
+    unready_reason: str = ""
+    """Why it fails a readiness probe, in addition to `state`. For example, it has crashed recently."""
 
     @property
     def is_in_first_start(self) -> bool:

@@ -165,6 +165,7 @@ def _attach_to_supervisor(process: Process, channel: SupervisorChannel, replace_
             loop.call_soon_threadsafe(_on_supervisor_lost, process)
 
     process.replace = replace
+    process.report_worker_state = channel.report_worker_state
     channel.watch(on_supervisor_lost)
 
 

@@ -13,7 +13,7 @@ import os
 import random
 import signal
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +24,12 @@ from sixfold import bus, platform
 from sixfold import clock as clocks
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
+from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.supervisor import control, entrypoint, member_names, spawn
 from sixfold.supervisor.child import Child, ChildState
 from sixfold.supervisor.plan import ProcessSpec
+from sixfold.supervisor.pod import PodMembers
 from sixfold.telemetry import logs
 from sixfold.worker import start_offsets
 
@@ -122,6 +124,7 @@ async def run_processes(
     member_prefix: str | None = None,
     detached: Callable[[], None] | None = None,
     serve: Serve | None = None,
+    is_pod: bool = False,
 ) -> int:
     """Runs each function's command until SIGTERM or SIGINT. Restarts processes that end unexpectedly.
 
@@ -134,8 +137,12 @@ async def run_processes(
     Calls `detached` when the new processes are ready, or raises ControlError if one does not start.
 
     The server of `serve` runs from before the first process starts until the last one has ended.
+
+    With `is_pod`, the processes join and leave their groups on Kafka by the rules of `pod.py`.
     """
     logs.to_terminal()
+    clock = clocks.SystemClock()
+    started_s = clock.monotonic()
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -143,30 +150,24 @@ async def run_processes(
     async with contextlib.AsyncExitStack() as stack:
         if detached:
             await stop_detached(data_dir)
-            await stack.enter_async_context(
-                entrypoint.hold_process_lock(data_dir, DETACHED, clocks.SystemClock(), wait_s=0.0)
-            )
+            await stack.enter_async_context(entrypoint.hold_process_lock(data_dir, DETACHED, clock, wait_s=0.0))
             stack.callback((data_dir / control.DIRECTORY / _STATUS_FILE).unlink, missing_ok=True)
-        commands_by_member: dict[str, Sequence[str]] = {}
-        for function, command in commands.items():
-            if workers or member_prefix:
-                commands_by_member.update(
-                    dict.fromkeys(build_member_names(function, workers or 1, member_prefix), command)
-                )
-            else:
-                kind = f"run.{function}"
-                commands_by_member[
-                    stack.enter_context(member_names.reserve_member_name(data_dir / control.DIRECTORY, kind))
-                ] = command
+        functions_by_member = _name_members(commands, workers, member_prefix, data_dir, stack)
         children: list[Child] = []
         url = ""
+        pod: PodMembers | None = None
+        is_kafka = bus.supports_static_membership(bus_url)
+
+        def list_processes() -> list[control.ProcessStatus]:
+            return pod.list_processes() if pod else [child.status() for child in children]
+
         # The owner of the embedded log must not be a process that a handler can block.
-        if serve or not bus.supports_static_membership(bus_url) or any(map(start_offsets.list_patterns, functions)):
+        if serve or is_pod or not is_kafka or any(map(start_offsets.list_patterns, functions)):
             event_bus = await stack.enter_async_context(bus.open_bus(bus_url, data_dir=data_dir))
             await start_offsets.save(event_bus, data_dir, functions)
             if serve:
-                url = await stack.enter_async_context(serve(event_bus, lambda: [child.status() for child in children]))
-        log = data_dir / logs.DIRECTORY / f"{next(iter(commands_by_member))}.{spawn.FORKSERVER}.log"
+                url = await stack.enter_async_context(serve(event_bus, list_processes))
+        log = data_dir / logs.DIRECTORY / f"{next(iter(functions_by_member))}.{spawn.FORKSERVER}.log"
         spawner = spawn.ForkSpawner(os.environ, log, modules=bus.get_backend_modules(bus_url))
         await stack.enter_async_context(spawner)
 
@@ -177,32 +178,56 @@ async def run_processes(
 
         children += [
             Child(
-                ProcessSpec(name=name, command=tuple(command)),
+                ProcessSpec(name=name, command=tuple(commands[function])),
                 log=data_dir / logs.DIRECTORY / f"{name}.log" if detached else None,
-                clock=clocks.SystemClock(),
+                clock=clock,
                 rng=random.Random(),  # noqa: S311 (spreads restarts, guards nothing)
                 environment={**os.environ, entrypoint.MEMBER_VARIABLE: name},
                 spawner=spawner,
                 on_change=on_change,
             )
-            for name, command in commands_by_member.items()
+            for name, function in functions_by_member.items()
         ]
+        if is_pod and is_kafka and not detached:
+            groups = {child: _list_groups(functions_by_member[child.spec.name], functions) for child in children}
+            join_at_s = started_s + bus.read_session_timeout_s(data_dir)
+            pod = await stack.enter_async_context(PodMembers(groups, event_bus, clock, join_at_s))
         try:
-            return await _run_until_stopped(children, stopping, detached)
+            return await _run_until_stopped(children, stopping, detached, pod)
         finally:
             await asyncio.gather(*(child.stop() for child in children))
             await asyncio.gather(*(child.close() for child in children))
 
 
+def _name_members(
+    functions: Iterable[str], workers: int | None, prefix: str | None, data_dir: Path, stack: contextlib.AsyncExitStack
+) -> dict[str, str]:
+    """Returns the function of each process, by its member name. Automatic names are reserved until `stack` closes."""
+    functions_by_member = {}
+    for function in functions:
+        if workers or prefix:
+            names = build_member_names(function, workers or 1, prefix)
+        else:
+            reservation = member_names.reserve_member_name(data_dir / control.DIRECTORY, f"run.{function}")
+            names = [stack.enter_context(reservation)]
+        functions_by_member |= dict.fromkeys(names, function)
+    return functions_by_member
+
+
+def _list_groups(name: str, functions: Sequence[AnyFunction]) -> list[str]:
+    """Returns the consumer groups that the process of the function `name` joins."""
+    return [part.name for part in key_by.expand([function for function in functions if function.name == name])]
+
+
 async def _run_until_stopped(
-    children: Sequence[Child], stopping: asyncio.Event, detached: Callable[[], None] | None
+    children: Sequence[Child], stopping: asyncio.Event, detached: Callable[[], None] | None, pod: PodMembers | None
 ) -> int:
     """Starts `children`, and waits until `stopping` is set or none of them runs any more. Returns the exit code.
 
     The callback `detached`, if given, is called after the processes have started.
     """
     stop_requested = asyncio.create_task(stopping.wait())
-    starting = asyncio.gather(*map(_start, children))
+    starting = asyncio.create_task(_start_all(children, pod))
     tasks: list[asyncio.Future[Any]] = [stop_requested, starting]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -219,11 +244,23 @@ async def _run_until_stopped(
                 detached()
             else:
                 structlog.get_logger().info("waiting for events; stop with Ctrl-C", action="waiting")
-            tasks.append(asyncio.gather(*(child.wait_for_state(ChildState.STOPPED) for child in children)))
+            tasks.append(asyncio.create_task(_wait_until_ended(children, pod)))
             await asyncio.wait([stop_requested, tasks[-1]], return_when=asyncio.FIRST_COMPLETED)
         return 0 if stopping.is_set() else 1
     finally:
         await cancel_and_wait(*tasks)
+
+
+async def _start_all(children: Sequence[Child], pod: PodMembers | None) -> None:
+    if pod:
+        await pod.wait_for_lost_members()
+    await asyncio.gather(*map(_start, children))
+
+
+async def _wait_until_ended(children: Sequence[Child], pod: PodMembers | None) -> None:
+    if pod:
+        await pod.run_probation()
+    await asyncio.gather(*(child.wait_for_state(ChildState.STOPPED) for child in children))
 
 
 async def _start(child: Child) -> None:

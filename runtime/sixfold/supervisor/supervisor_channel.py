@@ -3,6 +3,7 @@
 After that, the child's event loop sends heartbeats. A child that stops doing so is killed and restarted, because its
 event loop is blocked. The child could not end itself if native code holds the interpreter lock. Processes that run user
 handlers send no heartbeats, because handlers may block until their time limit; `worker/runner.py` monitors these.
+A child that runs functions also sends each change of its `WorkerState`, as one byte.
 
 If the supervisor dies, the kernel closes its side, and the child stops. A separate thread kills it if this takes too
 long. So no child outlives its supervisor for long, even after `kill -9`.
@@ -19,6 +20,7 @@ from collections.abc import Callable, MutableMapping
 
 from sixfold import clock as clocks
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.process import WorkerState
 
 VARIABLE = "SIXFOLD_LIFELINE_FD"
 """Socket that connects the process to its supervisor."""
@@ -48,6 +50,7 @@ class SupervisorChannel:
         self.name = name
         """Name of this process in the supervisor."""
         self._is_ready = False
+        self._worker_state = b""
 
     @classmethod
     def from_environment(cls, environment: MutableMapping[str, str]) -> SupervisorChannel | None:
@@ -71,20 +74,27 @@ class SupervisorChannel:
         if not self._is_ready:
             self._is_ready = True
             try:
-                self._end.sendall(READY)
+                self._end.sendall(READY + self._worker_state)
             except OSError:
                 return  # the watching thread notices the end of the stream
             if loop is not None:
                 self._schedule_heartbeats(loop)
 
-    def _send_heartbeat(self) -> None:
-        """Sends a heartbeat to the supervisor, which from then on expects a heartbeat every `HEARTBEAT_INTERVAL_S` seconds."""
+    def report_worker_state(self, state: WorkerState) -> None:
+        """Reports the state of the process's workers. Before the process is ready, `report_ready` sends it later."""
+        message = bytes([state.value])
+        if message != self._worker_state:
+            self._worker_state = message
+            self._send(message)
+
+    def _send(self, message: bytes) -> None:
         with contextlib.suppress(OSError):  # the supervisor has ended, or does not read
             if self._is_ready:
-                self._end.send(HEARTBEAT, socket.MSG_DONTWAIT)
+                self._end.send(message, socket.MSG_DONTWAIT)
 
     def _schedule_heartbeats(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._send_heartbeat()
+        """Sends a heartbeat. The supervisor from then on expects one every `HEARTBEAT_INTERVAL_S` seconds."""
+        self._send(HEARTBEAT)
         loop.call_later(clocks.compute_tick_delay_s(loop.time(), HEARTBEAT_INTERVAL_S), self._schedule_heartbeats, loop)
 
     def watch(self, on_lost: Callable[[], None], *, grace_s: float = GRACE_S) -> None:
@@ -119,10 +129,10 @@ async def wait_until_ready(end: socket.socket) -> bool:
         return False
 
 
-async def wait_until_unresponsive(end: socket.socket) -> bool:
+async def wait_until_unresponsive(end: socket.socket, on_worker_state: Callable[[WorkerState], None]) -> bool:
     """Watches the heartbeats that a child process sends to the socket `end`. The supervisor calls this.
 
-    Returns True when the heartbeats stop, and False if the child exits.
+    Returns True when the heartbeats stop, and False if the child exits. Passes on the states that the child reports.
     """
     loop = asyncio.get_running_loop()
     wait_s: float | None = None
@@ -134,9 +144,13 @@ async def wait_until_unresponsive(end: socket.socket) -> bool:
             if not (await asyncio.wait([reading], timeout=wait_s))[0]:
                 missed += 1
                 continue
-            if not reading.result():
+            messages = reading.result()
+            if not messages:
                 return False
-            wait_s = HEARTBEAT_TIMEOUT_S / HEARTBEAT_WAITS
+            for value in messages.replace(HEARTBEAT, b""):
+                on_worker_state(WorkerState(value))
+            if HEARTBEAT in messages:
+                wait_s = HEARTBEAT_TIMEOUT_S / HEARTBEAT_WAITS
             missed = 0
             reading = loop.create_task(loop.sock_recv(end, 64))
         return True

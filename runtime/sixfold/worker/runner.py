@@ -38,7 +38,7 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.invocation.resources import open_resources
-from sixfold.process import REPLACED_CODE, Process, tune_gc
+from sixfold.process import REPLACED_CODE, Process, WorkerState, tune_gc
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
 from sixfold.state.journal import Journal
@@ -371,7 +371,15 @@ async def _run_workers(
     ready: Callable[[], None],
 ) -> None:
     settings = settings.divide_among(len(functions))
-    function_runners = [FunctionRunner(function, process, settings=settings) for function in functions]
+
+    def report_state() -> None:
+        states = {run.state for run in function_runners}
+        problems = [state for state in (WorkerState.HALTED, WorkerState.JOINING) if state in states]
+        process.report_worker_state(problems[0] if problems else WorkerState.WORKING)
+
+    function_runners = [
+        FunctionRunner(function, process, settings=settings, on_state=report_state) for function in functions
+    ]
     for run in function_runners:  # before any of them emits events
         await run.fix_start()
     running_functions = await process.resources.get(RunningFunctions)
@@ -381,6 +389,7 @@ async def _run_workers(
     reports = asyncio.create_task(reporter.run(), name="report")
     monitor = contextlib.nullcontext() if process.replace is None else LoopMonitor(function_runners)
     tasks = [asyncio.create_task(run.run(stopping), name=run.function.name) for run in function_runners]
+    report_state()
     ready()
     try:
         with monitor:
@@ -454,13 +463,15 @@ class FunctionRunner:
         rng: random.Random | None = None,
         bus_clock: clocks.Clock | None = None,
         on_change: Callable[[], None] = lambda: None,
+        on_state: Callable[[], None] = lambda: None,
         restart_s: float = RESTART_DELAY_S,
         has_journal: bool = True,
     ) -> None:
         """Creates the runner of `function`. `restart_s` is the first delay before a crashed worker is restarted.
 
         `bus_clock` is the clock for the worker's waits for the bus, and for the watchdog. Without `has_journal`, a
-        call that the death of this process interrupts is not counted as an attempt.
+        call that the death of this process interrupts is not counted as an attempt. `on_state` is called when `state`
+        is set.
         """
         self.function = function
         self.counters = Counters(
@@ -477,6 +488,7 @@ class FunctionRunner:
         )
         self.worker: Worker | None = None
         """The current worker."""
+        self.state = WorkerState.JOINING
         self.bug: errors.SixfoldError | None = None
         """The error that stopped the function for good."""
         self.crash: Exception | None = None
@@ -495,6 +507,7 @@ class FunctionRunner:
         self._rng = rng
         self._bus_clock = bus_clock or clocks.SystemClock()
         self._on_change = on_change
+        self._on_state = on_state
         self._restart_s = restart_s
         self._has_journal = has_journal
 
@@ -540,6 +553,7 @@ class FunctionRunner:
                 self.counters.topics = list(topics)
                 if await self._wait_while_paused(stopping):
                     continue  # its topics may have changed meanwhile
+                self._set_state(WorkerState.JOINING)
                 self.worker = Worker(
                     self.function,
                     self._process,
@@ -550,6 +564,7 @@ class FunctionRunner:
                     rng=self._rng,
                     bus_clock=self._bus_clock,
                     on_change=self._on_change,
+                    on_joined=lambda: self._set_state(WorkerState.WORKING),
                     journal=self.journal,
                 )
                 self.started.set()
@@ -557,6 +572,7 @@ class FunctionRunner:
             except (errors.DeclarationError, FatalBusError) as bug:
                 self.bug = bug
                 self.counters.halted = str(bug)
+                self._set_state(WorkerState.HALTED)
                 log.error(
                     "function stopped; fix the cause and restart",
                     action="halt",
@@ -572,6 +588,7 @@ class FunctionRunner:
                 if isinstance(error, BusRejectedError):  # an administrator may add an ACL, so it is retried
                     self.counters.halted = f"{_REJECTED}: {error}"
                     self._rejected_worker = self.worker
+                self._set_state(WorkerState.HALTED if isinstance(error, BusRejectedError) else WorkerState.JOINING)
                 unexpected = not isinstance(error, BusError)
                 if isinstance(error, StuckError):
                     log.error(
@@ -587,6 +604,10 @@ class FunctionRunner:
                     )
                 self._on_change()
                 await race(clock.sleep(wait_s), stopping.wait())
+
+    def _set_state(self, state: WorkerState) -> None:
+        self.state = state
+        self._on_state()
 
     def update_gauges(self) -> None:
         """Updates the metrics that show the function's current state."""
@@ -621,6 +642,7 @@ class FunctionRunner:
         log = structlog.get_logger().bind(function=name)
         log.warning("the function is paused until `sixfold resume`", action="paused")
         self.has_waited = True
+        self._set_state(WorkerState.WORKING)
         counters.running = 0
         counters.retrying = 0
         counters.waiting_for = ""
@@ -650,6 +672,7 @@ class FunctionRunner:
             if sources and not missing:
                 return sources
             self.has_waited = True
+            self._set_state(WorkerState.WORKING)
             if missing and not has_warned:
                 has_warned = True
                 structlog.get_logger().warning(

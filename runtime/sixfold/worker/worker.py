@@ -185,12 +185,14 @@ class Worker:
         rng: random.Random | None = None,
         bus_clock: clocks.Clock | None = None,
         on_change: Callable[[], None] = lambda: None,
+        on_joined: Callable[[], None] = lambda: None,
         journal: Journal | None = None,
     ) -> None:
         """Creates a worker that runs `function` on `topics`, by default on the function's own input topics.
 
         The topics listed in `from_beginning` are read from the beginning. `bus_clock` measures waits for the bus. By
         default it is the machine's clock, because a test that controls `process.clock` does not control the bus.
+        `on_joined` is called when the worker has joined its group and taken over its first partitions, if any.
         """
         self.function = function
         self.counters = counters or Counters(function.name)
@@ -237,6 +239,7 @@ class Worker:
         self._takeover = Takeover(function, process, self._consumer, settings.start_offsets)
         self._topic_monitor = TopicMonitor(function, process, self.topics, bus_clock, settings.topics_s)
         self._on_change = on_change
+        self._on_joined = on_joined
         self._committer = self._create_committer()
         self._fetcher = Fetcher(
             function.name,
@@ -377,6 +380,7 @@ class Worker:
         try:
             async with self._consumer:
                 self._opened = True
+                self._on_joined()
                 fetch_lock = await self._process.resources.get(FetchLock)
                 fetch_task = asyncio.create_task(self._fetcher.run(fetch_lock), name=f"{self.function.name} fetch")
                 commit_task = asyncio.create_task(self._committer.run(), name=f"{self.function.name} commit")
