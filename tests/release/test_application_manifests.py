@@ -1,4 +1,4 @@
-"""The manifests in packaging/application are valid, and their commands, probes and triggers work on Kafka."""
+"""The manifests of `sixfold init` are valid, and their commands, probes and triggers work on Kafka."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import sys
 import zipfile
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import confluent_kafka
 import jsonschema
@@ -24,20 +25,32 @@ from tests.conftest import missing
 from tests.integration.test_kafka_acls import add_acls
 from tests.release.test_manifests import OLDEST_KUBERNETES
 from tests.runtime.cli.commands import Sixfold
-from tests.support import brokers, buses, commandline, naming, pods, secured, waiting
+from tests.support import brokers, buses, commandline, naming, pods, secured, shop_app, waiting
+from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 
+from sixfold import bus
+from sixfold.devtools import keda, project
+from sixfold.supervisor import control, member_names
+from sixfold.supervisor import pod as pod_rules
 from sixfold.supervisor.child import RestartPolicy
 
-DIRECTORY = Path(__file__).parents[2] / "packaging" / "application"
+PAGE = Page(ROOT / "docs" / "operations" / "kubernetes.md")
+FILES = project.render("shop", "sixfold.whl")
 OBJECTS = {
-    manifest["kind"]: manifest for path in DIRECTORY.glob("*.yaml") for manifest in yaml.safe_load_all(path.read_text())
+    manifest["kind"]: manifest
+    for path, text in FILES.items()
+    if path.endswith(".yaml")
+    for manifest in yaml.safe_load_all(text)
 }
+OBJECTS["ScaledObject"] = keda.build_scaled_object(
+    [shop_app.accept, shop_app.ship], deployment="shop", bootstrap="kafka:9092", lag_per_pod=1000, replicas_max=6
+)
 POD = OBJECTS["Deployment"]["spec"]["template"]
 [CONTAINER] = POD["spec"]["containers"]
 LIVE, READY = (CONTAINER[f"{kind}Probe"]["httpGet"]["path"] for kind in ("liveness", "readiness"))
 METRICS = POD["metadata"]["annotations"]["prometheus.io/path"]
-IMAGE = (DIRECTORY / "Containerfile").read_text()
+IMAGE = FILES["Containerfile"]
 KEDA = "github.com/kedacore/keda/v2@v2.21.2"
 LEADERLESS_ERRORS = (
     "NOT_COORDINATOR",
@@ -72,7 +85,10 @@ class Node:
         self.bootstrap = bootstrap
         self.name = name
         self.variables = {"SIXFOLD_BUS": f"kafka://{bootstrap}"}
-        (directory / "app.py").write_text(self.rename((DIRECTORY / "app.py").read_text()))
+        self.variables["SIXFOLD_KAFKA_SESSION_TIMEOUT_S"] = "8"  # a second pod waits this long
+        self.app = directory / "shop" / "app.py"
+        self.app.parent.mkdir()
+        self.app.write_text(self.rename(Path(shop_app.__file__).read_text()))
 
     def rename(self, text: str) -> str:
         return text.replace("shop.", f"{self.name}.")
@@ -92,7 +108,7 @@ class Node:
                 (path / "..data").chmod(secret["defaultMode"])
                 (path / "token").symlink_to("..data")
         variables = {
-            **dict(re.findall(r"^ENV (\w+)=(\S+)", IMAGE, re.MULTILINE)),
+            **dict(re.findall(r"(\w+)=(\S+)", IMAGE.partition("\nENV ")[2])),
             **OBJECTS["ConfigMap"]["data"],
             **{variable["name"]: variable["value"] for variable in container.get("env", ())},
             "TMPDIR": "/tmp",
@@ -110,16 +126,33 @@ class Node:
         assert result.returncode == 0, result.stdout + result.stderr
 
     @contextlib.contextmanager
-    def start_pod(self, name: str, wrapper: Sequence[str] = ()) -> Iterator[pods.Pod]:
+    def start_pod(self, name: str, wrapper: Sequence[str] = (), fault: str = "") -> Iterator[pods.Pod]:
         command, environment = self.prepare("Deployment", name)
+        environment["FAULT"] = fault
         with pods.start([*wrapper, *command], environment, self.directory / f"{name}.log", self.directory) as pod:
             yield pod
 
     def publish(self, count: int) -> None:
         cli = Sixfold(self.directory / "cli")
-        options = ["--app", str(self.directory / "app.py"), "--bus", f"kafka://{self.bootstrap}"]
+        options = ["--app", str(self.app), "--bus", f"kafka://{self.bootstrap}"]
         data = ["--data", '{"order_id": "o-1"}', "--count", str(count)]
         cli.run_ok(*options, "publish", f"{self.name}.placed", *data)
+
+    def publish_to_each_partition(self) -> None:
+        """Publishes one order to each of the six partitions."""
+        producer = confluent_kafka.Producer({"bootstrap.servers": self.bootstrap})
+        headers: Any = [("content-type", b"application/json")]
+        for number in range(6):
+            value = json.dumps({"order_id": f"o-{number}"})
+            producer.produce(f"{self.name}.placed", value, f"o-{number}", partition=number, headers=headers)
+        assert producer.flush(HANG_TIMEOUT_S) == 0
+
+    def open_bus(self) -> bus.Bus:
+        return bus.open_bus(f"kafka://{self.bootstrap}", data_dir=self.directory / "observer")
+
+    def read_identity(self, pod_name: str) -> str:
+        """Returns the part of a member's name that differs between pods."""
+        return member_names.read_identity(self.directory / pod_name / "data" / "sixfold" / control.DIRECTORY)
 
     def compute_lags(self) -> list[int]:
         """Returns the lag of each trigger as KEDA's Kafka scaler computes it, with another client than Sixfold's."""
@@ -204,12 +237,23 @@ def test_keda_knows_each_field_of_the_scaled_object(tmp_path: Path) -> None:
     assert all(trigger["metadata"].keys() <= parameters for trigger in scaled_object["spec"]["triggers"])
 
 
+@pytest.mark.parametrize("name", ["order_service", "a" * 49 + "_b" * 7])
+def test_the_objects_of_any_project_have_valid_names(name: str) -> None:
+    texts = [text for path, text in project.render(name, "sixfold.whl").items() if path.endswith(".yaml")]
+    names = [manifest["metadata"]["name"] for text in texts for manifest in yaml.safe_load_all(text)]
+    assert len(names) == 4
+    assert all(re.fullmatch(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?", name) for name in names), names
+
+
 def test_the_objects_refer_to_each_other(tmp_path: Path) -> None:
-    header, _, document = (DIRECTORY / "keda.yaml").read_text().partition("\n")
-    args = shlex.split(header.partition(" sixfold ")[2].replace("app.py", str(DIRECTORY / "app.py")))
-    assert Sixfold(tmp_path / "data").run_ok(*args) == document
+    (tmp_path / "app.py").write_text(FILES["shop/app.py"])
+    commands, shown = PAGE.select_blocks("Scale with KEDA")
+    [command] = commandline.extract_commands(commands.lines[0])
+    args = shlex.split(command.replace("shop.app", str(tmp_path / "app.py")))[1:]
+    document = Sixfold(tmp_path / "data").run_ok(*args)
+    assert shown.text.removeprefix("…\n") in document
     assert OBJECTS["ConfigMap"]["data"]["SIXFOLD_BUS"] in args
-    assert OBJECTS["ScaledObject"]["spec"]["scaleTargetRef"] == OBJECTS["Deployment"]["metadata"]
+    assert yaml.safe_load(document)["spec"]["scaleTargetRef"] == OBJECTS["Deployment"]["metadata"]
     assert OBJECTS["Service"]["spec"]["selector"] == POD["metadata"]["labels"]
     [port] = CONTAINER["ports"]
     assert {probe["httpGet"]["port"] for key, probe in CONTAINER.items() if key.endswith("Probe")} == {port["name"]}
@@ -218,6 +262,68 @@ def test_the_objects_refer_to_each_other(tmp_path: Path) -> None:
     assert served_port == str(port["containerPort"]) == POD["metadata"]["annotations"]["prometheus.io/port"]
     assert POD["spec"]["terminationGracePeriodSeconds"] > RestartPolicy().stop_s
     commandline.check(json.loads(IMAGE.rpartition("CMD ")[2]))
+    assert "[gateway]" in IMAGE  # for --port
+    assert f"\nUSER {POD['spec']['securityContext']['runAsUser']}\n" in IMAGE
+
+
+def test_kubernetes_notices_each_crash_before_it_ends_the_old_pod() -> None:
+    probe = CONTAINER["readinessProbe"]
+    assert probe["periodSeconds"] * probe["failureThreshold"] < RestartPolicy().unready_s
+    assert 0 < OBJECTS["Deployment"]["spec"]["minReadySeconds"] < pod_rules.PROBATION_S
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("fault", ["crash", pytest.param("halt", marks=pytest.mark.long)])
+async def test_a_new_pod_that_fails_leaves_all_partitions_to_the_old_one(node: Node, fault: str) -> None:
+    await node.run_job()
+    async with node.open_bus() as event_bus:
+
+        async def has_only_old_members() -> bool:
+            groups = [await event_bus.list_members(f"{node.name}.{name}") for name in ("accept", "ship")]
+            return all(len(members) == 1 and node.read_identity("old") in members[0] for members in groups)
+
+        with node.start_pod("old") as old:
+            await old.wait_for_status(READY, 200)
+            with node.start_pod("new", fault=fault) as new:
+                await new.wait_for_status(READY, 200)
+                assert len(await event_bus.list_members(f"{node.name}.accept")) == 2
+                await asyncio.to_thread(node.publish_to_each_partition)
+                await waiting.eventually(has_only_old_members, "the new pod has left", pods.START_S, every_s=0.2)
+
+                async def is_drained() -> bool:
+                    return await asyncio.to_thread(node.compute_lags) == [0, 0]
+
+                await waiting.eventually(is_drained, "the old pod handles the rest", pods.START_S, every_s=0.3)
+                shipped = {line["order_id"] for pod in (old, new) for line in pod.find_logs("shipped")}
+                assert len(shipped) == 6
+                assert [(await new.get(path)).status_code for path in (LIVE, READY)] == [200, 503]
+                assert (await old.get(READY)).status_code == 200
+                assert await has_only_old_members()
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_a_replacement_starts_no_rebalance_that_waits_for_the_lost_pod(node: Node) -> None:
+    await node.run_job()
+    async with node.open_bus() as event_bus:
+        with node.start_pod("lost") as lost:
+            await lost.wait_for_status(READY, 200)
+            for pid in (lost.process.pid, *(line["pid"] for line in lost.find_logs("starts"))):
+                os.kill(pid, signal.SIGSTOP)
+            for pid in (*(line["pid"] for line in lost.find_logs("starts")), lost.process.pid):
+                os.kill(pid, signal.SIGKILL)
+
+        async def list_members_after_join() -> list[str]:
+            members = await event_bus.list_members(f"{node.name}.accept")
+            return members if any(node.read_identity("lost") not in member for member in members) else []
+
+        with node.start_pod("replacement") as replacement:
+            members = await waiting.eventually(list_members_after_join, "it joins", pods.START_S, every_s=0.1)
+            assert len(members) == 1
+            await replacement.wait_for_status(READY, 200)
 
 
 @pytest.mark.kafka
@@ -258,7 +364,7 @@ async def test_pods_handle_the_lag_that_keda_sees_and_share_the_dashboard(node: 
 async def test_a_pod_stops_as_pid_1_without_root_on_a_read_only_file_system(node: Node, *, is_importing: bool) -> None:
     volumes = node.directory / "a"
     if is_importing:
-        (node.directory / "app.py").write_text("import time\nprint('{}', flush=True)\ntime.sleep(3600)\n")
+        node.app.write_text("import time\nprint('{}', flush=True)\ntime.sleep(3600)\n")
     wrapper = ["bwrap", "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc", "--die-with-parent"]
     wrapper += ["--unshare-user", "--uid", "1000", "--gid", "1000", "--unshare-pid", "--as-pid-1"]
     wrapper += [word for name in ("data", "tmp") for word in ("--bind", str(volumes / name), str(volumes / name))]
@@ -311,7 +417,7 @@ async def test_a_pod_works_with_mounted_credentials_and_the_printed_acls(tmp_pat
 
         options = [
             "--app",
-            str(tmp_path / "app.py"),
+            str(node.app),
             "generate",
             "acls",
             "--run-port",

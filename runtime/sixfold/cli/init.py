@@ -19,9 +19,10 @@ def init(
         Path, typer.Argument(metavar="NAME", help="Name of the project and its directory, or a path that ends with it.")
     ],
 ) -> Result:
-    """Create a project: an application, its tests, pyproject.toml and a Containerfile. Never overwrites a file.
+    """Create a project: an application, its tests, pyproject.toml, a Containerfile and manifests for Kubernetes.
 
-    The project gets a wheel of this installation of Sixfold, from which pip and the Containerfile install it.
+    Never overwrites a file. The project gets a wheel of this installation of Sixfold, from which pip and the
+    Containerfile install it.
 
     Example:  sixfold init shop
     """

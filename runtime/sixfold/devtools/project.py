@@ -15,12 +15,12 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from sixfold.devtools import installed_wheel
+from sixfold.devtools import installed_wheel, project_manifests
 from sixfold.errors import UsageError
 
 NAME_CHARS_MAX = 64
 _NAME = re.compile(r"[a-z][a-z0-9]*([-_][a-z0-9]+)*")
-_RESERVED_PACKAGES = ("pytest", "tests", "vendor")
+_RESERVED_PACKAGES = ("kubernetes", "pytest", "tests", "vendor")
 
 _APP = '''\
 """The events and functions of $name."""
@@ -104,13 +104,19 @@ _CONTAINERFILE = """\
 # Build:           docker build --file Containerfile --tag $name .
 # Run:             docker run --rm --volume $name-data:/data $name
 # Run on Kafka:    add --env SIXFOLD_BUS=kafka://HOST:9092
+# On Kubernetes:   push the image, and run sh kubernetes/deploy.sh IMAGE
 FROM python:$python-slim
 
+# tini reaps the processes that a killed worker leaves behind.
+RUN apt-get update && apt-get install --yes --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
+# A read-only root file system cannot cache bytecode. The base image has none, and pip compiles only what it installs.
+RUN python3 -m compileall -q -x '/(tests?|site-packages)/' "$$(python3 -c 'import os; print(os.path.dirname(os.__file__))')"
 RUN useradd --uid 1000 --create-home app && install -d -m 700 -o app /data
 
 # Sixfold has its own layer, so that a change of the application does not download its dependencies again.
+# The extra `gateway` serves the probes, the metrics and the dashboard.
 COPY vendor /src/vendor
-RUN pip install --no-cache-dir /src/vendor/*.whl
+RUN pip install --no-cache-dir "$$(echo /src/vendor/*.whl)[gateway]"
 
 COPY pyproject.toml /src/
 COPY $package /src/$package
@@ -119,7 +125,7 @@ RUN pip install --no-cache-dir /src
 USER 1000
 WORKDIR /data
 ENV SIXFOLD_APP=$package.app SIXFOLD_DATA_DIR=/data
-ENTRYPOINT ["sixfold"]
+ENTRYPOINT ["tini", "--", "sixfold"]
 CMD ["run"]
 """
 
@@ -145,6 +151,7 @@ _TEMPLATES = {
     "tests/test_app.py": _TESTS,
     "pyproject.toml": _PYPROJECT,
     "Containerfile": _CONTAINERFILE,
+    **project_manifests.TEMPLATES,
     ".dockerignore": _DOCKERIGNORE,
     ".gitignore": _GITIGNORE,
 }
@@ -169,16 +176,11 @@ def create(directory: Path) -> Project:
     """
     directory = Path(os.path.abspath(directory))  # also removes `..`, without following links
     name = directory.name
-    package = name.replace("-", "_")
+    package = _format_package(name)
     _check_name(name, package)
 
     wheel = installed_wheel.build()
-    python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    values = {"name": name, "package": package, "wheel": wheel.filename, "python": python}
-    files = {
-        string.Template(path).substitute(values): string.Template(text).substitute(values).encode()
-        for path, text in _TEMPLATES.items()
-    }
+    files = {path: text.encode() for path, text in render(name, wheel.filename).items()}
     files[f"vendor/{wheel.filename}"] = wheel.content
     _check_paths(directory, list(files))
 
@@ -188,6 +190,25 @@ def create(directory: Path) -> Project:
         with path.open("xb") as file:
             file.write(content)
     return Project(name, directory, f"{package}.app", list(files))
+
+
+def render(name: str, wheel_filename: str) -> dict[str, str]:
+    """Returns the text files of the project `name`, by their relative paths."""
+    values = {
+        "name": name,
+        "package": _format_package(name),
+        "object_name": project_manifests.format_object_name(name),
+        "wheel": wheel_filename,
+        "python": f"{sys.version_info.major}.{sys.version_info.minor}",
+    }
+    return {
+        string.Template(path).substitute(values): string.Template(text).substitute(values)
+        for path, text in _TEMPLATES.items()
+    }
+
+
+def _format_package(name: str) -> str:
+    return name.replace("-", "_")
 
 
 def _check_name(name: str, package: str) -> None:
