@@ -311,6 +311,7 @@ async def test_a_replacement_starts_no_rebalance_that_waits_for_the_lost_pod(nod
     async with node.open_bus() as event_bus:
         with node.start_pod("lost") as lost:
             await lost.wait_for_status(READY, 200)
+            assert await event_bus.list_members(f"{node.name}.accept")
             for pid in (lost.process.pid, *(line["pid"] for line in lost.find_logs("starts"))):
                 os.kill(pid, signal.SIGSTOP)
             for pid in (*(line["pid"] for line in lost.find_logs("starts")), lost.process.pid):

@@ -105,7 +105,9 @@ async def test_a_slow_supervisor_does_not_miss_heartbeats(monkeypatch: pytest.Mo
     supervisor_end.setblocking(False)
     clock = clocks.SystemClock()
     with supervisor_end:
-        monitor_task = asyncio.create_task(supervisor_channel.wait_until_unresponsive(supervisor_end))
+        monitor_task = asyncio.create_task(
+            supervisor_channel.wait_until_unresponsive(supervisor_end, lambda state: None)
+        )
         with child_end:
             for _ in range(50):
                 child_end.send(supervisor_channel.HEARTBEAT)
