@@ -173,7 +173,8 @@ def shop(cluster: Cluster, tmp_path: Path) -> Iterator[Shop]:
 def test_the_commands_of_the_page_deploy_two_versions_and_stop_at_a_failed_job(shop: Shop) -> None:
     (shop.programs / "docker").write_text(DOCKER)
     (shop.programs / "docker").chmod(0o755)
-    shop.environment |= images.parse_exports(images.run(images.CONTAINERS, "engine"))
+    state = os.environ.get("SIXFOLD_CONTAINERS_DIR", "/run/sixfold-containers")
+    shop.environment["CONTAINERS_CONF"] = f"{state}/containers.conf"
     shop.environment["PYTHON_IMAGE"] = images.run(images.CONTAINERS, "python").strip()
     first, second, third = (shop.cluster.images.qualify(f"{shop.namespace}:{number}") for number in (1, 2, 3))
 
@@ -223,7 +224,7 @@ def test_a_version_that_fails_keeps_no_partitions_and_does_not_replace_the_good_
         shipped = {f"{number}-{last_round}" for number in range(PARTITIONS)}
         wait_for(lambda: shipped <= set(re.findall(r'"(\d-\d+)"', shop.read_log(old))), "the old pod ships all")
         traffic.wait_until_handled()
-        assert (shop.list_pods().keys(), shop.list_ready(), script.poll()) == ({old, new}, {old}, None)
+        assert (set(shop.list_pods()), shop.list_ready(), script.poll()) == ({old, new}, {old}, None)
 
         shop.run(UNDO)
         assert script.wait(DEADLINE_S) == 1

@@ -307,6 +307,7 @@ async def test_a_new_pod_that_fails_leaves_all_partitions_to_the_old_one(node: N
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_a_replacement_starts_no_rebalance_that_waits_for_the_lost_pod(node: Node) -> None:
+    node.variables["SIXFOLD_KAFKA_SESSION_TIMEOUT_S"] = "15"  # longer than the start of a pod
     await node.run_job()
     async with node.open_bus() as event_bus:
         with node.start_pod("lost") as lost:

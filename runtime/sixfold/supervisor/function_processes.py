@@ -203,7 +203,7 @@ def _name_members(
     functions: Iterable[str], workers: int | None, prefix: str | None, data_dir: Path, stack: contextlib.AsyncExitStack
 ) -> dict[str, str]:
     """Returns the function of each process, by its member name. Automatic names are reserved until `stack` closes."""
-    functions_by_member = {}
+    functions_by_member: dict[str, str] = {}
     for function in functions:
         if workers or prefix:
             names = build_member_names(function, workers or 1, prefix)
