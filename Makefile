@@ -116,6 +116,7 @@ bench.event-time = bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$
 bench.stateful = bench.stateful --only=$(ONLY) --sides=$(SIDES) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.workflows = bench.workflows
 bench.serverless = bench.serverless
+bench.kubernetes = bench.kubernetes --only=$(ONLY)
 bench.kms = bench.kms
 bench.volume = bench.volume
 bench.deploy = bench.deploy

@@ -18,6 +18,8 @@ from typing import Any
 from tests.kubernetes.images import CommandError, Registry, run
 from tests.support import brokers
 
+from sixfold.clock import SystemClock
+
 SCRIPT = Path(__file__).with_name("cluster")
 NODES = ("node-1", "node-2")
 COMMAND_TIMEOUT_S = 600
@@ -131,14 +133,19 @@ class Cluster:
         """Sends SIGKILL to the containers of a pod. The kubelet restarts them."""
         self._signal(self.get(namespace, f"pod/{pod}"), "SIGKILL")
 
-    def kill_pod(self, namespace: str, pod: str) -> None:
-        """Kills the processes of a pod, and deletes it immediately. They handle no SIGTERM."""
+    def kill_pod(self, namespace: str, pod: str) -> float:
+        """Kills the processes of a pod, and deletes it immediately. They handle no SIGTERM.
+
+        Returns the time just before the deletion. Kubernetes knows nothing until then.
+        """
         manifest = self.get(namespace, f"pod/{pod}")
         # If they died before the deletion, the kubelet could restart them.
         self._signal(manifest, "SIGSTOP")
+        deleted_s = SystemClock().now()
         self.kubectl("delete", f"--namespace={namespace}", f"pod/{pod}", "--force", "--grace-period=0", "--wait=false")
         with contextlib.suppress(CommandError):  # the kubelet may have been faster
             self._signal(manifest, "SIGKILL")
+        return deleted_s
 
     def lose_node(self, node: str) -> None:
         """Disconnects a node, and kills all its processes. Kubernetes notices that after about ten seconds."""
