@@ -608,12 +608,16 @@ class Bus(Protocol):
     async def count_table_partitions(self, group: str, table: str) -> int:
         """Returns the number of partitions of a group's table; 0 if the group has not created it yet."""
 
-    async def read_row(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
+    async def read_row(
+        self, group: str, table: str, partition: int, key: bytes, *, as_of_s: float | None = None
+    ) -> bytes | None:
         """Returns a committed row of a group's table; None if the row, the partition or the table does not exist.
 
         The result reflects every commit that returned before this call. The group need not have members, and its
         members are not affected. On Kafka, the bus keeps a copy of the partition in its data directory, and updates it
         in each call. So the first call reads the whole partition.
+
+        With `as_of_s`, a monotonic time, the result need only reflect the commits before it. That saves the updates.
         """
 
     async def read_rows(
@@ -625,6 +629,7 @@ class Bus(Protocol):
         start: bytes = b"",
         end: bytes | None = None,
         limit: int | None = None,
+        as_of_s: float | None = None,
     ) -> list[tuple[bytes, bytes]]:
         """Returns the first `limit` committed rows with keys from `start` to before `end`, sorted by key.
 

@@ -104,29 +104,40 @@ class CommittedRows:
 
     get_row_nowait = None
 
-    def __init__(self, bus: Bus, group: str) -> None:
+    def __init__(self, bus: Bus, group: str, as_of_s: float | None = None) -> None:
         self._bus = bus
         self._group = group
+        self._as_of_s = as_of_s
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
-        return await self._bus.read_row(self._group, table, partition, key)
+        return await self._bus.read_row(self._group, table, partition, key, as_of_s=self._as_of_s)
 
     async def scan_rows(
         self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
-        return await self._bus.read_rows(self._group, table, partition, start=start, end=end, limit=limit)
+        return await self._bus.read_rows(
+            self._group, table, partition, start=start, end=end, limit=limit, as_of_s=self._as_of_s
+        )
 
 
 class _Query:
     """Finds the partitions of a table that a read needs."""
 
-    def __init__(self, bus: Bus, clock: clocks.Clock, info: TableInfo, partition: int | None = None) -> None:
-        """With `partition`, reads only that partition."""
+    def __init__(
+        self,
+        bus: Bus,
+        clock: clocks.Clock,
+        info: TableInfo,
+        partition: int | None = None,
+        *,
+        as_of_s: float | None = None,
+    ) -> None:
+        """With `partition`, reads only that partition. `as_of_s` is that of `Bus.read_row`."""
         self._bus = bus
         self._clock = clock
         self._info = info
         self._partition = partition
-        self._reader = CommittedRows(bus, info.function)
+        self._reader = CommittedRows(bus, info.function, as_of_s)
 
     async def _select_partitions(self, key: str | None = None) -> Sequence[int]:
         """Returns the partitions that can have `key`. For None, returns all: a prefix can begin keys of any partition."""

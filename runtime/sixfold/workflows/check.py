@@ -52,7 +52,8 @@ async def check_runs(
 
 
 async def _check_workflow(bus: Bus, clock: clocks.Clock, name: str, workflow: AnyWorkflow | None) -> WorkflowCheck:
-    reader = store.RunReader(bus, clock, name)
+    # Under load, each current read would wait for the brokers, and find further runs that have started meanwhile.
+    reader = store.RunReader(bus, clock, name, as_of_s=clock.monotonic())
     check = WorkflowCheck(name, is_missing=workflow is None)
     with Wait(f"checking {name}") as wait:
         async for head in reader.iter_heads():

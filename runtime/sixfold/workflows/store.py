@@ -388,9 +388,11 @@ async def count_stuck(bus: Bus, clock: clocks.Clock) -> dict[str, int]:
 class RunReader:
     """Reads the committed runs of a workflow. No worker needs to run. Expired runs are invisible."""
 
-    def __init__(self, bus: Bus, clock: clocks.Clock, workflow: str) -> None:
+    def __init__(self, bus: Bus, clock: clocks.Clock, workflow: str, *, as_of_s: float | None = None) -> None:
+        """`as_of_s` is that of `Bus.read_row`."""
         self._bus = bus
         self._clock = clock
+        self._as_of_s = as_of_s
         self._info = queries.TableInfo(workflow, TABLE, "table", bytes)
 
     async def read_info(self, run_id: str) -> RunInfo | None:
@@ -467,7 +469,7 @@ class RunReader:
         return self._open(select_partition(run_id.encode(), count) if count else None)
 
     def _open(self, partition: int | None) -> queries.ReadOnlyTable[bytes]:
-        return queries.ReadOnlyTable(self._bus, self._clock, self._info, partition)
+        return queries.ReadOnlyTable(self._bus, self._clock, self._info, partition, as_of_s=self._as_of_s)
 
 
 async def _read_head(rows: Rows, run_id: str) -> Head | None:

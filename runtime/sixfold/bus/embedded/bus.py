@@ -165,7 +165,9 @@ class EmbeddedBus:
         used = [partition.partition + 1 for partition in await self.committed(group)]
         return max([int(created or 0), *used])
 
-    async def read_row(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
+    async def read_row(
+        self, group: str, table: str, partition: int, key: bytes, *, as_of_s: float | None = None
+    ) -> bytes | None:
         validation.check_table_name(table)
         return await self._get_state(group, table, partition, key)
 
@@ -178,6 +180,7 @@ class EmbeddedBus:
         start: bytes = b"",
         end: bytes | None = None,
         limit: int | None = None,
+        as_of_s: float | None = None,
     ) -> list[tuple[bytes, bytes]]:
         validation.check_table_name(table)
         request = protocol.ScanState(group=group, table=table, partition=partition, start=start, end=end, limit=limit)

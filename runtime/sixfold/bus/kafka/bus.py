@@ -160,11 +160,13 @@ class KafkaBus:
         descriptions = await self._admin.describe([name])
         return len(descriptions[name]["partitions"]) if name in descriptions else 0
 
-    async def read_row(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
+    async def read_row(
+        self, group: str, table: str, partition: int, key: bytes, *, as_of_s: float | None = None
+    ) -> bytes | None:
         if partition not in range(await self.count_table_partitions(group, table)):
             return None
         log = TopicPartition(changelog_topics.format_topic_name(group, table), partition)
-        return await self._replicas.read_row(group, log, key)
+        return await self._replicas.read_row(group, log, key, as_of_s)
 
     async def read_rows(
         self,
@@ -175,11 +177,12 @@ class KafkaBus:
         start: bytes = b"",
         end: bytes | None = None,
         limit: int | None = None,
+        as_of_s: float | None = None,
     ) -> list[tuple[bytes, bytes]]:
         if partition not in range(await self.count_table_partitions(group, table)):
             return []
         log = TopicPartition(changelog_topics.format_topic_name(group, table), partition)
-        return await self._replicas.read_rows(group, log, start, end, limit)
+        return await self._replicas.read_rows(group, log, start, end, limit, as_of_s)
 
     def _create_restorer(self, group: str, state_store: store.StateStore) -> restore.Restorer:
         return restore.Restorer(group, self, self._admin, self._reader, self._clock, self._settings, state_store)

@@ -17,6 +17,7 @@ from sixfold.bus import changelog_topics, open_bus
 from sixfold.bus.base import NewRecord, TopicPartition
 from sixfold.bus.kafka.producer import KafkaProducer
 from sixfold.bus.kafka.state import readers
+from sixfold.clock import SystemClock
 
 
 async def test_a_reader_sees_no_row_of_an_open_or_aborted_transaction(
@@ -76,3 +77,20 @@ async def test_a_reply_never_precedes_its_rows(
             )
         assert await asyncio.gather(*map(asyncio.wrap_future, reads)) == [b"new", b"new"]
         await names.delete_all(location)
+
+
+async def test_reads_as_of_one_time_update_the_replica_once(
+    kafka_bootstrap: str, names: naming.Names, tmp_path: Path
+) -> None:
+    group = names("g")
+    topic = changelog_topics.format_topic_name(group, "table")
+    async with open_bus(f"kafka://{kafka_bootstrap}", data_dir=tmp_path) as bus:
+        await bus.create_tables(group, ["table"], 1)
+        assert await bus.read_row(group, "table", 0, b"key") is None
+        await bus.publish([NewRecord(topic, b"before", key=b"key")])
+        as_of_s = SystemClock().monotonic()
+        assert await bus.read_row(group, "table", 0, b"key", as_of_s=as_of_s) == b"before"
+        await bus.publish([NewRecord(topic, b"after", key=b"key")])
+        assert await bus.read_rows(group, "table", 0, as_of_s=as_of_s) == [(b"key", b"before")]
+        assert await bus.read_row(group, "table", 0, b"key") == b"after"
+        await bus.delete_topic(topic)

@@ -9,8 +9,10 @@ import collections
 import contextlib
 import functools
 import itertools
+import math
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, TopicPartition
@@ -22,6 +24,15 @@ FILE_PREFIX = "reader-"
 TRANSACTION_WAIT_S = 2.0
 """How long a read waits for an open transaction. That of a killed worker stays open until it is fenced or expires."""
 _POLL_INTERVAL_S = 0.005
+
+
+class _Moment(NamedTuple):
+    sequence: int
+    """Orders calls and updates even if the clock does not advance."""
+    monotonic_s: float
+
+
+_NEVER = _Moment(0, -math.inf)
 
 
 class ReaderReplicas:
@@ -42,8 +53,8 @@ class ReaderReplicas:
             lambda: SingleFlightLock(BusUnavailableError)
         )
         self._sequence = itertools.count(1)
-        self._updated: dict[TopicPartition, int] = {}
-        """The sequence number at which the last complete update of each replica began."""
+        self._updated: dict[TopicPartition, _Moment] = {}
+        """When the last complete update of each replica began."""
         self._abandoned: dict[TopicPartition, int] = {}
         """The first offset of a transaction that did not end in time."""
 
@@ -51,29 +62,37 @@ class ReaderReplicas:
         """Closes the file. The next reader on this data directory continues with its replicas."""
         self._store.close()
 
-    async def read_row(self, group: str, log: TopicPartition, key: bytes) -> bytes | None:
+    async def read_row(self, group: str, log: TopicPartition, key: bytes, as_of_s: float | None = None) -> bytes | None:
         """Implements `Bus.read_row` for the changelog partition `log`."""
-        async with self._open_current(group, log):
+        async with self._open_current(group, log, as_of_s):
             return self._store.get_partition(*log).get(key)
 
     async def read_rows(
-        self, group: str, log: TopicPartition, start: bytes, end: bytes | None, limit: int | None
+        self,
+        group: str,
+        log: TopicPartition,
+        start: bytes,
+        end: bytes | None,
+        limit: int | None,
+        as_of_s: float | None = None,
     ) -> list[tuple[bytes, bytes]]:
         """Implements `Bus.read_rows` for the changelog partition `log`."""
-        async with self._open_current(group, log):
+        async with self._open_current(group, log, as_of_s):
             return await restore.read_pages(functools.partial(self._store.read_page, *log), start, end, limit)
 
     @contextlib.asynccontextmanager
-    async def _open_current(self, group: str, log: TopicPartition) -> AsyncIterator[None]:
-        """Runs the `with` block while the replica of `log` has all rows that were committed before the call.
+    async def _open_current(self, group: str, log: TopicPartition, as_of_s: float | None) -> AsyncIterator[None]:
+        """Runs the `with` block while the replica of `log` has all rows that were committed before the call, or `as_of_s`.
 
         Concurrent calls share an update. After a cancellation, the next call continues where this one ended.
         """
         requested = next(self._sequence)
         losses = self._store.losses
         async with self._locks[log]:
-            if self._updated.get(log, 0) < requested:
-                started = next(self._sequence)
+            updated = self._updated.get(log, _NEVER)
+            is_current = updated.sequence > requested or (as_of_s is not None and updated.monotonic_s > as_of_s)
+            if not is_current:
+                started = _Moment(next(self._sequence), self._clock.monotonic())
                 await self._update(group, log, losses)
                 self._updated[log] = started
             yield
