@@ -23,6 +23,8 @@ from sixfold_functions.serverless.kubernetes.pods import PodState
 _WATCH_S = 120.0
 """After this time, the objects are listed again, in case the watch has stalled."""
 _EVENTS_S = 3.0
+_CREATE_FAILURES = ("FailedCreate", "ReplicaSetCreateError")
+"""The reasons in the conditions of a Deployment whose pods, or whose ReplicaSet, the API server rejects."""
 _KINDS: Mapping[str, Any] = {"Deployment": apps_v1.Deployment, "Pod": core_v1.Pod}
 
 
@@ -150,7 +152,7 @@ class Api:
 
 def _describe_deployment(deployment: Mapping[str, Any]) -> DeploymentState:
     conditions = deployment.get("status", {}).get("conditions", ())
-    failures = [item for item in conditions if (item["type"], item["status"]) == ("ReplicaFailure", "True")]
+    failures = [item for item in conditions if item.get("reason") in _CREATE_FAILURES]
     return DeploymentState(deployment["spec"]["replicas"], failures[0].get("message", "") if failures else "")
 
 
