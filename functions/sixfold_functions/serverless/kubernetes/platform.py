@@ -199,8 +199,9 @@ class KubernetesPlatform:
             functions = {self._reports.by_pod[name].function for name in dead_pods}
             stored = (await STATUS.read(self._process))[ASSIGNMENTS].values()
             functions |= {item.declaration.name for item in stored if is_sweep}
-            await asyncio.gather(*map(self._remove_members, filter(None, functions)))
             if dead_pods or is_sweep:
+                await self._read_own_catalog()  # to a former leader that was suspended, new pods look dead
+                await asyncio.gather(*map(self._remove_members, filter(None, functions)))
                 await self._end_metrics()
             self._reports.forget(dead_pods & self._dead_pods)
             self._dead_pods -= dead_pods
