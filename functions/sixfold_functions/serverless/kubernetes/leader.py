@@ -99,6 +99,7 @@ class Leader:
         self._require_own(await STORE.read(self._process))
         event = STORE.to_event(CONTROLLERS.put(LEADER, self._identity))
         await self._commit([await create_publisher(self._process, STORE.topic.name).record(event)])
+        await STORE.read(self._process)  # `serve` accepts a recent view, which must not name the last leader
         self.has_joined = True
 
     async def serve(self) -> None:
