@@ -173,6 +173,14 @@ def serve(coroutine: Coroutine[Any, Any, T]) -> T:
         coroutine.close()  # prevents a warning if an interrupt came before its start
 
 
+def serve_program(coroutine: Coroutine[Any, Any, object]) -> None:
+    """Like `serve`, outside a command. An expected error is the last line of the output, without a traceback."""
+    try:
+        serve(coroutine)
+    except typer.Exit as exit_request:
+        sys.exit(exit_request.exit_code)
+
+
 @contextlib.contextmanager
 def open_standard_input() -> Iterator[BinaryIO]:
     """Yields standard input. If it is a terminal, says so once, and shows no spinner over what the user types."""

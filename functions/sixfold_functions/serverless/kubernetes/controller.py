@@ -109,7 +109,7 @@ def main() -> None:
     program = entrypoint.Entrypoint(
         name=NAME, data_dir=data_dir, registry=CATALOG.registry, run=run_controller, bus_url=bus_url
     )
-    base.serve(entrypoint.run_process(program))
+    base.serve_program(entrypoint.run_process(program))
 
 
 if __name__ == "__main__":

@@ -224,7 +224,7 @@ def main() -> None:
     data_dir, bus_url = system_file.locate(None, None)
     registry = TypeRegistry([*EVENTS, ProcessMetricsReported])
     program = entrypoint.Entrypoint(name="pod", data_dir=data_dir, registry=registry, run=modes[mode], bus_url=bus_url)
-    base.serve(entrypoint.run_process(program))
+    base.serve_program(entrypoint.run_process(program))
 
 
 if __name__ == "__main__":
