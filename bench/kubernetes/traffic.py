@@ -16,8 +16,8 @@ from bench.kubernetes.installation import Installation, Received
 from bench.serverless.ledger import Entry, Posted
 from bench.serverless.releases import ACCOUNTS, DRAIN_TIMEOUT_S
 
-CALLS_PER_S = 10
-ENTRIES_PER_CALL = 3
+CALLS_PER_S = 5
+ENTRIES_PER_CALL = 4
 
 
 class Traffic:
