@@ -129,16 +129,16 @@ class Cluster:
 
     def kill_container(self, namespace: str, pod: str) -> None:
         """Sends SIGKILL to the containers of a pod. The kubelet restarts them."""
-        self._signal(self.get(namespace, f"pod/{pod}"), "SIGKILL")
+        self.signal(self.get(namespace, f"pod/{pod}"), "SIGKILL")
 
     def kill_pod(self, namespace: str, pod: str) -> None:
         """Kills the processes of a pod, and deletes it immediately. They handle no SIGTERM."""
         manifest = self.get(namespace, f"pod/{pod}")
         # If they died before the deletion, the kubelet could restart them.
-        self._signal(manifest, "SIGSTOP")
+        self.signal(manifest, "SIGSTOP")
         self.kubectl("delete", f"--namespace={namespace}", f"pod/{pod}", "--force", "--grace-period=0", "--wait=false")
         with contextlib.suppress(CommandError):  # the kubelet may have been faster
-            self._signal(manifest, "SIGKILL")
+            self.signal(manifest, "SIGKILL")
 
     def lose_node(self, node: str) -> None:
         """Disconnects a node, and kills all its processes. Kubernetes notices that after about ten seconds."""
@@ -158,7 +158,8 @@ class Cluster:
         """Runs a command on a node or on `control`, and returns its output."""
         return _run_script(self.directory, "exec", machine, *command)
 
-    def _signal(self, pod: Mapping[str, Any], signal: str) -> None:
+    def signal(self, pod: Mapping[str, Any], signal: str) -> None:
+        """Sends a signal to all processes in the containers of a Pod object."""
         statuses: Sequence[Mapping[str, Any]] = pod["status"].get("containerStatuses", [])
         for status in statuses:
             if "running" in status["state"]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import sys
+import uuid
 from collections.abc import Iterator
 
 import pytest
 from tests.conftest import missing
-from tests.kubernetes import clusters
+from tests.kubernetes import clusters, controllers
+from tests.serverless.applications import Application, open_application
 
 
 @pytest.fixture(scope="session")
@@ -23,3 +26,20 @@ def cluster(java: None) -> Iterator[clusters.Cluster]:
 def namespace(cluster: clusters.Cluster) -> Iterator[str]:
     with cluster.namespace() as name:
         yield name
+
+
+@pytest.fixture(scope="module")
+def controller(cluster: clusters.Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[controllers.Controller]:
+    """The tests of a file share it. A test that stops it must start it again."""
+    with controllers.run_controller(cluster, tmp_path_factory.mktemp("controller")) as running:
+        yield running
+
+
+@pytest.fixture
+def app(controller: controllers.Controller) -> Iterator[Application]:
+    with open_application(controller, f"shop{uuid.uuid4().hex[:6]}") as application:
+        yield application
+        logs = controller.read_logs()
+        pods = controller.kubectl("get", "pods", "--output=wide")
+        sys.stdout.write(pods + logs[-10_000:])  # pytest shows it after a failure
+    assert "serviceaccount" not in logs, "the controller's Role lacks a permission"
