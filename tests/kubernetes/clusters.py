@@ -131,7 +131,7 @@ class Cluster:
 
     def kill_container(self, namespace: str, pod: str) -> None:
         """Sends SIGKILL to the containers of a pod. The kubelet restarts them."""
-        self._signal(self.get(namespace, f"pod/{pod}"), "SIGKILL")
+        self.signal(self.get(namespace, f"pod/{pod}"), "SIGKILL")
 
     def kill_pod(self, namespace: str, pod: str) -> float:
         """Kills the processes of a pod, and deletes it immediately. They handle no SIGTERM.
@@ -140,11 +140,11 @@ class Cluster:
         """
         manifest = self.get(namespace, f"pod/{pod}")
         # If they died before the deletion, the kubelet could restart them.
-        self._signal(manifest, "SIGSTOP")
+        self.signal(manifest, "SIGSTOP")
         deleted_s = SystemClock().now()
         self.kubectl("delete", f"--namespace={namespace}", f"pod/{pod}", "--force", "--grace-period=0", "--wait=false")
         with contextlib.suppress(CommandError):  # the kubelet may have been faster
-            self._signal(manifest, "SIGKILL")
+            self.signal(manifest, "SIGKILL")
         return deleted_s
 
     def lose_node(self, node: str) -> None:
@@ -165,7 +165,8 @@ class Cluster:
         """Runs a command on a node or on `control`, and returns its output."""
         return _run_script(self.directory, "exec", machine, *command)
 
-    def _signal(self, pod: Mapping[str, Any], signal: str) -> None:
+    def signal(self, pod: Mapping[str, Any], signal: str) -> None:
+        """Sends a signal to all processes in the containers of a Pod object."""
         statuses: Sequence[Mapping[str, Any]] = pod["status"].get("containerStatuses", [])
         for status in statuses:
             if "running" in status["state"]:

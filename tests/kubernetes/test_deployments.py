@@ -1,4 +1,4 @@
-"""The project of `sixfold init` as a plain Deployment, by the commands of docs/operations/kubernetes.md."""
+"""The project of `sixfold init` as a plain Deployment, and as a release, by the commands of their pages."""
 
 from __future__ import annotations
 
@@ -57,6 +57,13 @@ class Shop:
         script = f"kubectl config set-context --current --namespace={namespace}\n{CREATE}"
         images.run("bash", "-euc", script, env=self.environment, cwd=workspace)
         self.edit("kubernetes/settings.yaml", "kafka://kafka.kafka.svc:9092", bus_url)
+
+    def provide_docker(self) -> None:
+        (self.programs / "docker").write_text(DOCKER)
+        (self.programs / "docker").chmod(0o755)
+        state = os.environ.get("SIXFOLD_CONTAINERS_DIR", "/run/sixfold-containers")
+        self.environment["CONTAINERS_CONF"] = f"{state}/containers.conf"
+        self.environment["PYTHON_IMAGE"] = images.run(images.CONTAINERS, "python").strip()
 
     def edit(self, name: str, old: str, new: str) -> None:
         path = self.directory / name
@@ -171,11 +178,7 @@ def shop(cluster: Cluster, tmp_path: Path) -> Iterator[Shop]:
 
 
 def test_the_commands_of_the_page_deploy_two_versions_and_stop_at_a_failed_job(shop: Shop) -> None:
-    (shop.programs / "docker").write_text(DOCKER)
-    (shop.programs / "docker").chmod(0o755)
-    state = os.environ.get("SIXFOLD_CONTAINERS_DIR", "/run/sixfold-containers")
-    shop.environment["CONTAINERS_CONF"] = f"{state}/containers.conf"
-    shop.environment["PYTHON_IMAGE"] = images.run(images.CONTAINERS, "python").strip()
+    shop.provide_docker()
     first, second, third = (shop.cluster.images.qualify(f"{shop.namespace}:{number}") for number in (1, 2, 3))
 
     def order(customer: str, amount_cents: int, reports: int) -> str:
@@ -203,6 +206,40 @@ def test_the_commands_of_the_page_deploy_two_versions_and_stop_at_a_failed_job(s
         assert list(shop.list_pods()) == [pod]
     finally:
         shop.run(f"podman rmi --ignore --no-prune {first} {second} {third}")
+
+
+def test_the_commands_of_the_page_on_releases_work_with_the_same_project(shop: Shop) -> None:
+    page = Page(ROOT / "docs" / "operations" / "kubernetes-releases.md")
+    blocks = page.select_blocks("Install the controller", "Release", "Give pods resources and Secrets")
+    repository = shop.cluster.images.qualify("shop").removesuffix("/shop") + f"/{shop.namespace}/shop"
+    texts = [block.text.replace("registry.example/shop", repository) for block in blocks]
+    install, release, output, canary, template, release_with_template = texts
+    install = install.replace("kafka://kafka.example:9092", shop.bus_url)
+    shop.provide_docker()
+    shop.environment["SIXFOLD_BUS"] = shop.bus_url
+
+    def hide_digests(text: str) -> str:
+        return re.sub(r"sha256:\w+", "", text)
+
+    try:
+        shop.run(f"set -eo pipefail\n{install}")
+        assert hide_digests(shop.run(release)) == hide_digests(output)
+        shop.run("""sixfold publish order.placed --data '{"customer": "ada", "amount_cents": 100001}'""")
+        assert "ada" in shop.run(f"timeout {DEADLINE_S} sixfold tail limit.reached --follow --count 1")
+
+        shop.edit("shop/app.py", "LIMIT_CENTS = 100_000", "LIMIT_CENTS = 10")
+        shop.run(f"docker build --file Containerfile --tag {repository}:2 . && docker push {repository}:2")
+        start, show, promote, roll_back = canary.splitlines()
+        shop.run(start)
+        wait_for(lambda: "runs as a canary" in shop.run(show), "the canary starts")
+        assert "version 2 of shop is live" in shop.run(promote)
+        assert "version 1 of shop is live again" in shop.run(roll_back)
+
+        (shop.directory / "pod.yaml").write_text(template)
+        shop.run("kubectl create serviceaccount shop && kubectl create secret generic shop --from-literal=KEY=1")
+        assert "it changes the pod template" in shop.run(release_with_template)
+    finally:
+        shop.run(f"podman rmi --ignore --no-prune {repository}:1 {repository}:2")
 
 
 @pytest.mark.parametrize("fault", ["crash", "halt"])

@@ -262,7 +262,7 @@ def test_the_objects_refer_to_each_other(tmp_path: Path) -> None:
     assert served_port == str(port["containerPort"]) == POD["metadata"]["annotations"]["prometheus.io/port"]
     assert POD["spec"]["terminationGracePeriodSeconds"] > RestartPolicy().stop_s
     commandline.check(json.loads(IMAGE.rpartition("CMD ")[2]))
-    assert "[gateway]" in IMAGE  # for --port
+    assert "[kubernetes]" in IMAGE  # it includes `gateway`, for --port
     assert f"\nUSER {POD['spec']['securityContext']['runAsUser']}\n" in IMAGE
 
 

@@ -114,9 +114,9 @@ RUN python3 -m compileall -q -x '/(tests?|site-packages)/' "$$(python3 -c 'impor
 RUN useradd --uid 1000 --create-home app && install -d -m 700 -o app /data
 
 # Sixfold has its own layer, so that a change of the application does not download its dependencies again.
-# The extra `gateway` serves the probes, the metrics and the dashboard.
+# The extra `kubernetes` has the probes, the metrics, the dashboard, and the controller of `sixfold release --image`.
 COPY vendor /src/vendor
-RUN pip install --no-cache-dir "$$(echo /src/vendor/*.whl)[gateway]"
+RUN pip install --no-cache-dir "$$(echo /src/vendor/*.whl)[kubernetes]"
 
 COPY pyproject.toml /src/
 COPY $package /src/$package

@@ -1,6 +1,6 @@
 """What releases need from the place where functions run: one machine (`local.py`), or Kubernetes.
 
-All decisions are made elsewhere, for both. `tests/serverless/test_platforms.py` has the contract.
+All decisions are made elsewhere, for both. `tests/serverless/contract.py` has the contract.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 OnLoad = Callable[[WorkerSpec], None]
 
 
-class WorkerState(NamedTuple):
+class WorkerInfo(NamedTuple):
     """What is known about one worker now."""
 
     spec: WorkerSpec | None
@@ -42,7 +42,7 @@ class Workers(Protocol):
     def start_ms(self) -> int:
         """How long a worker is expected to take to start, if that is more than a moment."""
 
-    def list_states(self) -> Sequence[WorkerState]:
+    def list_states(self) -> Sequence[WorkerInfo]:
         """Returns a state for each worker that is wanted, also if it does not exist yet, or that has not ended."""
 
     async def scale(self, counts: Mapping[WorkerSpec, int]) -> None:

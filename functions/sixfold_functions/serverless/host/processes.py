@@ -9,7 +9,7 @@ from sixfold.process import Process
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
 from sixfold_functions.serverless.host.members import Members
-from sixfold_functions.serverless.host.platform import OnLoad, WorkerState
+from sixfold_functions.serverless.host.platform import OnLoad, WorkerInfo
 from sixfold_functions.serverless.host.worker import Worker
 
 
@@ -35,9 +35,9 @@ class WorkerProcesses:
         self._on_change = on_change
         self._on_load = on_load
 
-    def list_states(self) -> list[WorkerState]:
+    def list_states(self) -> list[WorkerInfo]:
         return [
-            WorkerState(
+            WorkerInfo(
                 spec=None if worker.is_retired else worker.spec,
                 status=worker.get_status(),
                 has_been_ready=worker.has_been_ready,

@@ -14,7 +14,7 @@ from sixfold.telemetry.metrics import Counters
 from sixfold.topics import TICKS
 from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, build_predecessor
-from sixfold_functions.serverless.host.platform import Platform, Workers, WorkerState
+from sixfold_functions.serverless.host.platform import Platform, Workers, WorkerInfo
 from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.model import FunctionStatus
 
@@ -150,11 +150,11 @@ class WorkerGroup:
         return counts
 
 
-def _count_active(workers: Sequence[WorkerState]) -> dict[WorkerSpec, int]:
+def _count_active(workers: Sequence[WorkerInfo]) -> dict[WorkerSpec, int]:
     return collections.Counter(worker.spec for worker in workers if worker.spec is not None)
 
 
-def _is_ready(workers: Sequence[WorkerState], counts: dict[WorkerSpec, int]) -> bool:
+def _is_ready(workers: Sequence[WorkerInfo], counts: dict[WorkerSpec, int]) -> bool:
     """Whether as many workers of each spec run as `counts` says."""
     running = _count_active([worker for worker in workers if worker.is_running])
     return all(running.get(spec, 0) >= count for spec, count in counts.items())

@@ -36,7 +36,7 @@ from sixfold_functions.serverless.catalog import ASSIGNMENTS, EVENTS, STATUS, ST
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
 from sixfold_functions.serverless.host.host import retry
 from sixfold_functions.serverless.host.members import Members
-from sixfold_functions.serverless.host.platform import WorkerState
+from sixfold_functions.serverless.host.platform import WorkerInfo
 from sixfold_functions.serverless.host.processes import WorkerProcesses
 from sixfold_functions.serverless.host.worker import PREFIX
 from sixfold_functions.serverless.isolation.limits import LimitedDirectory
@@ -112,7 +112,7 @@ class Pod:
             specs = assignments.list_specs(assignment, assignment.version) if assignment else ()
             await self._workers.scale(dict.fromkeys(specs, 1), timeout_s=assignment.timeout_s if assignment else 0.0)
 
-    def _list_states(self) -> list[WorkerState]:
+    def _list_states(self) -> list[WorkerInfo]:
         return self._workers.list_states() if self._workers else []
 
     async def _update_readiness(self) -> None:
@@ -143,7 +143,7 @@ class Pod:
         await reports.publish(self._process.require_bus(), report)
 
 
-def _to_report(worker: WorkerState) -> WorkerReport:
+def _to_report(worker: WorkerInfo) -> WorkerReport:
     return WorkerReport(
         assigned=assignments.to_assigned(worker.spec) if worker.spec else None,
         status=replace(worker.status, reason=_hide_secrets(worker.status.reason)),

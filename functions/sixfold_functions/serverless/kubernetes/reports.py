@@ -26,7 +26,7 @@ LOST_TICKS = 8
 
 
 class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A `WorkerState` in a pod."""
+    """A `WorkerInfo` in a pod."""
 
     assigned: AssignedWorker | None
     """None if it is no longer wanted."""

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sixfold.process import Process
 from sixfold_functions.serverless.catalog import ASSIGNMENTS, FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import WorkerSpec
-from sixfold_functions.serverless.host.platform import OnLoad, WorkerState
+from sixfold_functions.serverless.host.platform import OnLoad, WorkerInfo
 from sixfold_functions.serverless.kubernetes import assignments
 from sixfold_functions.serverless.kubernetes.pods import PodState
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, PodReport, Reports, WorkerReport
@@ -46,7 +46,7 @@ class PodWorkers:
         self._on_change = on_change
         self._on_load = on_load
         self._specs: dict[str, list[WorkerSpec]] = {}
-        self._last_states: list[WorkerState] = []
+        self._last_states: list[WorkerInfo] = []
         self._first_restarts: dict[tuple[str, WorkerSpec], int] = {}
         """The restarts of a pod's container when it was given a spec. Later ones are crashes of that spec."""
         self._created_s: dict[str, float | None] = dict.fromkeys(api.pods)
@@ -87,7 +87,7 @@ class PodWorkers:
             }
             self._on_change()
 
-    def list_states(self) -> list[WorkerState]:
+    def list_states(self) -> list[WorkerInfo]:
         states = list(self._list_leaving())
         for deployment, specs in self._specs.items():
             pods = {name: pod for name, pod in self._api.pods.items() if pod.deployment == deployment}
@@ -127,7 +127,7 @@ class PodWorkers:
         report = self._reports.by_pod.get(pod)
         return report.workers if report and self._reports.count_silent_ticks(pod) < LOST_TICKS else ()
 
-    def _list_leaving(self) -> Iterator[WorkerState]:
+    def _list_leaving(self) -> Iterator[WorkerInfo]:
         """Yields the workers that still run, although they or their pods are no longer wanted."""
         for name, report in self._reports.by_pod.items():
             if report.function != self._function:
@@ -137,9 +137,9 @@ class PodWorkers:
             assignment = self.assignments.get(report.deployment) if is_staying else None
             for worker in self._list_reported(name):
                 if assignment is None or worker.assigned not in assignment.workers:
-                    yield WorkerState(None, replace(worker.status, state="stopping"))
+                    yield WorkerInfo(None, replace(worker.status, state="stopping"))
 
-    def _describe(self, name: str, pod: PodState, spec: WorkerSpec) -> WorkerState:
+    def _describe(self, name: str, pod: PodState, spec: WorkerSpec) -> WorkerInfo:
         restarts = pod.restarts - self._first_restarts.get((name, spec), pod.restarts)
         assigned = assignments.to_assigned(spec)
         worker = next((worker for worker in self._list_reported(name) if worker.assigned == assigned), None)
@@ -149,12 +149,12 @@ class PodWorkers:
             problem = pod.problem and f"version {spec.version.number}, pod {name}: {pod.problem}"
             state = _describe_starting(name, spec, reason)._replace(problem=problem)
         else:
-            state = WorkerState(spec, worker.status, worker.has_been_ready, worker.problem, worker.load)
+            state = WorkerInfo(spec, worker.status, worker.has_been_ready, worker.problem, worker.load)
         reason = state.status.reason or (pod.ending if restarts else "")
         return state._replace(status=replace(state.status, crashes=state.status.crashes + restarts, reason=reason))
 
 
-def _describe_starting(name: str, spec: WorkerSpec, reason: str) -> WorkerState:
+def _describe_starting(name: str, spec: WorkerSpec, reason: str) -> WorkerInfo:
     status = WorkerStatus(
         process=name,
         version_id=spec.version.id,
@@ -164,4 +164,4 @@ def _describe_starting(name: str, spec: WorkerSpec, reason: str) -> WorkerState:
         state="starting",
         reason=reason,
     )
-    return WorkerState(spec, status)
+    return WorkerInfo(spec, status)
