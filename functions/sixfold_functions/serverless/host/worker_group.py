@@ -14,7 +14,7 @@ from sixfold.telemetry.metrics import Counters
 from sixfold.topics import TICKS
 from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, build_predecessor
-from sixfold_functions.serverless.host.platform import Platform, Workers, WorkerInfo
+from sixfold_functions.serverless.host.platform import Platform, WorkerInfo, Workers
 from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.model import FunctionStatus
 
