@@ -18,7 +18,16 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import BusError, BusUnavailableError, Consumer, FencedError, NewRecord, Record, TopicPartition
+from sixfold.bus.base import (
+    BusError,
+    BusUnavailableError,
+    Consumer,
+    FencedError,
+    NewRecord,
+    Placement,
+    Record,
+    TopicPartition,
+)
 from sixfold.process import Process
 from sixfold_events import Event, Tombstone
 from sixfold_functions.serverless.catalog import CONTROLLERS, LEADER, OBJECT_STORE, STATUS, STORE, VERSIONS, Catalog
@@ -56,7 +65,7 @@ class Leader:
         """Whether it is known that no other controller has led, and that no write of this one is still open."""
         self.has_joined = False
         """Whether it leads, or stands by for a controller that does."""
-        self._rebalances = 0
+        self._is_assigned = False
         self._is_deposed = False
 
     @contextlib.asynccontextmanager
@@ -65,7 +74,11 @@ class Leader:
         bus = self._process.require_bus()
         await bus.create_topics([requests.TOPIC, *(store.topic for store in _STORES)])
         self._require_own(await STORE.read(self._process))
-        async with bus.subscribe(GROUP, [PARTITION.topic], listener=self, member=member, tables=()) as self._consumer:
+        seniority = Placement(
+            priority=-clocks.now_ms(self._process.clock)
+        )  # a new candidate does not depose the leader
+        consumer = bus.subscribe(GROUP, [PARTITION.topic], listener=self, member=member, tables=(), placement=seniority)
+        async with consumer as self._consumer:
             yield
 
     def _require_own(self, catalog: Catalog) -> None:
@@ -86,8 +99,9 @@ class Leader:
         while True:
             try:
                 await self._fetch()
-                if PARTITION in self._consumer.assignment():
-                    return await self._take_over()
+                async with self._committing:
+                    if self._is_assigned:
+                        return await self._take_over()
                 self.has_joined = (await STORE.read(self._process, age_s_max=1.0)).controller is not None
             except (BusUnavailableError, FencedError) as error:
                 structlog.get_logger().warning("cannot lead yet", action="controller.waiting", reason=str(error))
@@ -99,7 +113,7 @@ class Leader:
         self._require_own(await STORE.read(self._process))
         event = STORE.to_event(CONTROLLERS.put(LEADER, self._identity))
         await self._commit([await create_publisher(self._process, STORE.topic.name).record(event)])
-        await STORE.read(self._process)  # `serve` accepts a recent view, which must not name the last leader
+        await STORE.read(self._process)
         self.has_joined = True
 
     async def serve(self) -> None:
@@ -108,9 +122,8 @@ class Leader:
         raise DeposedError("another controller has taken over; this one ends, and stands by after its restart")
 
     async def _serve(self) -> None:
-        while not self._is_deposed:
+        while self._is_own(await STORE.read(self._process, age_s_max=1.0)):
             await self._fetch()
-            self._is_own(await STORE.read(self._process, age_s_max=1.0))
             while self._records and not self._is_deposed:
                 record = self._records[0]
                 if reply := await self._handle(record):
@@ -166,18 +179,16 @@ class Leader:
             await self._confirm()
             self._offset = self._offset if offset is None else offset
             self._is_confirmed = False  # if the commit fails or is cancelled, it may still complete
-            rebalances = self._rebalances
             await self._commit(records)
-            self._is_confirmed = rebalances == self._rebalances
+            self._is_confirmed = True
 
     async def _confirm(self) -> None:
         """After a rebalance or a failed write: waits for the result of all writes, and looks who leads."""
-        if self._is_deposed:
+        if self._is_deposed or not self._is_assigned:
             raise _not_leading_error()
         if not self._is_confirmed:
-            rebalances = self._rebalances
             await self._commit([])
-            if not self._is_own(await STORE.read(self._process)) or rebalances != self._rebalances:
+            if not self._is_own(await STORE.read(self._process)):
                 raise _not_leading_error()
             self._is_confirmed = True
 
@@ -205,18 +216,16 @@ class Leader:
                 await self._process.clock.sleep(_VISIBILITY_POLL_S)
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
-        self._on_rebalance()
+        self._is_assigned = PARTITION in partitions
 
     async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
-        self._on_rebalance()
+        await self.on_lost(partitions)
 
     async def on_lost(self, partitions: Sequence[TopicPartition]) -> None:
-        self._on_rebalance()
-
-    def _on_rebalance(self) -> None:
-        self._rebalances += 1
-        self._is_confirmed = False
-        self._records.clear()  # they are fetched again
+        self._is_assigned = False
+        async with self._committing:  # so no commit spans a rebalance
+            self._is_confirmed = False
+            self._records.clear()  # they are fetched again
 
 
 class _Header(msgspec.Struct):
