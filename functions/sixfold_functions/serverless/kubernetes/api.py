@@ -56,6 +56,8 @@ class Api:
         self.namespace: str = self._client.namespace
         self.pods: dict[str, PodState] = {}
         self.deployments: dict[str, DeploymentState] = {}
+        self.rejections: dict[str, str] = {}
+        """Why the API server has not accepted a Deployment, by its name. The caller of `apply` maintains it."""
         self.on_change: Callable[[], None] = lambda: None
         self._clock = clock
         self._objects: dict[str, dict[str, Any]] = {}

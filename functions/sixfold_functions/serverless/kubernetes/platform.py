@@ -60,8 +60,6 @@ class KubernetesPlatform:
         self._api = api
         self._reports = Reports(process, self._on_report, self._on_tick)
         self._functions: dict[str, PodWorkers] = {}
-        self._rejections: dict[str, str] = {}
-        """Why Kubernetes has not accepted a Deployment, by its name."""
         self._dead_pods: set[str] = set()
         self._has_dead_pods = asyncio.Event()
         self._has_changes = asyncio.Event()
@@ -102,12 +100,7 @@ class KubernetesPlatform:
         return workers
 
     async def find_problem(self, workload: Workload) -> str:
-        for spec in workload.specs:
-            name = objects.format_deployment_name(workload.function, spec.version)
-            deployment = self._api.deployments.get(name)
-            if problem := self._rejections.get(name) or (deployment and deployment.problem):
-                return f"version {spec.version.number}, Deployment {name}: {problem}"
-        return ""
+        return ""  # each one belongs to a worker
 
     async def clean_up(self, workloads: Collection[Workload]) -> None:
         await self._is_informed.wait()
@@ -158,7 +151,7 @@ class KubernetesPlatform:
 
     async def _apply_assignments(self) -> None:
         stored = dict((await STATUS.read(self._process))[ASSIGNMENTS])
-        self._rejections = {name: reason for name, reason in self._rejections.items() if name in stored}
+        self._api.rejections = {name: reason for name, reason in self._api.rejections.items() if name in stored}
         for name, assignment in stored.items():
             deployment = self._api.deployments.get(name)
             if deployment is None or deployment.replicas != assignment.replicas:
@@ -177,9 +170,9 @@ class KubernetesPlatform:
         try:
             await self._api.apply(objects.build_deployment(name, assignment, version, self._process.bus_url))
         except ApiRejectedError as error:
-            self._rejections[name] = str(error)
+            self._api.rejections[name] = str(error)
         else:
-            self._rejections.pop(name, None)
+            self._api.rejections.pop(name, None)
 
     async def _delete(self, kind: str, name: str) -> None:
         await self._read_own_catalog()

@@ -95,8 +95,14 @@ class PodWorkers:
             missing_count = self.assignments[deployment].replicas - len(staying)
             for spec in specs:
                 states += [self._describe(name, pod, spec) for name, pod in staying.items()]
-                states += [_describe_starting(deployment, spec, "it has no pod yet")] * missing_count
+                states += [self._describe_missing(deployment, spec)] * missing_count
         return states
+
+    def _describe_missing(self, name: str, spec: WorkerSpec) -> WorkerInfo:
+        deployment = self._api.deployments.get(name)
+        reason = self._api.rejections.get(name) or (deployment.problem if deployment else "")
+        problem = reason and f"version {spec.version.number}, Deployment {name}: {reason}"
+        return _describe_starting(name, spec, reason or "it has no pod yet")._replace(problem=problem)
 
     def on_report(self, report: PodReport) -> None:
         """Call it for each report of one of the function's pods."""
