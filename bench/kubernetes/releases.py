@@ -84,7 +84,7 @@ class _Run:
         async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
             started = await self._system.start_release(image, "--canary", f"{CANARY_S}s")
             killing = tasks.create_task(self._kill_during(started.id))
-            release = await client.wait(self._system.process, started.id)
+            release = await self._follow(started.id)
             ended_s = time.time()
         self.verdicts.append(Verdict(version, bool(step.defect), release.state is ReleaseState.RELEASED, ended_s))
         self.durations_s.append(ended_s - started_s)
@@ -92,6 +92,16 @@ class _Run:
             self.reasons.append(f"{step.defect or 'works'}: {release.state}: {release.reason}")
         columns = f"{step.defect or 'works':22} {killing.result() or '-':26} {ended_s - started_s:3.0f} s"
         print(f"{columns}  {client.summarize(release)}", flush=True)
+
+    async def _follow(self, release_id: str) -> Release:
+        """Prints each new state and check, and returns the last state."""
+        printed = None
+        async for release in client.follow(self._system.process, release_id):
+            if (progress := (release.state, len(release.checks))) != printed:
+                printed = progress
+                elapsed_s = time.time() - release.started_at_ms / 1000
+                print(f"  {elapsed_s:3.0f} s  {release.state}, after {len(release.checks)} checks", flush=True)
+        return release
 
     async def _kill_during(self, release_id: str) -> str:
         """Carries out the next due kill, unless the release ends first. Returns what it has killed, and when."""
