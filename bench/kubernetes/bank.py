@@ -44,7 +44,7 @@ async def confirm(transfer: Transfer) -> Posted:
         raise KeyError("this version has a bug")
     return Posted(
         account=transfer.account,
-        function="settle",
+        function="pay",
         sequence=transfer.sequence,
         total=transfer.amount,
         version=VERSION,
@@ -53,7 +53,7 @@ async def confirm(transfer: Transfer) -> Posted:
 
 
 @workflow(on=Transfer, steps=[reserve, confirm], emits=Posted, workers=(1, 1))
-async def settle(transfer: Transfer, run: Run) -> None:
+async def pay(transfer: Transfer, run: Run) -> None:
     """Sleeps between its steps, so that each handover finds open runs."""
     amount = await run.step(reserve, transfer)
     await asyncio.sleep(1)

@@ -29,7 +29,7 @@ VIOLATIONS = ("lost", "out_of_order", "wrong_totals", "bad_promoted", "good_roll
 GOOD_RELEASES = 10
 DEFECTS = ("permanent errors", "crashes", "step fails", "hangs", "resource does not open")
 TARGETS = ("canary", "live") * 4 + ("controller",) * 2
-FUNCTION_NAMES = ("book", "settle")
+FUNCTION_NAMES = ("book", "pay")
 CANARY_S = 5
 """Also for broken versions."""
 KILL_DELAY_S_MAX = 10.0
@@ -167,10 +167,10 @@ async def _wait_for_takeover(verdict: Verdict, load: Traffic) -> None:
 
 def _check(run: _Run, load: Traffic) -> Outcome:
     booked = load.list_results(lambda result: result.function == "book")
-    settled = load.list_results(lambda result: result.function == "settle")
+    paid = load.list_results(lambda result: result.function == "pay")
     by_function = {
         "book": ledger_checker.count_violations(load.entries, booked, ()),
-        "settle": ledger_checker.count_violations(load.transfers, settled, ()),
+        "pay": ledger_checker.count_violations(load.transfers, paid, ()),
     }
     violations = checker.count_wrong_verdicts(run.verdicts, [event for event, _ in load.received], FUNCTION_NAMES)
     violations = sum(by_function.values(), violations)

@@ -100,7 +100,8 @@ async def release(
     """
     code = _locate_code(file, image, pod_template)
     project = code.repository.rpartition("/")[2] if isinstance(code, client.Image) else code.parent.name
-    application = client.derive_name(project, file.name if file else "app.py") if name is None else name
+    file_name = file.name if file else "app.py"
+    application = client.derive_name(project, file_name) if name is None else name
     options = client.Options(
         memory_mb=memory,
         role=role,
