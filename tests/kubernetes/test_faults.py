@@ -124,6 +124,8 @@ def test_a_pod_of_the_checks_that_does_not_start_rejects_the_release_with_the_re
     mount = {"volumeMounts": [{"name": "keys", "mountPath": "/keys"}]}
     volumes = [{"name": "keys", "secret": {"secretName": "absent"}}]
     require_rejection('secret "absent" not found', *image, template(mount, volumes=volumes))
+    migration = {"name": "migrate", "image": image[1], "command": ["python3", "-c", "exit('no database')"]}
+    require_rejection("migrate: Error, exit code 1: no database", *image, template(initContainers=[migration]))
     require_rejection("Insufficient cpu", *image, template({"resources": {"requests": {"cpu": "10000"}}}))
     require_rejection("not found", "--image", controller.cluster.images.qualify(f"{app.name}:absent"))
 

@@ -10,13 +10,15 @@ import pytest
 from msgspec.structs import replace
 from tests.serverless.test_release_plan import DRAFT
 
-from sixfold.bus import open_bus
+from sixfold import PermanentError
+from sixfold.bus import TOKEN_VARIABLE, TopicSpec, get_token_socket, issue_token, open_bus
+from sixfold.bus.acls import AccessList
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import RELEASES, STORE
-from sixfold_functions.serverless.model import LIVE, Canary, Release, ReleaseState
+from sixfold_functions.serverless.model import LIVE, Canary, Declaration, Release, ReleaseState
 from sixfold_functions.serverless.release import steps
 from sixfold_functions.serverless.release.plan import Plan
 from sixfold_functions.shared.catalog import Change
@@ -72,3 +74,18 @@ async def test_a_repeated_step_has_its_effect_once(
     assert catalog.get_alias("shop", LIVE) == replace(plan.previous, revision=4)
     assert [version.id for version in changes.list_versions(catalog, "shop")] == ["first", failed.id]
     assert [release.state for release in catalog[RELEASES].values()] == ["released", "rolled_back"]
+
+
+async def test_a_redrive_that_lacks_an_acl_is_not_retried(tmp_path: Path) -> None:
+    version = replace(DRAFT, declarations=(Declaration(name="count", topics=("orders",)),))
+    async with open_bus("embedded:", data_dir=tmp_path) as owner:
+        await owner.create_topics([TopicSpec(name="count.dlq", partitions=1)])
+        token = issue_token(tmp_path, AccessList(), tmp_path / "acls.json")
+        socket = get_token_socket(owner.url, tmp_path)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(TOKEN_VARIABLE, token)
+            async with open_bus(f"embedded:{socket}", data_dir=tmp_path / "other") as bus:
+                process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([]), bus=bus)
+                ctx: Any = types.SimpleNamespace(process=process)
+                with pytest.raises(PermanentError, match=r"lacks a permission: .*count\.dlq"):
+                    await steps.redrive(version, ctx)

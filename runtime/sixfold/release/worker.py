@@ -59,7 +59,7 @@ def main(argument: bytes, channel: Channel) -> None:
     os.environ[logs.FORMAT_VARIABLE] = "json"
     structlog.contextvars.bind_contextvars(process=os.environ[supervisor_channel.NAME_VARIABLE])
     with contextlib.closing(channel):
-        base.serve(_run_process(msgspec.json.decode(argument, type=WorkerArguments), channel))
+        base.serve_program(_run_process(msgspec.json.decode(argument, type=WorkerArguments), channel))
 
 
 async def _run_process(arguments: WorkerArguments, channel: Channel) -> None:

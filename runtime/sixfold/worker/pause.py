@@ -94,7 +94,8 @@ async def create_compacted_topic(bus: Bus, spec: TopicSpec) -> None:
         await bus.create_topics([spec])
     elif existing.cleanup is not Cleanup.COMPACT:
         raise errors.UsageError(
-            f"topic {spec.name} deletes old records, expected cleanup.policy=compact; `sixfold topics apply` fixes it"
+            f"topic {spec.name} deletes old records, expected cleanup.policy=compact; `sixfold topics apply` fixes it. "
+            "If it has that policy, this user lacks DescribeConfigs on it"
         )
 
 

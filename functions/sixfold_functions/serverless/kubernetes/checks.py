@@ -85,10 +85,8 @@ async def _wait_for_report(process: Process, api: Api, reports: Reports, name: s
         if not pod.has_exited:
             running_ticks = reports.ticks
         elif reports.ticks - running_ticks >= LOST_TICKS:  # its report would have arrived
-            raise PodError(
-                f"the pod has ended without a result ({pod.ending}); it needs `python3` with Sixfold in its image, and "
-                "access to Kafka"
-            )
+            advice = "; it needs `python3` with Sixfold in its image, and access to Kafka" if pod.image_id else ""
+            raise PodError(f"the pod has ended without a result ({pod.ending}){advice}")
         # Later messages about an image only say that the kubelet waits.
         problem = pod.problem and (problem or pod.problem)
         if not problem:

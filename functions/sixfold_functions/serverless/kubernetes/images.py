@@ -87,8 +87,9 @@ class _Container(msgspec.Struct, rename="camel"):
     volume_mounts: list[_Mount] = []
 
 
-class _Spec(msgspec.Struct):
+class _Spec(msgspec.Struct, rename="camel"):
     containers: list[_Container] = []
+    init_containers: list[_Named] = []
     volumes: list[_Named] = []
     tolerations: list[dict[str, Any]] = []
 

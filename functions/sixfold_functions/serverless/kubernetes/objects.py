@@ -100,7 +100,8 @@ def _build_template(
     container.setdefault("name", CONTAINER)
     container["image"] = version.code.image
     container["command"] = [*container.get("command", ()), *_PROGRAM, *arguments]
-    container["terminationMessagePolicy"] = "FallbackToLogsOnError"
+    for other in (container, *spec.get("initContainers", ())):  # so that a failure has the last line of the log
+        other.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
     restrictions = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
     container.setdefault("securityContext", restrictions)
     variables: list[dict[str, Any]] = [

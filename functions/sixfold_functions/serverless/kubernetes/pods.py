@@ -65,7 +65,7 @@ def describe(pod: Mapping[str, Any], events: Sequence[Event] = ()) -> PodState:
         is_running="running" in state and not has_ended,
         is_leaving=has_ended or is_disrupted,
         restarts=container.get("restartCount", 0),
-        ending=_describe_termination(termination) if termination else _format(status),
+        ending=_describe_termination(termination) if termination else _describe_early_end(status),
         has_exited=not is_disrupted and ("terminated" in state or has_ended),
         problem=_find_problem(status, conditions.get("PodScheduled", {}), events),
         image_id=container.get("imageID", ""),
@@ -86,6 +86,15 @@ def _find_problem(status: Mapping[str, Any], scheduled: Mapping[str, Any], event
     if failures and reasons.isdisjoint(("Pulling", "Pulled")) and status.get("phase") == "Pending":
         return _format(failures[-1]._asdict())
     return ""
+
+
+def _describe_early_end(status: Mapping[str, Any]) -> str:
+    """Returns why a pod has ended before its first container has started; empty if it has not."""
+    for container in status.get("initContainerStatuses", ()):
+        termination = container.get("state", {}).get("terminated")
+        if termination and termination["exitCode"]:
+            return f"its init container {container['name']}: {_describe_termination(termination)}"
+    return _format(status)
 
 
 def _describe_termination(termination: Mapping[str, Any]) -> str:

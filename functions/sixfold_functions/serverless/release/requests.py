@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Literal
 
 import msgspec
+import structlog
 from msgspec.structs import replace
 
 from sixfold import clock as clocks
@@ -189,6 +190,12 @@ async def _call(process: Process, controller: Controller, request: Request) -> N
         with Wait(f"waiting for the controller in the namespace {controller.namespace}"):
             async with asyncio.timeout(REPLY_TIMEOUT_S):
                 reply = await _wait_for_reply(process, call.id, position.offset)
+    except asyncio.CancelledError:
+        structlog.get_logger().warning(
+            f"the controller may still carry out the request within {LIFETIME_S:g} s; see `sixfold releases list`",
+            action="request.pending",
+        )
+        raise
     except TimeoutError:
         raise NoReplyError(
             f"the controller has not replied within {REPLY_TIMEOUT_S:g} s, and will not carry out the request later; "

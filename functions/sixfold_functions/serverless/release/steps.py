@@ -6,8 +6,9 @@ The checks and the canary are imported in their steps, because most systems neve
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from typing import Any, TypeVar
 
 import msgspec
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from sixfold import Retry, StepContext, errors, step
 from sixfold import clock as clocks
+from sixfold.bus.base import BusRejectedError
 from sixfold.concurrency.tasks import race
 from sixfold.worker.settings import HANDOVER_MAX_S
 from sixfold_functions.serverless import changes
@@ -314,7 +316,8 @@ async def redrive(version: Version, ctx: StepContext) -> int:
     """Returns the dead letters of a version to their functions. Returns their number."""
     from sixfold_functions.serverless.canary.dead_letters import redrive
 
-    return await redrive(ctx.process, version)
+    with _without_retry_of_rejections():
+        return await redrive(ctx.process, version)
 
 
 @step(retry=Retry(attempts_max=5), timeout_s=CHECKS_TIMEOUT_S)
@@ -328,7 +331,8 @@ async def handle_left_letters(plan: Plan, ctx: StepContext) -> int:
     is_canary = alias.canary is not None and alias.number == plan.candidate.number  # of a run that was terminated
     number = alias.canary.number if alias.canary and is_canary else alias.number
     catalog = await STORE.read(ctx.process)
-    redriven, left = await handle_left(ctx.process, catalog, alias.application, number, should_redrive=plan.redrive)
+    with _without_retry_of_rejections():
+        redriven, left = await handle_left(ctx.process, catalog, alias.application, number, should_redrive=plan.redrive)
     await _update(ctx, left_letters=left)
     return redriven
 
@@ -395,7 +399,17 @@ async def _unless_aborted(ctx: StepContext, work: Coroutine[Any, Any, T]) -> T:
             _require_not_aborted(await STORE.read(ctx.process, age_s_max=_POLL_INTERVAL_S), ctx)
             await ctx.process.clock.sleep(_POLL_INTERVAL_S)
 
-    return await race(work, fail_at_abort(), _fail_at_stop(ctx))
+    with _without_retry_of_rejections():
+        return await race(work, fail_at_abort(), _fail_at_stop(ctx))
+
+
+@contextlib.contextmanager
+def _without_retry_of_rejections() -> Iterator[None]:
+    """A missing ACL must become the reason of the release. During retries, only a log would have it."""
+    try:
+        yield
+    except BusRejectedError as error:
+        raise errors.PermanentError(f"the system's own user of the bus lacks a permission: {error}") from error
 
 
 async def _fail_at_stop(ctx: StepContext) -> Any:
