@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from tests.serverless.test_release_plan import DRAFT
 
 from sixfold import PermanentError
-from sixfold.bus import TOKEN_VARIABLE, TopicSpec, get_token_socket, issue_token, open_bus
-from sixfold.bus.acls import AccessList
+from sixfold.bus import TOKEN_VARIABLE, NewRecord, TopicSpec, get_token_socket, issue_token, open_bus
+from sixfold.bus.acls import AccessList, Acl
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged
@@ -80,7 +80,8 @@ async def test_a_redrive_that_lacks_an_acl_is_not_retried(tmp_path: Path) -> Non
     version = replace(DRAFT, declarations=(Declaration(name="count", topics=("orders",)),))
     async with open_bus("embedded:", data_dir=tmp_path) as owner:
         await owner.create_topics([TopicSpec(name="count.dlq", partitions=1)])
-        token = issue_token(tmp_path, AccessList(), tmp_path / "acls.json")
+        await owner.publish([NewRecord("count.dlq", b"{}")])
+        token = issue_token(tmp_path, AccessList((Acl("topic", "*", ("Describe",)),)), tmp_path / "acls.json")
         socket = get_token_socket(owner.url, tmp_path)
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv(TOKEN_VARIABLE, token)
