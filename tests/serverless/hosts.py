@@ -32,6 +32,7 @@ from sixfold_functions.serverless.model import (
     FunctionStatus,
     Version,
 )
+from sixfold_functions.shared.catalog import Store
 
 ROOT = Path(__file__).parents[2]
 EVERYTHING = (Acl("topic", "*", ("Read", "Write", "Describe", "Create")), Acl("group", "*", ("Read", "Describe")))
@@ -39,7 +40,8 @@ EVERYTHING = (Acl("topic", "*", ("Read", "Write", "Describe", "Create")), Acl("g
 
 def rename_topics(suffix: str, assign: Callable[[Any, str, Any], None] = setattr) -> None:
     """Gives the catalog and the status their own topics, so that tests can share a Kafka cluster."""
-    for store, event in zip((STORE, STATUS, OBJECT_STORE), EVENTS, strict=True):
+    stores: list[Store[Any]] = [STORE, STATUS, OBJECT_STORE]
+    for store, event in zip(stores, EVENTS, strict=True):
         name = store.topic.name + suffix
         assign(store, "topic", msgspec.structs.replace(store.topic, name=name))
         assign(event, "__event__", event.__event__._replace(topic=name))
