@@ -12,8 +12,9 @@ import httpx
 import pytest
 from order_service.functions import app
 from order_service.models import HourlyRevenue, OrderShipped
-from order_service.resources import open_carrier
+from order_service.resources import open_carrier, open_database
 from order_service.saga import APPROVAL_S, fulfil
+from order_service.tables import metadata
 from order_service.web import api, lifespan
 
 from sixfold.testing import Harness, ManualClock
@@ -45,6 +46,8 @@ def connect(asgi_app: Any) -> httpx.AsyncClient:
 @pytest.fixture
 async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
     monkeypatch.setenv("SHOP_DATABASE_URL", f"sqlite+aiosqlite:///{tmp_path}/shop.db")
+    async with open_database() as database, database.begin() as connection:
+        await connection.run_sync(metadata.create_all)
     clock = ManualClock(time.time())
     async with (
         connect(carrier.create_api(clock.monotonic)) as carrier_client,
@@ -59,6 +62,7 @@ async def test_an_order_is_priced_and_shipped(shop: Shop) -> None:
     await shop.save_customer("ada", "GB")
     order = await shop.read_order(await shop.order("ada", "1"))
     assert (order["total_cents"], order["tracking_number"]) == (990, "T00000001")
+    assert order["history"] == ["accepted", "shipped"]
     assert (await shop.http.get("/customers/ada")).json()["country"] == "GB"
 
 
@@ -69,6 +73,7 @@ async def test_an_order_of_an_unknown_customer_is_rejected(shop: Shop) -> None:
 
 async def test_an_invalid_order_is_not_published(shop: Shop) -> None:
     assert (await shop.order("ada", "1", quantity=0)).status_code == 422
+    await shop.harness.until_idle()
     assert await shop.harness.records("shop.placed") == []
 
 

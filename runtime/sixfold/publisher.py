@@ -5,6 +5,8 @@ from __future__ import annotations
 import datetime
 import itertools
 import os
+import re
+import reprlib
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 
 Headers = Mapping[str, str | bytes]
 """Record headers that a user adds to an event, for example a tenant or a priority."""
+_EVENT_ID = re.compile(r"[ -~]{1,200}")
 _RESERVED = (
     "content-type",
     "traceparent",
@@ -117,6 +120,16 @@ def encode_headers(headers: Headers) -> list[cloudevents.Header]:
     return [(name, value.encode() if isinstance(value, str) else value) for name, value in headers.items()]
 
 
+def _check_event_id(event_id: object, event_count: int) -> None:
+    if event_count != 1:
+        raise errors.UsageError(f"expected one event with event_id=, found {event_count}; publish each with its own id")
+    if not (isinstance(event_id, str) and _EVENT_ID.fullmatch(event_id)):
+        raise errors.UsageError(
+            f"expected an event_id of 1 to 200 printable ASCII characters, found {reprlib.repr(event_id)}; convert it "
+            "with str(), or hash it"
+        )
+
+
 _spare_ids: list[str] = []
 os.register_at_fork(after_in_child=_spare_ids.clear)
 
@@ -204,14 +217,23 @@ class Publisher:
         correlation_id: str = "",
         headers: Headers | None = None,
         origin: datetime.datetime | None = None,
+        event_id: str | None = None,
     ) -> list[Position]:
         """Stores `events` durably, in the given order within each partition, each with `headers`.
 
         `origin` imports history: time-ordered functions handle the events as if they were published at that time.
         Events with the same origin keep the order in which this publisher got them.
         Raises UsageError if it has no time zone or lies in the future.
+
+        `event_id` is the id of a single event: 1 to 200 printable ASCII characters. A function that skips duplicates
+        handles an event with the same source and id once within its `dedupe_s`.
         """
-        records = [await self.record(event, correlation_id=correlation_id, headers=headers) for event in events]
+        if event_id is not None:
+            _check_event_id(event_id, len(events))
+        records = [
+            await self.record(event, correlation_id=correlation_id, headers=headers, event_id=event_id)
+            for event in events
+        ]
         if origin is not None:
             records = [self._add_origin(record, origin) for record in records]
         return await self.publish_records(*records)
@@ -221,7 +243,12 @@ class Publisher:
         return msgspec.structs.replace(record, headers=[*record.headers, header])
 
     async def record(
-        self, event: AnyEvent | Tombstone, *, correlation_id: str = "", headers: Headers | None = None
+        self,
+        event: AnyEvent | Tombstone,
+        *,
+        correlation_id: str = "",
+        headers: Headers | None = None,
+        event_id: str | None = None,
     ) -> NewRecord:
         """Encodes `event` as a record, encrypts its fields, and makes its schema known to readers."""
         event = event if isinstance(event, Tombstone) else require_event(event)
@@ -236,7 +263,7 @@ class Publisher:
             event,
             source=self._source,
             clock=self._clock,
-            event_id=self._create_event_id(),
+            event_id=event_id or self._create_event_id(),
             correlation_id=correlation_id,
             schema_prefix=self._schema_prefixes[cls],
             headers=headers,

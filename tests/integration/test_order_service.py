@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import os
@@ -62,6 +63,10 @@ async def test_each_order_counts_once_although_the_server_is_killed(
         _, carrier = await stack.enter_async_context(serve("carrier:api", tmp_path))
         environment = {"SIXFOLD_BUS": bus_location.url, "SHOP_CARRIER_URL": str(carrier.base_url)}
 
+        for arguments in (["upgrade", "head"], ["check"]):  # `check` compares the result with the declared tables
+            command = [sys.executable, "-m", "alembic", f"--config={EXAMPLE}/alembic.ini", *arguments]
+            await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, check=True)
+
         async def has_shipments() -> bool:
             return bool((await carrier.get("/statistics")).json()["shipments"] >= 5)
 
@@ -74,14 +79,14 @@ async def test_each_order_counts_once_although_the_server_is_killed(
         async with serve("order_service.web:api", tmp_path, **environment) as (server, http):
             assert await place_orders(http) == order_ids
 
-            async def read_orders() -> set[tuple[int | None, bool]]:
+            async def read_orders() -> set[tuple[object, ...]]:
                 orders = [(await http.get(f"/orders/{order_id}")).json() for order_id in order_ids]
-                return {(order.get("total_cents"), bool(order.get("tracking_number"))) for order in orders}
+                return {(order["total_cents"], *sorted(order["history"])) for order in orders}
 
             async def read_revenue() -> Decimal:
                 return sum(map(Decimal, (await http.get("/revenue/GB")).json().values()), Decimal(0))
 
-            await waiting.wait_until_equal(read_orders, {(990, True)}, 60)
+            await waiting.wait_until_equal(read_orders, {(990, "accepted", "shipped")}, 60)
             await waiting.wait_until_equal(read_revenue, Decimal("9.90") * ORDERS / 2)
             statistics = (await carrier.get("/statistics")).json()
             assert statistics["shipments"] == statistics["reservations"] == statistics["payments"] == ORDERS

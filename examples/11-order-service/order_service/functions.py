@@ -1,26 +1,26 @@
-"""The functions: a join, a call to a rate-limited API, a window, and a writer to the database."""
+"""The functions: a join, a call to a rate-limited API, a window, a writer to the database, and the outbox's relay."""
 
 import operator
 from decimal import Decimal
 
 from sqlalchemy import insert, update
+from sqlalchemy.ext.asyncio import AsyncConnection
 
 from order_service.models import (
     Customer,
     HourlyRevenue,
     OrderAccepted,
+    OrderApproved,
     OrderPaid,
     OrderPlaced,
     OrderRejected,
     OrderShipped,
     ShipmentRejected,
 )
-from order_service.resources import open_carrier, open_database, orders
+from order_service.resources import open_carrier, open_database
 from order_service.saga import fulfil
+from order_service.tables import history, inbox, orders, outbox
 from sixfold import App, Context, TemporaryError, Tumbling, function
-
-IDEMPOTENCY_S = 7 * 24 * 3600
-"""How long an order that is sent again is recognized."""
 
 HOURS = Tumbling(
     name="hours",
@@ -32,19 +32,13 @@ HOURS = Tumbling(
 )
 
 
-@function(name="shop.accept", key_by={OrderPlaced: "customer_id"}, tables={"customers": Customer, "orders": bool})
+@function(name="shop.accept", key_by={OrderPlaced: "customer_id"}, tables={"customers": Customer})
 async def accept(event: Customer | OrderPlaced, ctx: Context) -> OrderAccepted | OrderRejected | None:
     """Joins each order with its customer, as the customer was when the order was placed."""
     customers = ctx.table("customers", Customer)
-    known_orders = ctx.table("orders", bool)
     if isinstance(event, Customer):
         customers.put(event.customer_id, event)
         return None
-
-    row_key = f"{event.customer_id}/{event.order_id}"
-    if await known_orders.get(row_key):
-        return None
-    known_orders.put(row_key, True, ttl_s=IDEMPOTENCY_S)
 
     customer = await customers.get(event.customer_id)
     if customer is None:
@@ -76,22 +70,26 @@ async def add_revenue(order: OrderAccepted, ctx: Context) -> None:
 
 
 @function(name="shop.record", resources=[open_database])
-async def record(event: OrderAccepted | OrderRejected | OrderShipped, ctx: Context) -> None:
-    """Keeps a row for each order. Each event sets its own column, so a repeated event changes nothing."""
-    values: dict[str, int | str]
+@inbox.transactional
+async def record(
+    event: OrderAccepted | OrderRejected | OrderShipped, ctx: Context, connection: AsyncConnection
+) -> None:
+    """Updates the order and extends its history. The inbox skips a repeated event."""
+    change = update(orders).where(orders.c.order_id == event.order_id)
     match event:
         case OrderAccepted():
-            values = {"total_cents": int(event.total * 100)}
+            status = "accepted"
+            change = change.values(total_cents=int(event.total * 100))
         case OrderRejected():
-            values = {"rejection": event.reason}
+            status = "rejected"
+            change = change.values(rejection=event.reason)
         case OrderShipped():
-            values = {"tracking_number": event.tracking_number}
-
-    database = await ctx.resource(open_database)
-    async with database.begin() as connection:
-        updated = await connection.execute(update(orders).where(orders.c.order_id == event.order_id).values(values))
-        if updated.rowcount == 0:
-            await connection.execute(insert(orders).values(order_id=event.order_id, **values))
+            status = "shipped"
+            change = change.values(tracking_number=event.tracking_number)
+    await connection.execute(change)
+    await connection.execute(insert(history).values(order_id=event.order_id, status=status))
 
 
-app = App("shop", functions=(accept, fulfil, ship, add_revenue, record))
+relay = outbox.relay(name="shop.relay", events=[Customer, OrderPlaced, OrderApproved])
+
+app = App("shop", functions=(relay, accept, fulfil, ship, add_revenue, record))

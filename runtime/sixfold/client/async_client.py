@@ -138,13 +138,14 @@ class Client:
         *events: AnyEvent | Tombstone,
         headers: publisher.Headers | None = None,
         origin: datetime.datetime | None = None,
+        event_id: str | None = None,
     ) -> list[Position]:
         """Publishes `events` without waiting for a reply. Returns their positions once they are stored.
 
-        `origin` imports history with its own time; see `Publisher.publish`.
+        `origin` imports history with its own time, and `event_id` makes a repeated call recognizable; see `Publisher.publish`.
         """
         try:
-            return await self._publisher.publish(*events, headers=headers, origin=origin)
+            return await self._publisher.publish(*events, headers=headers, origin=origin, event_id=event_id)
         except UnknownTopicError as error:
             raise _missing_topic_error(error) from None
 

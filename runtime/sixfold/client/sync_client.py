@@ -196,9 +196,10 @@ class SyncClient:
         *events: AnyEvent | Tombstone,
         headers: publisher.Headers | None = None,
         origin: datetime.datetime | None = None,
+        event_id: str | None = None,
     ) -> list[Position]:
         """Publishes `events`, and returns their positions once they are stored. Nothing stays in a buffer."""
-        return self._call(lambda client: client.publish(*events, headers=headers, origin=origin))
+        return self._call(lambda client: client.publish(*events, headers=headers, origin=origin, event_id=event_id))
 
     def request(self, event: AnyEvent, *, timeout_s: float | None = None) -> Any:
         """Publishes `event` and returns the reply of a function. Raises the errors of `Client.request`.

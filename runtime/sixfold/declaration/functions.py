@@ -319,6 +319,8 @@ class Function(Generic[P, R]):
     way."""
     extension: Callable[[Any], Any] | None = None
     """Creates the object that handles records in place of `handler`; see `worker/extension.py`."""
+    background: Callable[[Any, Any, Any], Any] | None = None
+    """Creates the work that each worker does beside the handler; see `worker/background.py`."""
     awaits: tuple[AnyFunction, ...] = ()
     """A timer fires only after these functions have handled what their topics held at its due time."""
     has_small_buffers: bool = False

@@ -357,3 +357,8 @@ class BatchContext(BaseBatchContext[Context], AsyncResources):
 def list_failed_indexes(ctx: BatchContext) -> list[int]:
     """Returns the indexes of the records that were marked with `ctx.fail`. For code that wraps a handler."""
     return sorted(ctx._effects.failures)  # noqa: SLF001 (this module's own class; handlers must not see it)
+
+
+def get_effects(ctx: BaseContext) -> Effects:
+    """Returns what a handler has done so far. For code that wraps a handler."""
+    return ctx._effects  # noqa: SLF001

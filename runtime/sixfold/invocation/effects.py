@@ -31,6 +31,7 @@ from sixfold_events import Event, Tombstone, cloudevents
 _REPLY_INDEX = -1_000_000
 """Index for the event id of a reply. It is far from the indexes of emitted and scheduled events, so that ids stay
 unique."""
+_KEY_INDEX = _REPLY_INDEX - 1
 
 
 class EmittedEvent(msgspec.Struct, frozen=True):
@@ -84,6 +85,11 @@ class Effects(msgspec.Struct, eq=False):
     def event_id(self) -> str:
         """The id of the handled event, or the record's position if the event has no id."""
         return self.attributes.id or f"{self.record.topic}-{self.record.partition}-{self.record.offset}"
+
+    @property
+    def idempotency_key(self) -> str:
+        """32 hex digits that are the same whenever this function gets this event, and differ for all others."""
+        return self._derive_id(_KEY_INDEX)
 
     @property
     def time_ms(self) -> int:

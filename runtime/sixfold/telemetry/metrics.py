@@ -82,6 +82,9 @@ class Counters:
     failed_steps: Counter[str] = field(default_factory=Counter)
     """First attempts, by name."""
     step_age_s: float = 0.0
+    outbox_lag_s: float | None = None
+    """Set for the relay of an outbox."""
+    outbox_failed_rows: int = 0
 
     def __post_init__(self) -> None:
         self.skips = SkippedRecords(self.function)
@@ -108,15 +111,18 @@ class Counters:
         values: dict[str, Any] = {**vars(self), **lists, "skipped": self.skipped}
         for name in ("skips", "stuck_runs", "failed_runs", "completed_steps", "failed_steps", "step_age_s"):
             del values[name]  # see `report_counts`
+        del values["outbox_lag_s"], values["outbox_failed_rows"]
         return FunctionReport(**values)
 
     def report_counts(self) -> list[CountReport]:
-        """Returns the values that only some functions have: skipped records by reason, and those of workflows."""
+        """Returns the values that only some functions have: skipped records by reason, and those of workflows and relays."""
         values: dict[Metric, int] = {}
         if self.stuck_runs is not None:
             values |= {STUCK_RUNS: self.stuck_runs, FAILED_RUNS: self.failed_runs}
         if self.completed_steps:
             values[STEP_AGE] = math.ceil(self.step_age_s)
+        if self.outbox_lag_s is not None:
+            values |= {OUTBOX_LAG: math.floor(self.outbox_lag_s), OUTBOX_FAILED_ROWS: self.outbox_failed_rows}
         labels = {"function": self.function}
         counts = [CountReport(metric=metric.name, labels=labels, count=count) for metric, count in values.items()]
         counts += [
@@ -204,6 +210,10 @@ FAILED_STEPS = Metric("sixfold_workflow_failed_steps_total", "counter", "First a
 STEP_AGE = Metric(
     "sixfold_workflow_step_age_seconds", "gauge", "How long the oldest running attempt of a step has run."
 )
+OUTBOX_LAG = Metric("sixfold_outbox_lag_seconds", "gauge", "Age of the oldest row in the outbox of a relay.")
+OUTBOX_FAILED_ROWS = Metric(
+    "sixfold_outbox_failed_rows", "gauge", "Rows of an outbox that cannot be published. Each one stops its key."
+)
 BREAKER = Metric(
     "sixfold_function_breaker_state", "gauge", "State of the function's circuit breaker: 0 closed, 1 half open, 2 open."
 )
@@ -254,6 +264,8 @@ METRICS: tuple[Metric, ...] = (
     COMPLETED_STEPS,
     FAILED_STEPS,
     STEP_AGE,
+    OUTBOX_LAG,
+    OUTBOX_FAILED_ROWS,
     BREAKER,
     HALTED,
     DURATION,

@@ -509,9 +509,12 @@ class Harness:
         correlation_id: str = "",
         headers: publisher.Headers | None = None,
         origin: datetime.datetime | None = None,
+        event_id: str | None = None,
     ) -> list[Position]:
         """Publishes `events` as an external client does."""
-        return await self._publisher.publish(*events, correlation_id=correlation_id, headers=headers, origin=origin)
+        return await self._publisher.publish(
+            *events, correlation_id=correlation_id, headers=headers, origin=origin, event_id=event_id
+        )
 
     async def publish_records(self, *records: NewRecord) -> list[Position]:
         """Publishes `records` unchanged, for example broken records and tombstones."""
@@ -685,6 +688,8 @@ class Harness:
         if self._has_work():
             return False
         for run in self._runners:
+            if run.background is not None and await run.background.run_once():
+                return False
             lag = await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
             if run.worker is None or any(lag.values()):
                 return False

@@ -45,6 +45,7 @@ from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S, HEARTBEAT_S, INTERVAL_S, Counters
 from sixfold.topics import checks as topic_checks
 from sixfold.worker import retry, start_offsets, topic_monitor
+from sixfold.worker.background import Background
 from sixfold.worker.pause import PausedError, PauseReader
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
@@ -510,6 +511,9 @@ class FunctionRunner:
         self._on_state = on_state
         self._restart_s = restart_s
         self._has_journal = has_journal
+        self.background: Background | None = None
+        if function.background is not None:
+            self.background = function.background(function, process, self._bus_clock)
 
     async def fix_start(self) -> None:
         """With `start="latest"`, makes the function get all later events, unless that is done. Raises BusError."""
@@ -615,6 +619,8 @@ class FunctionRunner:
             self.counters.is_waiting = False
             return
         self.worker.update_gauges()
+        if self.background is not None:
+            self.background.update_gauges(self.counters)
         is_successor = self.worker is not self._rejected_worker
         if self.counters.halted.startswith(_REJECTED) and is_successor and self.worker.take_snapshot().fetches:
             self.counters.halted = ""
@@ -623,8 +629,9 @@ class FunctionRunner:
         """Runs `worker`. Returns normally if it has joined its group during a pause or a rewind."""
         name = self.function.name
         pauses = await self._process.resources.get(PauseReader)
+        work = run_with_watchdog(worker, stopping, self._bus_clock, self._settings)
         try:
-            await run_with_watchdog(worker, stopping, self._bus_clock, self._settings)
+            await (work if self.background is None else race(work, self.background.run()))
         except PausedError:
             pass
         except PositionError:  # in the middle of a rewind, offsets and tables do not match

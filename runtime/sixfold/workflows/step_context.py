@@ -39,6 +39,10 @@ class BaseStepContext(msgspec.Struct, eq=False):
         return self._task.run_id
 
     @property
+    def step_name(self) -> str:
+        return self._task.name
+
+    @property
     def attempt(self) -> int:
         """Number of this attempt, from 1. An attempt that a stop or a crash interrupts is repeated with its number."""
         return self._task.attempt

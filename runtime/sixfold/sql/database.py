@@ -1,0 +1,93 @@
+"""What the outbox and the inbox need from a database library."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from sixfold import errors
+
+T = TypeVar("T")
+
+OUTBOX_TABLE = "sixfold_outbox"
+INBOX_TABLE = "sixfold_inbox"
+_DIALECTS = ("postgresql", "mysql", "sqlite")
+
+Parameters = Mapping[str, object]
+
+
+class Result(NamedTuple):
+    """The result of a statement."""
+
+    rows: Sequence[Sequence[Any]]
+    changed_rows: int
+
+
+class Cursor(Protocol):
+    """Runs statements in an open transaction. It blocks."""
+
+    @property
+    def dialect(self) -> str:
+        """`postgresql`, `mysql` or `sqlite`."""
+
+    def execute(self, statement: str, parameters: Parameters) -> Result:
+        """`statement` names its parameters as `:name`."""
+
+
+class Transaction(Protocol):
+    """An open transaction, for use in an event loop."""
+
+    def __call__(self, work: Callable[[Cursor], T], /) -> Awaitable[T]:
+        """Calls `work` where it may block."""
+
+
+Begin = Callable[[], AbstractAsyncContextManager[Transaction]]
+"""Opens a transaction. The end of its block commits it, and an error rolls it back."""
+
+
+def check_dialect(name: str) -> str:
+    """Returns the dialect with this name in SQLAlchemy or Django. Raises DeclarationError."""
+    dialect = "mysql" if name == "mariadb" else name
+    if dialect not in _DIALECTS:
+        raise errors.DeclarationError(f"expected PostgreSQL, MySQL, MariaDB or SQLite, found {name}")
+    return dialect
+
+
+def no_transaction_error(advice: str) -> errors.DeclarationError:
+    return errors.DeclarationError(
+        f"expected an open transaction, found a connection that commits each statement; {advice}"
+    )
+
+
+@contextlib.asynccontextmanager
+async def open_thread(
+    begin: Callable[[], AbstractContextManager[Cursor]], close: Callable[[], None] = lambda: None
+) -> AsyncIterator[Begin]:
+    """Yields a `Begin` for a library that blocks. One thread runs all its transactions, and `close` at the end."""
+    thread = ThreadPoolExecutor(1, thread_name_prefix="database")
+
+    def call(target: Callable[..., T], *arguments: Any) -> Awaitable[T]:
+        # Shielded: a cancellation must not drop the end of a transaction from the thread's queue.
+        return asyncio.shield(asyncio.wrap_future(thread.submit(target, *arguments)))
+
+    @contextlib.asynccontextmanager
+    async def begin_in_thread() -> AsyncIterator[Transaction]:
+        stack = contextlib.ExitStack()
+        try:
+            cursor = await call(lambda: stack.enter_context(begin()))
+            yield lambda work: call(work, cursor)
+        except BaseException as error:
+            await call(stack.__exit__, type(error), error, error.__traceback__)
+            raise
+        await call(stack.close)
+
+    try:
+        yield begin_in_thread
+    finally:
+        closing = call(close)
+        thread.shutdown(wait=False)
+        await closing

@@ -1,0 +1,134 @@
+"""The outbox and the inbox for Django's ORM. Import this after `django.setup()`. See docs/guides/transactions.md.
+
+Subclass `OutboxEvent` and `InboxEntry` in a `models.py`, so that `makemigrations` creates their tables.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from django import db
+from django.db import models, transaction
+
+from sixfold.declaration.functions import AnyFunction, EventTypes, FunctionDefinitionError, format_callable, is_async
+from sixfold.sql import database, inbox, outbox
+from sixfold.sql.database import Cursor, Parameters, Result
+from sixfold_events import AnyEvent, Tombstone
+
+A = TypeVar("A")
+C = TypeVar("C")
+R = TypeVar("R")
+
+_PARAMETER = re.compile(r":(\w+)")
+
+
+class OutboxEvent(models.Model):  # type: ignore[misc]  # Django has no types
+    """The abstract model of the outbox's table."""
+
+    id = models.BigAutoField(primary_key=True)
+    event_id = models.CharField(max_length=32)
+    key_hash = models.CharField(max_length=32)
+    payload = models.TextField()
+    created_at_ms = models.BigIntegerField()
+    attempts = models.BigIntegerField()
+    attempted_at_ms = models.BigIntegerField(null=True)
+    is_stopping_key = models.SmallIntegerField(null=True, db_index=True)
+    error = models.TextField(null=True)
+
+    class Meta:
+        abstract = True
+        db_table = database.OUTBOX_TABLE
+
+
+class InboxEntry(models.Model):  # type: ignore[misc]
+    """The abstract model of the inbox's table."""
+
+    id = models.CharField(max_length=32, primary_key=True)
+    expires_at_ms = models.BigIntegerField(db_index=True)
+    outcome = models.TextField(null=True)
+
+    class Meta:
+        abstract = True
+        db_table = database.INBOX_TABLE
+
+
+class Outbox:
+    """Events that are published if, and only if, your transaction in the database `using` commits."""
+
+    def __init__(self, using: str = db.DEFAULT_DB_ALIAS) -> None:
+        self._using = using
+
+    def add(self, *events: AnyEvent | Tombstone) -> None:
+        """Adds `events` to the open transaction.
+
+        Raises EventDataError for an event that could not be published, and DeclarationError outside a transaction.
+        """
+        if transaction.get_autocommit(self._using):
+            raise database.no_transaction_error("use transaction.atomic(), or ATOMIC_REQUESTS")
+        outbox.add(_Cursor(self._using), events)
+
+    def relay(self, *, name: str, events: EventTypes) -> AnyFunction:
+        """Returns the function that publishes this outbox. `events` must have the classes of all its events."""
+        using = self._using
+        return outbox.declare_relay(
+            name, events, (), lambda *_: database.open_thread(lambda: _begin(using), db.connections.close_all)
+        )
+
+
+class Inbox:
+    """Makes the writes of handlers and steps to the database `using` take effect once, for `retention`."""
+
+    def __init__(self, using: str = db.DEFAULT_DB_ALIAS, *, retention: datetime.timedelta = inbox.RETENTION) -> None:
+        self._using = using
+        self._expiry = inbox.Expiry(retention)
+
+    def transactional(self, handler: Callable[[A, C], R]) -> Callable[[A, C], R]:
+        """Runs a plain `def` handler or step in `transaction.atomic()`.
+
+        A repeat is skipped, and has the first call's events, timers and result. Put it below `@function` or `@step`.
+        Raises FunctionDefinitionError.
+        """
+        if is_async(handler):
+            raise FunctionDefinitionError(f"{format_callable(handler)}: Django's transactions need a plain `def`")
+
+        def call(argument: Any, ctx: Any) -> Any:
+            entry = inbox.Entry(ctx, self._expiry.retention)
+            if self._expiry.is_due(ctx.process):
+                with _begin(self._using) as cursor:
+                    self._expiry.delete(ctx.process, cursor)
+            with _begin(self._using) as cursor:
+                if not entry.claim(cursor):
+                    return entry.first_result
+                return entry.complete(handler(argument, ctx), cursor)
+
+        wrapped: Callable[[A, C], R] = inbox.wrap(handler, call, ("event", "ctx"))
+        return wrapped
+
+
+class _Cursor:
+    """Implements `Cursor` for this thread's connection."""
+
+    def __init__(self, using: str) -> None:
+        self._connection = db.connections[using]
+        self.dialect = database.check_dialect(self._connection.vendor)
+
+    def execute(self, statement: str, parameters: Parameters) -> Result:
+        values = [parameters[name] for name in _PARAMETER.findall(statement)]
+        with self._connection.cursor() as cursor:
+            cursor.execute(_PARAMETER.sub("%s", statement), values)
+            return Result(cursor.fetchall(), 0) if cursor.description else Result((), cursor.rowcount)
+
+
+@contextlib.contextmanager
+def _begin(using: str) -> Iterator[Cursor]:
+    """Django replaces a broken connection only at the end of a request, and a worker has none."""
+    try:
+        with transaction.atomic(using, durable=True):
+            yield _Cursor(using)
+    except db.Error:
+        db.connections[using].close()
+        raise

@@ -1,0 +1,196 @@
+"""The inbox: a handler's or a step's writes are committed with a row that names its event, so they take effect once.
+
+The row also has the results of the call. If the process dies after the commit, the next call gets them from there.
+"""
+
+from __future__ import annotations
+
+import datetime
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any, cast
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.declaration import handler_types
+from sixfold.declaration.functions import FunctionDefinitionError, accepts_arguments, format_callable
+from sixfold.invocation.context import BaseContext, get_effects
+from sixfold.invocation.effects import EmittedEvent, ScheduledEvent
+from sixfold.process import Process
+from sixfold.sql import stored_events
+from sixfold.sql.database import INBOX_TABLE, Cursor
+from sixfold.sql.stored_events import StoredEvent
+from sixfold.worker import handler_call
+from sixfold.workflows.declaration import encode_any_value
+from sixfold.workflows.functions import WorkflowFunction
+from sixfold.workflows.step_context import BaseStepContext
+from sixfold_events import Event
+
+RETENTION = datetime.timedelta(days=30)
+EXPIRY_INTERVAL_S = 60.0
+EXPIRY_ROWS = 500
+"""A call deletes at most this many expired rows. If there are more, the next call continues."""
+
+
+class _StoredTimer(msgspec.Struct, frozen=True):
+    event: StoredEvent
+    due_ms: int
+    set_ms: int
+
+
+class _Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a call has done outside the database."""
+
+    position: str = ""
+    """Of the handled record."""
+    emitted: list[tuple[StoredEvent, list[tuple[str, bytes | None]]]] = []
+    """Each event with its headers."""
+    timers: dict[str, _StoredTimer | None] = {}
+    reply: StoredEvent | None = None
+    result: bytes = b""
+    """Of a step."""
+
+
+class Entry:
+    """The row of one call. Call `claim` and then, unless that returns False, the handler and `complete`."""
+
+    def __init__(self, ctx: object, retention: datetime.timedelta) -> None:
+        """Raises DeclarationError for the context of a batch."""
+        if isinstance(ctx, BaseStepContext):
+            self._call: _StepCall | _HandlerCall = _StepCall(ctx)
+        elif isinstance(ctx, BaseContext):
+            self._call = _HandlerCall(ctx)
+        else:
+            raise errors.DeclarationError(
+                f"an inbox needs the context of one event or step, found a {type(ctx).__name__}"
+            )
+        self._expires_at_ms = clocks.now_ms(ctx.process.clock) + round(retention.total_seconds() * 1000)
+        self.first_result: Any = None
+        """Set by `claim` for a repeated step."""
+
+    def claim(self, cursor: Cursor) -> bool:
+        """Returns False for a repeat, whose first results it restores. Waits for a transaction with the same event."""
+        values = f"{INBOX_TABLE} (id, expires_at_ms) VALUES (:id, :expires_at_ms)"
+        is_mysql = cursor.dialect == "mysql"
+        statement = f"INSERT IGNORE INTO {values}" if is_mysql else f"INSERT INTO {values} ON CONFLICT DO NOTHING"
+        if cursor.execute(statement, {"id": self._call.id, "expires_at_ms": self._expires_at_ms}).changed_rows:
+            return True
+        rows = cursor.execute(f"SELECT outcome FROM {INBOX_TABLE} WHERE id = :id", {"id": self._call.id}).rows
+        if not rows:
+            raise errors.TemporaryError("the row of this event in the inbox has just expired")
+        if rows[0][0] is None:
+            raise errors.PermanentError(
+                "an earlier call has committed its transaction itself, so only a part of its work may be done; remove "
+                f"that commit or DDL statement, and to run it again, delete the row {self._call.id} of {INBOX_TABLE}"
+            )
+        self.first_result = self._call.restore(msgspec.json.decode(rows[0][0], type=_Outcome))
+        return False
+
+    def complete(self, result: Any, cursor: Cursor) -> Any:
+        """Stores the results of the call, and returns the value for the worker. An error must roll the transaction back."""
+        outcome, value = self._call.record(result)
+        parameters = {"id": self._call.id, "outcome": stored_events.to_text(outcome)}
+        statement = f"UPDATE {INBOX_TABLE} SET outcome = :outcome WHERE id = :id AND outcome IS NULL"
+        if not cursor.execute(statement, parameters).changed_rows:
+            raise errors.TemporaryError(
+                "the transaction was rolled back during the call; do not catch a deadlock in it"
+            )
+        return value
+
+
+class _StepCall:
+    def __init__(self, ctx: BaseStepContext) -> None:
+        self.id = ctx.event_id
+        self._codec = cast("WorkflowFunction", ctx.function).workflow.steps[ctx.step_name].result_codec
+        self._description = f"the result of the step {ctx.step_name}"
+
+    def record(self, result: Any) -> tuple[_Outcome, Any]:
+        outcome = _Outcome(result=encode_any_value(self._codec, result, self._description))
+        return outcome, self.restore(outcome)
+
+    def restore(self, outcome: _Outcome) -> Any:
+        return self._codec.decode(outcome.result, self._description)
+
+
+class _HandlerCall:
+    def __init__(self, ctx: BaseContext) -> None:
+        self._effects = get_effects(ctx)
+        self.id = self._effects.idempotency_key
+        self._position = f"{ctx.record.topic}:{ctx.record.partition}:{ctx.record.offset}"
+        self._hook_events = len(self._effects.emitted)
+        """Hooks run again in a repeat."""
+
+    def record(self, result: Any) -> tuple[_Outcome, Any]:
+        effects = self._effects
+        if effects.has_written_rows or effects.windows:
+            raise errors.DeclarationError(
+                f"{effects.function.name} changed a table or a window in the transaction of an inbox, which a repeat "
+                "would skip; keep that state in the database, or in another function"
+            )
+        is_applied = handler_call.apply_result(effects, result)
+        emitted = effects.emitted[self._hook_events :]
+        outcome = _Outcome(
+            position=self._position,
+            emitted=[(stored_events.store(item.event), list(item.headers)) for item in emitted],
+            timers={
+                name: timer and _StoredTimer(stored_events.store(timer.event), timer.due_ms, timer.set_ms)
+                for name, timer in effects.timers.items()
+            },
+            reply=None if effects.reply is None else stored_events.store(effects.reply),
+        )
+        return outcome, None if is_applied else result
+
+    def restore(self, outcome: _Outcome) -> None:
+        effects = self._effects
+        load = functools.partial(stored_events.load, classes=effects.function.event_classes)
+        if outcome.reply is not None:
+            effects.reply = cast("Event", load(outcome.reply))
+        if outcome.position != self._position:  # a copy of the event; its first record accounts for the outputs
+            return
+        effects.emitted += [EmittedEvent(load(event), headers) for event, headers in outcome.emitted]
+        for name, timer in outcome.timers.items():
+            effects.timers[name] = timer and ScheduledEvent(
+                timer.due_ms, cast("Event", load(timer.event)), timer.set_ms
+            )
+
+
+class Expiry:
+    """Deletes the expired rows of one inbox now and then, in a transaction of their own."""
+
+    def __init__(self, retention: datetime.timedelta) -> None:
+        """Raises UsageError unless `retention` is positive."""
+        if not isinstance(retention, datetime.timedelta) or retention <= datetime.timedelta(0):
+            raise errors.UsageError(f"expected a positive timedelta as the retention of an inbox, found {retention!r}")
+        self.retention = retention
+        self._last_s = 0.0
+
+    def is_due(self, process: Process) -> bool:
+        """After it has returned True, it returns False for a while."""
+        if abs(process.clock.now() - self._last_s) < EXPIRY_INTERVAL_S:
+            return False
+        self._last_s = process.clock.now()
+        return True
+
+    def delete(self, process: Process, cursor: Cursor) -> None:
+        expired = f"FROM {INBOX_TABLE} WHERE expires_at_ms < :now_ms ORDER BY expires_at_ms LIMIT {EXPIRY_ROWS}"
+        is_mysql = cursor.dialect == "mysql"
+        statement = f"DELETE {expired}" if is_mysql else f"DELETE FROM {INBOX_TABLE} WHERE id IN (SELECT id {expired})"
+        now_ms = process.clock_guard.compute_certain_now_ms()
+        if cursor.execute(statement, {"now_ms": now_ms}).changed_rows == EXPIRY_ROWS:
+            self._last_s = 0.0
+
+
+def wrap(handler: Callable[..., Any], wrapper: Callable[..., Any], parameters: tuple[str, ...]) -> Any:
+    """Gives `wrapper` the name, the annotations and the first two parameters of `handler`, which must take `parameters`."""
+    if not inspect.isroutine(handler) or not accepts_arguments(handler, len(parameters)):
+        raise FunctionDefinitionError(
+            f"{format_callable(handler)}: expected a function of ({', '.join(parameters)}); put @inbox.transactional "
+            "below @function or @step"
+        )
+    signature = handler_types.get_signature(handler)
+    wrapped: Any = functools.wraps(handler)(wrapper)
+    wrapped.__signature__ = signature.replace(parameters=list(signature.parameters.values())[:2])
+    return wrapped

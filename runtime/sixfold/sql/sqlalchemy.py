@@ -1,0 +1,198 @@
+"""The outbox and the inbox for SQLAlchemy 2, plain and async. See docs/guides/transactions.md.
+
+Both add their table to your `MetaData`, so that Alembic's `--autogenerate` creates it. `opener` is a resource that yields
+an `Engine` or a `sessionmaker`, or their async kinds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
+
+from sixfold import errors
+from sixfold.declaration.functions import AnyFunction, EventTypes, Opener, format_callable, is_async
+from sixfold.invocation.resources import FunctionResources
+from sixfold.process import Process
+from sixfold.sql import database, inbox, outbox
+from sixfold.sql.database import Begin, Cursor, Parameters, Result, Transaction
+from sixfold_events import AnyEvent, Tombstone
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+    from sqlalchemy.orm import Session, scoped_session
+
+A = TypeVar("A")
+C = TypeVar("C")
+R = TypeVar("R")
+
+_LONG_TEXT = sa.Text().with_variant(mysql.LONGTEXT(), "mysql", "mariadb")
+
+
+class Outbox:
+    """Events that are published if, and only if, your transaction commits."""
+
+    def __init__(self, metadata: sa.MetaData, opener: Opener) -> None:
+        self._opener = opener
+        self.table = _define_table(
+            database.OUTBOX_TABLE,
+            metadata,
+            sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
+            sa.Column("event_id", sa.String(32), nullable=False),
+            sa.Column("key_hash", sa.String(32), nullable=False),
+            sa.Column("payload", _LONG_TEXT, nullable=False),
+            sa.Column("created_at_ms", sa.BigInteger, nullable=False),
+            sa.Column("attempts", sa.BigInteger, nullable=False),
+            sa.Column("attempted_at_ms", sa.BigInteger),
+            sa.Column("is_stopping_key", sa.SmallInteger, index=True),
+            sa.Column("error", sa.Text),
+            sqlite_autoincrement=True,  # otherwise the id of a deleted row returns
+        )
+
+    @overload
+    def add(self, connection: sa.Connection | Session | scoped_session[Any], *events: AnyEvent | Tombstone) -> None: ...
+
+    @overload
+    def add(self, connection: AsyncConnection | AsyncSession, *events: AnyEvent | Tombstone) -> Awaitable[None]: ...
+
+    def add(self, connection: Any, *events: AnyEvent | Tombstone) -> Awaitable[None] | None:
+        """Adds `events` to the open transaction of a connection or a session. Await it for an async one.
+
+        Raises EventDataError for an event that could not be published, and DeclarationError with `AUTOCOMMIT`.
+        """
+        if hasattr(connection, "run_sync"):
+            return _create_transaction(connection)(lambda cursor: outbox.add(cursor, events))
+        outbox.add(_Cursor(connection), events)
+        return None
+
+    def relay(self, *, name: str, events: EventTypes) -> AnyFunction:
+        """Returns the function that publishes this outbox. `events` must have the classes of all its events."""
+        return outbox.declare_relay(name, events, [self._opener], self._open_database)
+
+    @contextlib.asynccontextmanager
+    async def _open_database(self, relay: AnyFunction, process: Process) -> AsyncIterator[Begin]:
+        pool = (await process.resources.get(FunctionResources)).get(relay, self._opener)
+
+        @contextlib.asynccontextmanager
+        async def begin_async() -> AsyncIterator[Transaction]:
+            async with pool.begin() as connection:
+                yield _create_transaction(connection)
+
+        @contextlib.contextmanager
+        def begin_plain() -> Iterator[Cursor]:
+            with pool.begin() as connection:
+                yield _Cursor(connection)
+
+        if _is_async_pool(pool, self._opener):
+            yield begin_async
+        else:
+            async with database.open_thread(begin_plain) as begin:
+                yield begin
+
+
+class Inbox:
+    """Makes the writes of handlers and steps take effect once. It knows an event for `retention`."""
+
+    def __init__(
+        self, metadata: sa.MetaData, opener: Opener, *, retention: datetime.timedelta = inbox.RETENTION
+    ) -> None:
+        self._opener = opener
+        self._expiry = inbox.Expiry(retention)
+        self.table = _define_table(
+            database.INBOX_TABLE,
+            metadata,
+            sa.Column("id", sa.String(32), primary_key=True),
+            sa.Column("expires_at_ms", sa.BigInteger, nullable=False, index=True),
+            sa.Column("outcome", _LONG_TEXT),
+        )
+
+    def transactional(self, handler: Callable[[A, C, Any], R]) -> Callable[[A, C], R]:
+        """Gives a handler or a step a connection or session with an open transaction, as its third argument.
+
+        The transaction commits if it returns. A repeat is skipped, and has the first call's events, timers and result.
+        Put it below `@function` or `@step`, whose `resources=` must list the opener. Raises FunctionDefinitionError.
+        """
+        expiry = self._expiry
+
+        async def call_async(argument: Any, ctx: Any) -> Any:
+            entry = inbox.Entry(ctx, expiry.retention)
+            pool = self._check_pool(await ctx.resource(self._opener), handler)
+            if expiry.is_due(ctx.process):
+                async with pool.begin() as connection:
+                    await _create_transaction(connection)(functools.partial(expiry.delete, ctx.process))
+            async with pool.begin() as connection:
+                transaction = _create_transaction(connection)
+                if not await transaction(entry.claim):
+                    return entry.first_result
+                call: Any = handler(argument, ctx, connection)
+                return await transaction(functools.partial(entry.complete, await call))
+
+        def call_plain(argument: Any, ctx: Any) -> Any:
+            entry = inbox.Entry(ctx, expiry.retention)
+            pool = self._check_pool(ctx.resource(self._opener), handler)
+            if expiry.is_due(ctx.process):
+                with pool.begin() as connection:
+                    expiry.delete(ctx.process, _Cursor(connection))
+            with pool.begin() as connection:
+                if not entry.claim(_Cursor(connection)):
+                    return entry.first_result
+                result = handler(argument, ctx, connection)
+                return entry.complete(result, _Cursor(connection))
+
+        wrapper = call_async if is_async(handler) else call_plain
+        wrapped: Callable[[A, C], R] = inbox.wrap(handler, wrapper, ("event", "ctx", "connection"))
+        return wrapped
+
+    def _check_pool(self, pool: Any, handler: Callable[..., Any]) -> Any:
+        if _is_async_pool(pool, self._opener) != is_async(handler):
+            keyword = "def" if is_async(handler) else "async def"
+            raise errors.DeclarationError(
+                f"{format_callable(self._opener)} yields a {type(pool).__name__}; define {format_callable(handler)} "
+                f"with `{keyword}`"
+            )
+        return pool
+
+
+class _Cursor:
+    """Implements `Cursor` for a plain connection or session."""
+
+    def __init__(self, owner: Any) -> None:
+        if not isinstance(owner, sa.Connection) and not hasattr(owner, "get_bind"):
+            raise errors.DeclarationError(f"expected a connection or a session, found a {type(owner).__name__}")
+        self._connection: sa.Connection = owner if isinstance(owner, sa.Connection) else owner.connection()
+        dialect = self._connection.dialect
+        self.dialect = database.check_dialect(dialect.name)
+        with contextlib.suppress(AttributeError, NotImplementedError):  # before SQLAlchemy 2.0.43, or another driver
+            pooled: Any = self._connection.connection
+            has_begun = self.dialect == "sqlite" and pooled.driver_connection.in_transaction  # by a listener's BEGIN
+            if not has_begun and dialect.detect_autocommit_setting(pooled.dbapi_connection):
+                raise database.no_transaction_error("remove the isolation level AUTOCOMMIT")
+
+    def execute(self, statement: str, parameters: Parameters) -> Result:
+        result = self._connection.execute(sa.text(statement), parameters)
+        return Result(result.all(), 0) if result.returns_rows else Result((), result.rowcount)
+
+
+def _create_transaction(connection: Any) -> Transaction:
+    """Returns the `Transaction` of an async connection or session."""
+    return lambda work: connection.run_sync(lambda plain: work(_Cursor(plain)))
+
+
+def _is_async_pool(pool: Any, opener: Opener) -> bool:
+    """Raises DeclarationError unless `pool` can begin transactions of their own."""
+    names = {cls.__name__ for cls in type(pool).__mro__}  # importing the async classes would need greenlet
+    if names.isdisjoint(("Engine", "sessionmaker", "AsyncEngine", "async_sessionmaker")):
+        raise errors.DeclarationError(
+            f"expected {format_callable(opener)} to yield an engine or a sessionmaker, found a {type(pool).__name__}"
+        )
+    return not names.isdisjoint(("AsyncEngine", "async_sessionmaker"))
+
+
+def _define_table(name: str, metadata: sa.MetaData, *columns: sa.Column[Any], **options: Any) -> sa.Table:
+    """The table is in the connection's default schema, whatever that of `metadata` is."""
+    return sa.Table(name, metadata, *columns, schema=sa.BLANK_SCHEMA, keep_existing=True, **options)
