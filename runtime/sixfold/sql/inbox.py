@@ -152,9 +152,10 @@ class _HandlerCall:
             return
         effects.emitted += [EmittedEvent(load(event), headers) for event, headers in outcome.emitted]
         for name, timer in outcome.timers.items():
-            effects.timers[name] = timer and ScheduledEvent(
-                timer.due_ms, cast("Event", load(timer.event)), timer.set_ms
-            )
+            if timer is None:
+                effects.timers[name] = None
+            else:
+                effects.timers[name] = ScheduledEvent(timer.due_ms, cast("Event", load(timer.event)), timer.set_ms)
 
 
 class Expiry:
@@ -185,10 +186,14 @@ class Expiry:
 
 def wrap(handler: Callable[..., Any], wrapper: Callable[..., Any], parameters: tuple[str, ...]) -> Any:
     """Gives `wrapper` the name, the annotations and the first two parameters of `handler`, which must take `parameters`."""
-    if not inspect.isroutine(handler) or not accepts_arguments(handler, len(parameters)):
+    name = format_callable(handler)
+    if not inspect.isroutine(handler):
         raise FunctionDefinitionError(
-            f"{format_callable(handler)}: expected a function of ({', '.join(parameters)}); put @inbox.transactional "
-            "below @function or @step"
+            f"{name}: expected a plain function; put @inbox.transactional below @function or @step"
+        )
+    if not accepts_arguments(handler, len(parameters)):
+        raise FunctionDefinitionError(
+            f"{name}: the handler takes {handler_types.get_signature(handler)}, expected ({', '.join(parameters)})"
         )
     signature = handler_types.get_signature(handler)
     wrapped: Any = functools.wraps(handler)(wrapper)

@@ -47,7 +47,7 @@ from sixfold.sql.stored_events import StoredEvent
 from sixfold.telemetry import logs
 from sixfold.telemetry.metrics import Counters
 from sixfold_events import cloudevents
-from sixfold_events.errors import EventDataError
+from sixfold_events.errors import DecodeError
 from sixfold_events.event import get_key
 from sixfold_events.types.system import ScheduleFired
 
@@ -226,7 +226,7 @@ class Relay:
             if not _is_stopped(row, failures):
                 try:
                     records[row] = await self._encode(row)
-                except (EventDataError, msgspec.DecodeError, encryption.KeyRejectedError) as error:
+                except (DecodeError, msgspec.DecodeError, encryption.KeyRejectedError) as error:
                     failures[row] = _describe(error)
         uncertain = {row: record for row, record in records.items() if row.attempted_at_ms is not None}
         published = await self._find_published(uncertain, claimed_ms)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import sqlalchemy as sa
@@ -38,6 +38,7 @@ class Outbox:
     """Events that are published if, and only if, your transaction commits."""
 
     def __init__(self, metadata: sa.MetaData, opener: Opener) -> None:
+        _check_arguments(metadata, opener)
         self._opener = opener
         self.table = _define_table(
             database.OUTBOX_TABLE,
@@ -63,12 +64,22 @@ class Outbox:
     def add(self, connection: Any, *events: AnyEvent | Tombstone) -> Awaitable[None] | None:
         """Adds `events` to the open transaction of a connection or a session. Await it for an async one.
 
-        Raises EventDataError for an event that could not be published, and DeclarationError with `AUTOCOMMIT`.
+        It flushes a session first. Raises EventDataError for an event that could not be published, and DeclarationError
+        with `AUTOCOMMIT`. If the result is not awaited, the commit raises DeclarationError.
         """
-        if hasattr(connection, "run_sync"):
-            return _create_transaction(connection)(lambda cursor: outbox.add(cursor, events))
-        outbox.add(_Cursor(connection), events)
-        return None
+        if hasattr(connection, "session_factory"):  # a scoped session
+            connection = connection()
+        if not hasattr(connection, "run_sync"):
+            _add(connection, events)
+            return None
+        owner = connection.sync_session if hasattr(connection, "sync_session") else connection.sync_connection
+        allow_commit = _forbid_commit(owner)
+
+        async def add_to_outbox() -> None:
+            allow_commit()
+            await connection.run_sync(_add, events)
+
+        return add_to_outbox()
 
     def relay(self, *, name: str, events: EventTypes) -> AnyFunction:
         """Returns the function that publishes this outbox. `events` must have the classes of all its events."""
@@ -101,6 +112,7 @@ class Inbox:
     def __init__(
         self, metadata: sa.MetaData, opener: Opener, *, retention: datetime.timedelta = inbox.RETENTION
     ) -> None:
+        _check_arguments(metadata, opener)
         self._opener = opener
         self._expiry = inbox.Expiry(retention)
         self.table = _define_table(
@@ -158,19 +170,49 @@ class Inbox:
         return pool
 
 
+def _add(owner: Any, events: Sequence[AnyEvent | Tombstone]) -> None:
+    cursor = _Cursor(owner)
+    if not isinstance(owner, sa.Connection):
+        try:
+            owner.flush()  # its updates lock their rows first, so that concurrent events are in the order of the commits
+        except sa.exc.InvalidRequestError as error:
+            if "already flushing" not in str(error):  # a listener may add events
+                raise
+    outbox.add(cursor, events)
+
+
+def _forbid_commit(owner: Any) -> Callable[[], None]:
+    """Makes the commit of a plain connection or session fail, until the returned function is called."""
+    is_connection = isinstance(owner, sa.Connection)
+    name = "commit" if is_connection else "before_commit"
+
+    def reject(_owner: object) -> None:
+        if is_connection:
+            owner.invalidate()  # otherwise it returns to its pool with the transaction open
+        raise errors.DeclarationError("expected `await outbox.add(…)` before the commit, found a call without `await`")
+
+    sa.event.listen(owner, name, reject)
+    return lambda: sa.event.remove(owner, name, reject)
+
+
 class _Cursor:
     """Implements `Cursor` for a plain connection or session."""
 
     def __init__(self, owner: Any) -> None:
         if not isinstance(owner, sa.Connection) and not hasattr(owner, "get_bind"):
             raise errors.DeclarationError(f"expected a connection or a session, found a {type(owner).__name__}")
-        self._connection: sa.Connection = owner if isinstance(owner, sa.Connection) else owner.connection()
+        try:
+            self._connection: sa.Connection = owner if isinstance(owner, sa.Connection) else owner.connection()
+        except sa.exc.UnboundExecutionError:
+            raise errors.DeclarationError(
+                "expected a session with `bind=`, found none; pass the engine that has the outbox or the inbox"
+            ) from None
         dialect = self._connection.dialect
         self.dialect = database.check_dialect(dialect.name)
         with contextlib.suppress(AttributeError, NotImplementedError):  # before SQLAlchemy 2.0.43, or another driver
             pooled: Any = self._connection.connection
-            has_begun = self.dialect == "sqlite" and pooled.driver_connection.in_transaction  # by a listener's BEGIN
-            if not has_begun and dialect.detect_autocommit_setting(pooled.dbapi_connection):
+            has_started = self.dialect == "sqlite" and pooled.driver_connection.in_transaction  # by a listener's BEGIN
+            if not has_started and dialect.detect_autocommit_setting(pooled.dbapi_connection):
                 raise database.no_transaction_error("remove the isolation level AUTOCOMMIT")
 
     def execute(self, statement: str, parameters: Parameters) -> Result:
@@ -191,6 +233,13 @@ def _is_async_pool(pool: Any, opener: Opener) -> bool:
             f"expected {format_callable(opener)} to yield an engine or a sessionmaker, found a {type(pool).__name__}"
         )
     return not names.isdisjoint(("AsyncEngine", "async_sessionmaker"))
+
+
+def _check_arguments(metadata: object, opener: object) -> None:
+    if not isinstance(metadata, sa.MetaData):
+        raise errors.UsageError(f"expected a MetaData, such as Base.metadata, found a {type(metadata).__name__}")
+    if not callable(opener):
+        raise errors.UsageError(f"expected a function that yields an engine, found a {type(opener).__name__}")
 
 
 def _define_table(name: str, metadata: sa.MetaData, *columns: sa.Column[Any], **options: Any) -> sa.Table:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import msgspec
 
 from sixfold import publisher
-from sixfold_events import Event, Tombstone, cloudevents, json_format, models
+from sixfold_events import Event, Tombstone, avro, cloudevents, json_format, models
 from sixfold_events.errors import EventDataError
 from sixfold_events.event import get_encrypted_fields, require_event
 
@@ -21,29 +22,50 @@ class StoredEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     version: int
     data: Any = None
     deleted_key: str | None = None
+    avro: bytes | None = None
+    """In place of `data`, for values that JSON cannot hold, such as NaN."""
+    schema: Any = None
+    """Of `avro`."""
 
 
 def store(event: Any) -> StoredEvent:
     """Raises EventDefinitionError, and EventDataError if the event could not be published unchanged later."""
     if isinstance(event, Tombstone):
         return StoredEvent(event.__event__.type, event.__event__.version, deleted_key=event.key)
-    declaration = require_event(event).__event__
-    if not get_encrypted_fields(type(event)):  # those are encoded after their encryption
+    cls: type[Event] = type(require_event(event))
+    declaration = cls.__event__
+    is_encrypted = bool(get_encrypted_fields(cls))
+    if not is_encrypted:  # the others can be encoded only after their encryption
         publisher.to_record(event, cloudevents.Attributes(id="0", type=declaration.type, source="/"))
-    encoded = msgspec.json.encode(models.to_json_data(event))
-    stored = StoredEvent(declaration.type, declaration.version, msgspec.json.decode(encoded))
-    if load(stored, [type(event)]) != event:
-        raise EventDataError(f"expected a {declaration.type} that JSON keeps unchanged, found a value such as NaN")
-    return stored
+    with contextlib.suppress(ValueError, TypeError):
+        encoded = msgspec.json.encode(models.to_json_data(event))
+        stored = StoredEvent(declaration.type, declaration.version, msgspec.json.decode(encoded))
+        if load(stored, [cls]) == event:
+            return stored
+    if is_encrypted or declaration.format != "avro":
+        raise EventDataError(
+            f"expected a {declaration.type} that JSON keeps unchanged, found a value of the wrong type, or one like NaN"
+        )
+    codec = avro.codec(cls)
+    return StoredEvent(declaration.type, declaration.version, avro=codec.encode(event), schema=codec.schema)
 
 
 def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombstone:
-    """Raises EventDataError unless one of `classes` has the event's type, its version and all its fields."""
+    """Raises DecodeError unless one of `classes` has the event's type, its version and all its fields."""
     for cls in classes:
         if (cls.__event__.type, cls.__event__.version) == (stored.type, stored.version):
-            is_deletion = stored.deleted_key is not None
-            return Tombstone(cls, stored.deleted_key or "") if is_deletion else json_format.convert(cls, stored.data)
+            return _convert(stored, cls)
     raise EventDataError(f"version {stored.version} of {stored.type} is not declared here; add its class")
+
+
+def _convert(stored: StoredEvent, cls: type[Event]) -> Event | Tombstone:
+    if stored.deleted_key is not None:
+        return Tombstone(cls, stored.deleted_key)
+    if stored.avro is None:
+        return json_format.convert(cls, stored.data)
+    codec = avro.codec(cls)
+    foreign = codec.resolve_schemas(None if stored.schema == codec.schema else stored.schema)
+    return codec.decode(stored.avro, foreign)
 
 
 def to_text(value: msgspec.Struct) -> str:

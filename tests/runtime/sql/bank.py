@@ -14,6 +14,7 @@ from sqlalchemy.orm import sessionmaker
 
 from sixfold import Event
 from sixfold.sql.sqlalchemy import Inbox, Outbox
+from sixfold_events import AnyEvent
 
 RETENTION = datetime.timedelta(hours=2)
 SERVERS = [pytest.param("postgresql", marks=pytest.mark.slow), pytest.param("mysql", marks=pytest.mark.long)]
@@ -65,7 +66,7 @@ class Bank:
         metadata.drop_all(self.engine)
         metadata.create_all(self.engine)
 
-    def add(self, *events: Event) -> None:
+    def add(self, *events: AnyEvent) -> None:
         """Commits `events` to the outbox."""
         with self.engine.begin() as connection:
             self.outbox.add(connection, *events)

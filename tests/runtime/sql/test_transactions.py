@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import math
 import os
 import subprocess
 import sys
@@ -12,13 +13,28 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import pydantic
 import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session, registry
 from tests.runtime.sql.bank import RETENTION, SERVERS, Bank, Booked, Deposited
 from tests.support.pages import ROOT
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import Context, Event, PermanentError, Retry, Run, StepContext, errors, function, step, workflow
+from sixfold import (
+    Context,
+    Event,
+    PermanentError,
+    Retry,
+    Run,
+    StepContext,
+    errors,
+    event_type,
+    function,
+    step,
+    workflow,
+)
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, NewRecord, Position
 from sixfold.declaration.functions import AnyFunction
 from sixfold.sql import outbox
@@ -31,6 +47,13 @@ pytestmark = pytest.mark.integrity
 
 class Unlisted(Event, topic="bank.unlisted", key="account"):
     account: str
+
+
+@event_type(topic="bank.measured", type="bank.measured", key="sensor")
+class Measured(pydantic.BaseModel):
+    sensor: str
+    raw: bytes
+    value: float
 
 
 def deposit(number: int, account: str = "ada", note: str = "") -> Deposited:
@@ -214,6 +237,43 @@ async def test_a_rejected_row_stops_its_key_in_other_topics_until_a_retry_succee
         assert sorted(event.account for event in await harness.emitted(Booked)) == ["ada", "bob"]
 
 
+async def test_values_that_json_cannot_hold_are_published_unchanged(bank: Bank) -> None:
+    events = [Measured(sensor="a", raw=b"\xff", value=1.5), Measured(sensor="a", raw=b"", value=math.inf)]
+    bank.add(*events)
+    async with Harness(bank.outbox.relay(name="bank.relay", events=Measured)) as harness:
+        await harness.until_idle()
+        published: list[Any] = await harness.emitted(Measured)
+        assert published == events
+
+
+def test_a_session_writes_its_changes_before_the_event_also_from_a_listener(bank: Bank) -> None:
+    class Entry:
+        pass
+
+    registry().map_imperatively(Entry, bank.journal)
+    tables = []
+    sa.event.listen(bank.engine, "before_cursor_execute", lambda *arguments: tables.append(arguments[2].split()[2]))
+    with Session(bank.engine) as session, session.begin():
+        sa.event.listen(session, "after_flush", lambda *_: bank.outbox.add(session, deposit(1)))
+        session.add(Entry())
+        bank.outbox.add(session, deposit(2))
+    assert tables == ["journal", "sixfold_outbox", "sixfold_outbox"]
+
+
+@pytest.mark.parametrize("style", ["async_engine", "async_session"])
+async def test_a_forgotten_await_fails_the_commit(url: sa.URL, style: str) -> None:
+    bank = Bank(url, style)
+    async with bank.opener() as pool:
+        with pytest.raises(errors.DeclarationError, match="without `await`"):  # noqa: PT012
+            async with pool.begin() as connection:
+                await bank.book(connection, deposit(1))
+                forgotten: Any = bank.outbox.add(connection, deposit(1))
+                forgotten.close()  # avoids Python's warning
+        async with pool.begin() as connection:
+            await bank.book(connection, deposit(2))
+    assert bank.read_numbers() == [2]
+
+
 def test_an_invalid_event_fails_its_request_and_adds_nothing(bank: Bank) -> None:
     with bank.engine.begin() as connection, pytest.raises(EventDataError):
         bank.outbox.add(connection, deposit(0), deposit(2**70))
@@ -240,11 +300,11 @@ async def test_a_repeated_step_returns_its_first_result(bank: Bank) -> None:
             raise ConnectionError("the response to the commit is lost")
         return results[-1]
 
-    @workflow(name="bank.settle", steps=[fail_after_commit])
-    async def settle(event: Deposited, run: Run) -> list[int]:
+    @workflow(name="bank.book-twice", steps=[fail_after_commit])
+    async def book_twice(event: Deposited, run: Run) -> list[int]:
         return [await run.step(fail_after_commit, event) for _ in range(2)]
 
-    async with Harness(settle) as harness:
+    async with Harness(book_twice) as harness:
         await harness.publish(deposit(7))
         await harness.until_idle()
         await harness.advance(60)
