@@ -88,9 +88,10 @@ for name, verb in main.Root().get_entries().items():
 """
     output = releases.run(core.bin / "python", "-c", script, cwd=core.directory)
     commands = dict(line.split(" ", 1) for line in output.splitlines())
-    assert commands.pop("up") == "pip install 'sixfold[gateway]'"
-    assert set(commands.values()) == {"pip install 'sixfold[services]'"}
     assert {provider.name for provider in capability.discover() if provider.commands} <= set(commands)
+    for name in ("up", "release", "releases"):  # a release of an image needs no services
+        assert commands.pop(name) == "pip install 'sixfold[gateway]'"
+    assert set(commands.values()) == {"pip install 'sixfold[services]'"}
 
 
 @pytest.mark.slow
