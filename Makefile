@@ -115,6 +115,7 @@ bench.soak = bench.soak --minutes $(MINUTES) --seed $(SEED)
 bench.event-time = bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$(ONLY)
 bench.stateful = bench.stateful --only=$(ONLY) --sides=$(SIDES) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.workflows = bench.workflows
+bench.outbox = bench.outbox --only=$(ONLY)
 bench.serverless = bench.serverless
 bench.kubernetes = bench.kubernetes --only=$(ONLY)
 bench.kms = bench.kms

@@ -17,7 +17,7 @@ PATTERNS = {
     "delivery": """functions/git/* functions/pipeline/* functions/deploy/* delivery/* retries/* bench/test_git.py
         clients/test_delivery.py clients/test_push_to_service.py integration/test_ci_tools.py""",
     "keys": "functions/kms/* functions/iam/* functions/policy/* functions/root_key/* clients/*",
-    "runtime": "runtime/* events/* models/* bench/test_event_time.py bench/test_workflows.py",
+    "runtime": "runtime/* events/* models/* bench/test_event_time.py bench/test_workflows.py bench/test_outbox.py",
 }
 """Paths below `tests/`. A file belongs to the first area that names it."""
 NAMES = (*PATTERNS, DEFAULT)

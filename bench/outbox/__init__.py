@@ -1,0 +1,1 @@
+"""The outbox and the inbox: transfers between two databases through crashes, and their speed beside DBOS."""

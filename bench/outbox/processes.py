@@ -1,0 +1,125 @@
+"""Runs the workers and the web processes, and sends requests to these."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import itertools
+import os
+import random
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator, Mapping
+from http import HTTPStatus
+
+from tests.support.buses import BusLocation
+from tests.support.waiting import eventually
+
+from bench.deploy.system import Connection
+from bench.outbox import app, web
+from bench.runtime.sides import ROOT, start_process
+from bench.workflows.load import list_descendants
+from sixfold.supervisor import function_processes
+
+CLIENTS = 8
+"""Concurrent requests."""
+START_S = 180.0
+RETRY_S = 0.1
+
+
+class Workers:
+    """The processes of `sixfold run --detach`, which restarts those that are killed."""
+
+    def __init__(self, place: BusLocation) -> None:
+        self._place = place
+
+    def list_running(self, function: str) -> list[int]:
+        """Returns the pids of the function's workers that are ready."""
+        status = function_processes.read_detached_status(self._place.data_dir)
+        assert status is not None, "sixfold run has ended"
+        running = [process for process in status.processes if process.state == "running"]
+        return [process.pid for process in running if process.pid and process.name[:-2] == f"bench.{function}"]
+
+
+@contextlib.contextmanager
+def run_workers(name: str, place: BusLocation, count: int, environment: Mapping[str, str]) -> Iterator[Workers]:
+    """Runs `count` workers of each function of `app.NAME`."""
+    command = [sys.executable, "-m", "sixfold", "run", f"{app.__name__}:{name}", "--detach", f"--workers={count}"]
+    command += ["--member-prefix=bench", f"--data-dir={place.data_dir}", f"--bus={place.url}"]
+    try:
+        subprocess.run(command, cwd=ROOT, env={**os.environ, **environment}, check=True, timeout=START_S)
+        yield Workers(place)
+    except Exception:
+        print_logs(place)
+        raise
+    finally:
+        if status := function_processes.read_detached_status(place.data_dir):
+            for pid in list_descendants(status.pid):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+
+
+def print_logs(place: BusLocation) -> None:
+    """Prints the end of each worker's log."""
+    for path in sorted(place.data_dir.glob("logs/*.log")):
+        print(f"{path.name}:\n{path.read_text()[-2000:]}", file=sys.stderr)
+
+
+class Site:
+    """Web processes, and their client."""
+
+    def __init__(self) -> None:
+        self.ports: dict[int, int] = {}
+        """Of the processes that are ready, by pid."""
+        self.open_requests = collections.Counter[int]()
+        """By pid."""
+        self.committed_us: dict[int, int] = {}
+        """The time of each acknowledged transfer."""
+        self.responses = collections.Counter[str]()
+        self._ids = itertools.count(1)
+
+    async def keep_running(self, command: list[str], environment: Mapping[str, str]) -> None:
+        """Runs one web process, and starts it again when it ends."""
+        while True:
+            async with start_process(command, environment) as server:
+                pid = server.process.pid
+                self.ports[pid] = (await server.read_report(START_S))["port"]
+                await server.process.wait()
+                del self.ports[pid]
+
+    async def request(self) -> None:
+        """Requests a new transfer. After an error it waits briefly, and does not repeat the request."""
+        await eventually(lambda: self.ports, "a web process runs", START_S)
+        pid = random.choice(list(self.ports))
+        transfer_id = next(self._ids)
+        self.open_requests[pid] += 1
+        try:
+            with contextlib.closing(Connection(self.ports[pid])) as connection:
+                status, body = await connection.request("POST", f"/{transfer_id}")
+        except (OSError, EOFError):
+            status = HTTPStatus.BAD_GATEWAY
+            body = b""
+        self.open_requests[pid] -= 1
+        if status == HTTPStatus.OK:
+            self.committed_us[transfer_id] = int(body)
+            self.responses["committed"] += 1
+        elif status == HTTPStatus.CONFLICT:
+            self.responses["rolled_back"] += 1
+        else:
+            self.responses["failed"] += 1
+            await asyncio.sleep(RETRY_S)
+
+
+@contextlib.asynccontextmanager
+async def run_site(python: str, module: str, count: int, environment: Mapping[str, str]) -> AsyncIterator[Site]:
+    """Runs `count` web processes that call `enqueue` of `module`."""
+    site = Site()
+    command = [python, "-m", web.__name__, module]
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(site.keep_running(command, environment)) for _ in range(count)]
+        await eventually(lambda: len(site.ports) == count, "the web processes start", START_S)
+        yield site
+        for task in tasks:
+            task.cancel()
