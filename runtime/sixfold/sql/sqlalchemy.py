@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import functools
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
@@ -73,13 +74,9 @@ class Outbox:
             _add(connection, events)
             return None
         owner = connection.sync_session if hasattr(connection, "sync_session") else connection.sync_connection
-        allow_commit = _forbid_commit(owner)
-
-        async def add_to_outbox() -> None:
-            allow_commit()
-            await connection.run_sync(_add, events)
-
-        return add_to_outbox()
+        if owner not in _await_checks:
+            _await_checks[owner] = _AwaitCheck(owner)
+        return _await_checks[owner].watch(functools.partial(connection.run_sync, _add, events))
 
     def relay(self, *, name: str, events: EventTypes) -> AnyFunction:
         """Returns the function that publishes this outbox. `events` must have the classes of all its events."""
@@ -181,18 +178,50 @@ def _add(owner: Any, events: Sequence[AnyEvent | Tombstone]) -> None:
     outbox.add(cursor, events)
 
 
-def _forbid_commit(owner: Any) -> Callable[[], None]:
-    """Makes the commit of a plain connection or session fail, until the returned function is called."""
-    is_connection = isinstance(owner, sa.Connection)
-    name = "commit" if is_connection else "before_commit"
+class _AwaitCheck:
+    """Ensures that each async `add` ends before the next one, and within its transaction. `owner` is the plain kind."""
 
-    def reject(_owner: object) -> None:
-        if is_connection:
-            owner.invalidate()  # otherwise it returns to its pool with the transaction open
-        raise errors.DeclarationError("expected `await outbox.add(…)` before the commit, found a call without `await`")
+    def __init__(self, owner: Any) -> None:
+        self._pending: object = None
+        if isinstance(owner, sa.Connection):
+            sa.event.listen(owner, "commit", self._on_commit)
+            sa.event.listen(owner, "rollback", self._on_end)
+        else:
+            sa.event.listen(owner, "before_commit", self._on_commit)
+            sa.event.listen(owner, "after_transaction_end", self._on_end)
 
-    sa.event.listen(owner, name, reject)
-    return lambda: sa.event.remove(owner, name, reject)
+    def watch(self, add: Callable[[], Awaitable[None]]) -> Awaitable[None]:
+        if self._pending is not None:
+            raise _not_awaited_error("the next one, which can take several events")
+        self._pending = add
+
+        async def add_to_outbox() -> None:
+            if self._pending is not add:
+                raise _not_awaited_error("the rollback")
+            try:
+                await add()
+            finally:
+                self._pending = None
+
+        return add_to_outbox()
+
+    def _on_commit(self, owner: object) -> None:
+        if self._pending is not None:
+            if isinstance(owner, sa.Connection):
+                self._pending = None
+                owner.invalidate()  # otherwise it returns to its pool with the transaction open
+            raise _not_awaited_error("the commit")
+
+    def _on_end(self, _owner: object, transaction: Any = None) -> None:
+        if transaction is None or transaction.parent is None:
+            self._pending = None
+
+
+_await_checks = weakref.WeakKeyDictionary[Any, _AwaitCheck]()
+
+
+def _not_awaited_error(later: str) -> errors.DeclarationError:
+    return errors.DeclarationError(f"found a call of outbox.add without `await`; await it before {later}")
 
 
 class _Cursor:
@@ -238,7 +267,7 @@ def _is_async_pool(pool: Any, opener: Opener) -> bool:
 def _check_arguments(metadata: object, opener: object) -> None:
     if not isinstance(metadata, sa.MetaData):
         raise errors.UsageError(f"expected a MetaData, such as Base.metadata, found a {type(metadata).__name__}")
-    if not callable(opener):
+    if not callable(opener) or hasattr(opener, "begin"):
         raise errors.UsageError(f"expected a function that yields an engine, found a {type(opener).__name__}")
 
 

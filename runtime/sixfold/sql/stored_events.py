@@ -34,15 +34,14 @@ def store(event: Any) -> StoredEvent:
         return StoredEvent(event.__event__.type, event.__event__.version, deleted_key=event.key)
     cls: type[Event] = type(require_event(event))
     declaration = cls.__event__
-    is_encrypted = bool(get_encrypted_fields(cls))
-    if not is_encrypted:  # the others can be encoded only after their encryption
-        publisher.to_record(event, cloudevents.Attributes(id="0", type=declaration.type, source="/"))
+    expected = _encode(event)
     with contextlib.suppress(ValueError, TypeError):
         encoded = msgspec.json.encode(models.to_json_data(event))
         stored = StoredEvent(declaration.type, declaration.version, msgspec.json.decode(encoded))
-        if load(stored, [cls]) == event:
+        loaded = load(stored, [cls])
+        if loaded == event or _encode(loaded) == expected:  # a time in a repeated hour equals no other
             return stored
-    if is_encrypted or declaration.format != "avro":
+    if get_encrypted_fields(cls) or declaration.format != "avro":
         raise EventDataError(
             f"expected a {declaration.type} that JSON keeps unchanged, found a value of the wrong type, or one like NaN"
         )
@@ -56,6 +55,13 @@ def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombsto
         if (cls.__event__.type, cls.__event__.version) == (stored.type, stored.version):
             return _convert(stored, cls)
     raise EventDataError(f"version {stored.version} of {stored.type} is not declared here; add its class")
+
+
+def _encode(event: Any) -> object:
+    """Returns what the topic would get. Raises EventDataError."""
+    if get_encrypted_fields(event.__class__):  # these can be encoded only after their encryption
+        return msgspec.to_builtins(event)
+    return publisher.to_record(event, cloudevents.Attributes(id="0", type=event.__event__.type, source="/")).value
 
 
 def _convert(stored: StoredEvent, cls: type[Event]) -> Event | Tombstone:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import json
 import math
 import os
 import subprocess
 import sys
+import zoneinfo
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pydantic
 import pytest
@@ -272,6 +274,30 @@ async def test_a_forgotten_await_fails_the_commit(url: sa.URL, style: str) -> No
         async with pool.begin() as connection:
             await bank.book(connection, deposit(2))
     assert bank.read_numbers() == [2]
+
+
+@pytest.mark.parametrize("style", ["async_engine", "async_session"])
+async def test_an_add_must_end_before_the_next_one_and_within_its_transaction(url: sa.URL, style: str) -> None:
+    bank = Bank(url, style)
+    async with bank.opener() as pool, pool.connect() if style == "async_engine" else pool() as connection:
+        await bank.book(connection, deposit(1))
+        late = bank.outbox.add(connection, deposit(1))
+        with pytest.raises(errors.DeclarationError, match="before the next one"):
+            bank.outbox.add(connection, deposit(2))
+        await connection.rollback()
+        with pytest.raises(errors.DeclarationError, match="before the rollback"):
+            await cast("Any", late)
+        await cast("Any", bank.outbox.add(connection, deposit(3)))
+        await connection.commit()
+    assert [json.loads(row.payload)["data"]["number"] for row in bank.read(bank.outbox.table)] == [3]
+
+
+def test_a_time_in_the_hour_that_repeats_is_accepted(bank: Bank) -> None:
+    class Met(Event, topic="bank.met", format="json"):
+        at: datetime.datetime
+
+    bank.add(Met(at=datetime.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin"))))
+    assert "2026-10-25T02:30:00+01:00" in bank.read(bank.outbox.table)[0].payload
 
 
 def test_an_invalid_event_fails_its_request_and_adds_nothing(bank: Bank) -> None:
