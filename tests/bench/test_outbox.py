@@ -45,6 +45,7 @@ def test_checker_counts_each_violation(changes: dict[str, Any], expected: dict[s
     assert checker.count_violations(CORRECT._replace(**changes)) == dict.fromkeys(checker.VIOLATIONS, 0) | expected
 
 
+@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.integrity
 @pytest.mark.timeout(300)

@@ -17,7 +17,10 @@ from sixfold.sql.sqlalchemy import Inbox, Outbox
 from sixfold_events import AnyEvent
 
 RETENTION = datetime.timedelta(hours=2)
-SERVERS = [pytest.param("postgresql", marks=pytest.mark.slow), pytest.param("mysql", marks=pytest.mark.long)]
+SERVERS = [
+    pytest.param("postgresql", marks=pytest.mark.slow),
+    pytest.param("mysql", marks=[pytest.mark.slow, pytest.mark.long]),
+]
 _ASYNC_DRIVERS = {"sqlite": "sqlite+aiosqlite", "mysql": "mysql+aiomysql", "postgresql": "postgresql+psycopg"}
 
 
