@@ -173,8 +173,12 @@ def _add(owner: Any, events: Sequence[AnyEvent | Tombstone]) -> None:
         try:
             owner.flush()  # its updates lock their rows first, so that concurrent events are in the order of the commits
         except sa.exc.InvalidRequestError as error:
-            if "already flushing" not in str(error):  # a listener may add events
+            if "already flushing" not in str(error):
                 raise
+            raise errors.DeclarationError(
+                "found a session in the middle of a flush, whose rows may not be locked yet; add the event in an "
+                "`after_flush` listener, and pass session.connection()"
+            ) from None
     outbox.add(cursor, events)
 
 

@@ -256,10 +256,16 @@ def test_a_session_writes_its_changes_before_the_event_also_from_a_listener(bank
     tables = []
     sa.event.listen(bank.engine, "before_cursor_execute", lambda *arguments: tables.append(arguments[2].split()[2]))
     with Session(bank.engine) as session, session.begin():
-        sa.event.listen(session, "after_flush", lambda *_: bank.outbox.add(session, deposit(1)))
+        sa.event.listen(session, "after_flush", lambda *_: bank.outbox.add(session.connection(), deposit(1)))
         session.add(Entry())
         bank.outbox.add(session, deposit(2))
     assert tables == ["journal", "sixfold_outbox", "sixfold_outbox"]
+
+    with Session(bank.engine) as session:
+        sa.event.listen(session, "before_flush", lambda *_: bank.outbox.add(session, deposit(3)))
+        session.add(Entry())
+        with pytest.raises(errors.DeclarationError, match="in the middle of a flush"):
+            session.flush()
 
 
 @pytest.mark.parametrize("style", ["async_engine", "async_session"])
