@@ -23,6 +23,7 @@ from sixfold.process import Process
 from sixfold.worker.partition import Partition
 from sixfold.worker.queues import QueuedRecord
 from sixfold_events import cloudevents
+from sixfold_events.types.system import ScheduleFired
 
 FUTURE_WARNING_S = 10.0
 """A record is logged if it is dated this much later than the clock."""
@@ -108,6 +109,8 @@ class OriginReader:
         """Logs once if a function wrote an outside record although it is no part of a cycle."""
         self._checked_source = source
         if self._has_reported_source or source is None or not source.startswith(_FUNCTION_SOURCE):
+            return
+        if record.topic == ScheduleFired.__event__.topic:  # all applications share it
             return
         writer = source.removeprefix(_FUNCTION_SOURCE)
         name = writer.decode(errors="replace")

@@ -15,7 +15,7 @@ import pytest
 from structlog.testing import capture_logs
 from tests.runtime.sample_events import StoredRows
 
-from sixfold import Context, Tumbling, errors, function, origin
+from sixfold import Context, Publisher, Tumbling, errors, function, origin
 from sixfold.bus.base import Record, TopicPartition, TopicSpec
 from sixfold.declaration.functions import Batch, FunctionDefinitionError, Retry
 from sixfold.state.windows import ClosedWindow
@@ -26,6 +26,7 @@ from sixfold.worker.event_time.buffer import BufferStorageError, SortBuffer
 from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.event_time.triggers import WindowResultError
 from sixfold_events import Event
+from sixfold_events.types.system import ScheduleFired
 
 HISTORY = datetime.datetime(2013, 1, 1, tzinfo=datetime.UTC)
 HISTORY_MS = round(HISTORY.timestamp() * 1000)
@@ -332,6 +333,18 @@ async def test_imported_events_with_one_origin_keep_the_order_of_publishing() ->
         await harness.until_idle()
         handled = [event.order for event in await harness.emitted(Expired)]
     assert handled == [f"{type(event).__name__} {event.order}" for event in events]
+
+
+async def test_the_schedule_of_another_application_causes_no_warning() -> None:
+    @function(every="0 * * * *", emits=Placed)
+    async def poll(tick: ScheduleFired, ctx: Context) -> None: ...
+
+    with capture_logs() as logs:
+        async with Harness(poll, echo) as harness:
+            other = Publisher(harness.bus, source="/functions/other", clock=harness.clock)
+            await other.publish(ScheduleFired(function="other", at_ms=0), Placed(order="1"))
+            await harness.until_idle()
+    assert [line["function"] for line in logs if line.get("action") == "time.outside"] == ["echo"]
 
 
 async def test_history_that_is_not_in_order_is_logged() -> None:
