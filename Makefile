@@ -112,6 +112,7 @@ bench.runtime-soak = bench.runtime soak
 bench.quota = bench.quota
 bench.rate = bench.rate --bus $(BUS)
 bench.soak = bench.soak --minutes $(MINUTES) --seed $(SEED)
+bench.day = bench.day --minutes $(MINUTES) --seed $(SEED)
 bench.event-time = bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$(ONLY)
 bench.stateful = bench.stateful --only=$(ONLY) --sides=$(SIDES) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.workflows = bench.workflows
