@@ -42,6 +42,7 @@ SECTIONS = {
 """Headings for variables, by how their names begin."""
 INTERNAL = ("spawn.py", "entrypoint.py", "processes.py")
 """Modules that declare variables for Sixfold's own processes."""
+ALL_METRICS = (*metrics.METRICS, *DEPLOY_METRICS, *METRICS, *MYSQL_METRICS, *BACKUP_METRICS)
 
 
 # The command line.
@@ -236,8 +237,7 @@ def _describe_retention(spec: TopicSpec) -> str:
 
 def metric_names() -> str:
     """Every metric of the gateway's `/metrics`."""
-    all_metrics = (*metrics.METRICS, *DEPLOY_METRICS, *METRICS, *MYSQL_METRICS, *BACKUP_METRICS)
-    rows = ((f"`{metric.name}`", metric.kind, metric.help) for metric in all_metrics)
+    rows = ((f"`{metric.name}`", metric.kind, metric.help) for metric in ALL_METRICS)
     source = ast.parse(inspect.getsource(SkipReason)).body[0]
     assert isinstance(source, ast.ClassDef)
     texts = {

@@ -19,6 +19,8 @@ from sixfold.sql import database, inbox, outbox
 from sixfold.sql.database import Cursor, Parameters, Result
 from sixfold_events import AnyEvent, Tombstone
 
+__all__ = ["Inbox", "InboxEntry", "Outbox", "OutboxEvent"]
+
 A = TypeVar("A")
 C = TypeVar("C")
 R = TypeVar("R")

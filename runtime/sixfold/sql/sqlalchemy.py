@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
     from sqlalchemy.orm import Session, scoped_session
 
+__all__ = ["Inbox", "Outbox"]
+
 A = TypeVar("A")
 C = TypeVar("C")
 R = TypeVar("R")

@@ -21,6 +21,8 @@ from sixfold.app import App
 from sixfold.bus import open_bus
 from sixfold.bus.base import TopicSpec
 
+__all__ = ["KafkaContainer", "SixfoldContainer"]
+
 KAFKA_IMAGE = "apache/kafka:4.3.1@sha256:77e3df9054047a88b520d0cc46e16696d3b22022e1d580aeccd2632df6532837"
 LOCAL_IMAGE = "sixfold:local"
 """`docker compose build functions-a` in a clone of Sixfold makes it."""
