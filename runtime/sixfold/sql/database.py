@@ -41,8 +41,12 @@ class Cursor(Protocol):
 class Transaction(Protocol):
     """An open transaction, for use in an event loop."""
 
-    def __call__(self, work: Callable[[Cursor], T], /) -> Awaitable[T]:
-        """Calls `work` where it may block."""
+    def __call__(self, work: Callable[[Cursor], T], /, *, is_last: bool = False) -> Awaitable[T]:
+        """Calls `work` where it may block.
+
+        With `is_last`, the transaction may end directly after it. Its locks then do not wait for the event loop, which
+        may itself be blocked by them.
+        """
 
 
 Begin = Callable[[], AbstractAsyncContextManager[Transaction]]
@@ -77,9 +81,17 @@ async def open_thread(
     @contextlib.asynccontextmanager
     async def begin_in_thread() -> AsyncIterator[Transaction]:
         stack = contextlib.ExitStack()
+        cursor: Cursor | None = None
+
+        def run(work: Callable[[Cursor], T], is_last: bool) -> T:
+            nonlocal cursor
+            if cursor is None:
+                cursor = stack.enter_context(begin())
+            with stack if is_last else contextlib.nullcontext():
+                return work(cursor)
+
         try:
-            cursor = await call(lambda: stack.enter_context(begin()))
-            yield lambda work: call(work, cursor)
+            yield lambda work, is_last=False: call(run, work, is_last)
         except BaseException as error:
             await call(stack.__exit__, type(error), error, error.__traceback__)
             raise

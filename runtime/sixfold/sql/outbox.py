@@ -314,7 +314,7 @@ def _describe(error: Exception) -> str:
 
 async def _run(begin: Begin, work: Callable[[Cursor], T]) -> T:
     async with begin() as transaction:
-        return await transaction(work)
+        return await transaction(work, is_last=True)
 
 
 def _select_failed(cursor: Cursor) -> list[int]:

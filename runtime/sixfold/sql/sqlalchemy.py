@@ -257,7 +257,7 @@ class _Cursor:
 
 def _create_transaction(connection: Any) -> Transaction:
     """Returns the `Transaction` of an async connection or session."""
-    return lambda work: connection.run_sync(lambda plain: work(_Cursor(plain)))
+    return lambda work, **_: connection.run_sync(lambda plain: work(_Cursor(plain)))
 
 
 def _is_async_pool(pool: Any, opener: Opener) -> bool:

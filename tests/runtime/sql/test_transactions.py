@@ -102,13 +102,17 @@ def measure(harness: Harness, bank: Bank) -> Counters:
 async def test_committed_events_take_effect_once_and_in_order_despite_crashes(any_bank: Bank) -> None:
     bank = any_bank
     faults = Faults(seed=3, duplicate=0.3, crash_before_commit=0.3)
+
+    def add_after_rollback(number: int) -> None:
+        with bank.engine.connect() as connection:
+            bank.outbox.add(connection, deposit(-number))
+            connection.rollback()
+        bank.add(deposit(number))
+
     async with Harness(bank.relay, declare_booking(bank), faults=faults) as harness:
         await bank.add_with_pool(deposit(0, note="100% :name \\ ' \N{EURO SIGN} \0"))
         for number in range(1, 20):
-            with bank.engine.connect() as connection:
-                bank.outbox.add(connection, deposit(-number))
-                connection.rollback()
-            bank.add(deposit(number))
+            await asyncio.to_thread(add_after_rollback, number)
         await bank.add_with_pool(deposit(20, note="invalid"))
         await harness.until_idle()
 
@@ -167,6 +171,19 @@ async def test_requests_commit_while_a_relay_waits_for_the_bus(bank: Bank, monke
         monkeypatch.setattr(harness.bus, "publish", add_meanwhile)
         assert await relay.run_once()
         assert len(bank.read(bank.outbox.table)) == 1
+
+
+@pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+async def test_a_plain_relay_needs_no_event_loop_to_release_sqlites_lock(bank: Bank) -> None:
+    """An async test that calls plain code commits in the event loop."""
+    async with open_relays(bank, 1) as (_, [relay]):
+        bank.add(deposit(0))
+        relaying = asyncio.create_task(relay.run_once())
+        while not relaying.done():
+            with bank.engine.begin() as connection:
+                connection.execute(bank.journal.delete().where(bank.journal.c.id < 0))
+            await asyncio.wait([relaying], timeout=0)
+        assert await relaying
 
 
 async def test_competing_relays_publish_each_row_once_and_in_order(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
