@@ -29,6 +29,7 @@ NAME :=
 FAILURES :=
 SIDES :=
 CHECKOUT :=
+IMAGE := yes
 PYTHONS ?= 3.11 3.12 3.13 3.14
 # Each file records that the packages of one lock file are installed.
 DEMO_STAMP := $(VENV)/.installed-demo
@@ -61,8 +62,8 @@ lock: $(TEST_STAMP) ## Upgrade the locked versions (UPGRADE= changes only what p
 	$(LOCK) $(TEST_EXTRAS) --upgrade --group test --constraint requirements-dev.lock --output-file requirements-test.lock
 	$(LOCK) --upgrade --group build --constraint requirements-dev.lock --output-file requirements.lock
 
-release: $(DEMO_STAMP) ## Build the wheel, the sdist and the SBOM of the last commit into dist/; always the same bytes
-	@$(BIN)/python packaging/release.py dist
+release: $(DEMO_STAMP) ## Build the wheel, the sdist, the SBOM and the image of the last commit into dist/ (IMAGE=no needs no docker or podman)
+	@$(BIN)/python packaging/release.py dist --image=$(IMAGE)
 
 demo: $(DEMO_STAMP) ## Show a function, a release, a deployment, a database failover and KMS at work (BUS=embedded, kafka or compose)
 	@PYTHON=$(BIN)/python examples/demo.sh $(BUS)

@@ -1,6 +1,7 @@
-"""`make release`: builds the sdist, the wheel and the SBOM of the last commit into a directory, with their checksums.
+"""`make release`: builds the sdist, the wheel, the SBOM and the image of the last commit into a directory.
 
-The same commit gives the same bytes, wherever and whenever it is built. Files that are not committed are not used.
+Except for the image, the same commit gives the same bytes, wherever and whenever it is built. Files that are not
+committed are not used.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -65,15 +67,19 @@ def _vendored(name: str, version: str) -> dict[str, Any]:
     return {**_component(name, version), "bom-ref": url, "purl": url, "licenses": [{"license": {"id": "MIT"}}]}
 
 
-def build(directory: Path) -> list[Path]:
-    """Builds the release into `directory`. Returns its files. Raises CalledProcessError."""
-    directory.mkdir(parents=True, exist_ok=True)
+def export_commit(source: Path) -> str:
+    """Writes the files of the last commit into the directory `source`. Returns the commit's id."""
+    commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True).strip()
+    options = ["-c", "core.autocrlf=false", "-c", "tar.umask=022"]
+    archive = subprocess.check_output(["git", *options, "archive", commit], cwd=ROOT)
+    subprocess.run(["tar", "--extract", "--same-permissions", "--directory", source], input=archive, check=True)
+    return commit
+
+
+def build_packages(source: Path, directory: Path) -> list[Path]:
+    """Builds all but the image into `directory`. Returns the files. Raises CalledProcessError."""
     with tempfile.TemporaryDirectory() as scratch:
-        source = Path(scratch) / "source"
-        built = Path(scratch) / "built"
-        source.mkdir()
-        archive = subprocess.check_output(["git", "-c", "core.autocrlf=false", "archive", "HEAD"], cwd=ROOT)
-        subprocess.run(["tar", "--extract", "--directory", source], input=archive, check=True)
+        built = Path(scratch)
         # Without this variable, hatchling gives all files one fixed time.
         environment = {name: value for name, value in os.environ.items() if name != "SOURCE_DATE_EPOCH"}
         command = [sys.executable, "-m", "hatchling", "build", "--directory", str(built)]
@@ -82,7 +88,7 @@ def build(directory: Path) -> list[Path]:
         [wheel] = [name for name in files if name.endswith(".whl")]
         bill = sbom(source, hashlib.sha256(files[wheel]).hexdigest())
     files["-".join(wheel.split("-")[:2]) + ".cdx.json"] = f"{json.dumps(bill, indent=2)}\n".encode()
-    files["requirements.lock"] = subprocess.check_output(["git", "show", "HEAD:requirements.lock"], cwd=ROOT)
+    files["requirements.lock"] = (source / "requirements.lock").read_bytes()
     sums = [f"{hashlib.sha256(content).hexdigest()}  {name}\n" for name, content in sorted(files.items())]
     files["SHA256SUMS"] = "".join(sums).encode()
     for name, content in files.items():
@@ -90,10 +96,66 @@ def build(directory: Path) -> list[Path]:
     return [directory / name for name in sorted(files)]
 
 
+def find_engine() -> str:
+    """Returns the first container engine that responds. Exits if there is none."""
+    problems = []
+    for engine in ("docker", "podman"):
+        if shutil.which(engine) is None:
+            problems.append(f"{engine} is not installed")
+        elif subprocess.run([engine, "info"], capture_output=True, check=False).returncode:
+            problems.append(f"`{engine} info` fails")
+        else:
+            return engine
+    sys.exit(
+        f"Expected a container engine for the image, but {' and '.join(problems)}. Install or start one, or build the "
+        "other files with: make release IMAGE=no"
+    )
+
+
+def build_image(engine: str, source: Path, commit: str, directory: Path) -> list[Path]:
+    """Builds the image `sixfold:VERSION`. Returns its archive and checksum in `directory`. Exits if the engine fails."""
+    project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+    version = project["version"]
+    tag = f"sixfold:{version}"
+    labels = {"title": project["name"], "version": version, "revision": commit, "licenses": project["license"]}
+    options = [f"--label=org.opencontainers.image.{name}={value}" for name, value in labels.items()]
+    if base_image := os.environ.get("SIXFOLD_PYTHON_IMAGE"):
+        options.append(f"--build-arg=PYTHON_IMAGE={base_image}")
+
+    archive = directory / f"sixfold-{version}.image.tar"
+    archive.unlink(missing_ok=True)  # podman does not replace an archive
+    build = ["build", "--file=packaging/Containerfile", f"--tag={tag}", *options, "."]
+    save = ["save", f"--output={archive.resolve()}", tag]
+    for arguments in (build, save):
+        if subprocess.run([engine, *arguments], cwd=source, stdout=sys.stderr, check=False).returncode:
+            sys.exit(f"`{engine} {arguments[0]}` failed, so the release has no image; its output is above.")
+
+    with archive.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    checksum = directory / f"{archive.name}.sha256"
+    checksum.write_text(f"{digest}  {archive.name}\n")
+    return [archive, checksum]
+
+
+def build_release(directory: Path, *, has_image: bool) -> list[Path]:
+    """Builds the release into `directory`. Returns its files. Raises CalledProcessError."""
+    engine = find_engine() if has_image else None
+    directory.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as scratch:
+        source = Path(scratch)
+        commit = export_commit(source)
+        paths = build_packages(source, directory)
+        if engine is not None:
+            paths += build_image(engine, source, commit, directory)
+    return paths
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path)
+    parser.add_argument("--image", choices=["yes", "no"], default="yes")
+    parsed = parser.parse_args()
     try:
-        sys.stdout.writelines(f"{path}\n" for path in build(parser.parse_args().directory))
+        sys.stdout.writelines(f"{path}\n" for path in build_release(parsed.directory, has_image=parsed.image == "yes"))
     except subprocess.CalledProcessError as error:
         sys.exit(f"{error} Expected a clone of Sixfold in {ROOT}, after `make setup`.")

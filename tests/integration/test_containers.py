@@ -26,7 +26,8 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 from tests.conftest import missing
 from tests.faults import cell
-from tests.support import brokers, counting_app, waiting
+from tests.release.test_core import FILES, ORDER
+from tests.support import brokers, counting_app, releases, waiting
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import App, Context, Event, function
@@ -111,6 +112,34 @@ def test_boto3_and_git_work_with_a_whole_sixfold(image: str, tmp_path: Path) -> 
         address = sixfold.url.replace("://", f"://operator:{sixfold.token}@")
         clone = ["git", "clone", "--quiet", f"{address}/git/web.git", str(tmp_path / "web")]
         subprocess.run(clone, check=True, env=environment)
+
+
+def test_the_image_of_a_release_loads_and_runs_the_readmes_function(image: str, tmp_path: Path) -> None:
+    """The build takes its layers from `image`, as far as the checkout equals the last commit."""
+    engine = "docker" if compose_tool()[0] == "docker" else "podman"
+    version = releases.PROJECT["version"]
+    tag = f"sixfold:{version}"
+    archive = tmp_path / f"sixfold-{version}.image.tar"
+    subprocess.run([sys.executable, "packaging/release.py", tmp_path], cwd=ROOT, check=True)
+    releases.run("sha256sum", "--check", "--strict", f"{archive}.sha256", cwd=tmp_path)
+    releases.run(engine, "rmi", tag)
+    releases.run(engine, "load", "--input", archive)
+    archive.unlink()
+
+    script = """
+        printf %s "$1" > app.py
+        sixfold run --detach app.py
+        sixfold --app app.py publish order.placed --data "$2" --count 3
+        sixfold --app app.py tail limit.reached --follow --count 1"""
+    options = ("--rm", "--pull=never", "--network=none", "--workdir=/home/sixfold", "--entrypoint=sh")
+    try:
+        labels = json.loads(releases.run(engine, "image", "inspect", "--format={{json .Config.Labels}}", tag))
+        output = releases.run(engine, "run", *options, tag, "-ec", script, "sh", FILES["app.py"], ORDER)
+    finally:
+        releases.run(engine, "rmi", tag)
+    assert labels["org.opencontainers.image.version"] == version
+    assert labels["org.opencontainers.image.revision"] == releases.run("git", "rev-parse", "HEAD").strip()
+    assert '{"customer":"ada"}' in output
 
 
 class FailedError(Exception):

@@ -1,10 +1,11 @@
-"""The wheel has everything, and is reproducible. The test of the tutorial installs and runs it."""
+"""The files of a release are complete and reproducible, and run a function. `test_containers.py` runs the image."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import shutil
+import subprocess
 import sys
 import zipfile
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 from referencing import Registry, Resource
 from tests.conftest import missing
 from tests.project.test_lock import IMAGE, versions
+from tests.release.test_core import Installation
 from tests.support import npm, releases
 from tests.support.releases import ROOT, run
 
@@ -48,7 +50,8 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
         shutil.copytree(ROOT / "packaging", clone / "packaging")
         (clone / "runtime" / "sixfold").mkdir(parents=True)
         (clone / "runtime" / "sixfold" / "stray.py").write_text(f"# {name}")
-        run("sh", "-c", f'umask {umask}; "$0" packaging/release.py dist', sys.executable, cwd=clone, **variables)
+        script = f'umask {umask}; "$0" packaging/release.py dist --image=no'
+        run("sh", "-c", script, sys.executable, cwd=clone, **variables)
     return [directory / "one" / "dist", directory / "another one" / "dist"]
 
 
@@ -59,6 +62,33 @@ def test_two_builds_of_a_commit_are_the_same_bytes(built: list[Path]) -> None:
     assert sorted(Path(name).suffix for name in first.split()[1::2]) == [".gz", ".json", ".lock", ".whl"]
     for directory in built:
         run("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=directory)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pattern", ["*.whl", "*.tar.gz"])
+def test_each_package_installs_and_runs_the_readmes_function(built: list[Path], pattern: str, tmp_path: Path) -> None:
+    [package] = built[0].glob(pattern)
+    if package.suffix != ".whl":  # as an installer does, but with the locked hatchling
+        uv = Path(sys.executable).with_name("uv")
+        options = ("--wheel", "--no-build-isolation", "--offline", "--no-cache", "--python", sys.executable)
+        run(uv, "build", *options, "--out-dir", tmp_path / "dist", package, cwd=tmp_path)
+        [package] = tmp_path.glob("dist/*.whl")
+        assert package.read_bytes() == (built[0] / package.name).read_bytes()
+    installation = Installation(tmp_path, package, releases.requirements())
+    assert releases.PROJECT["version"] in installation.run("--version")
+    try:
+        installation.run("run", "--detach", "app.py")
+        assert '{"customer":"ada"}' in installation.publish_and_tail()
+    finally:
+        installation.call("down")
+
+
+def test_a_release_without_a_container_engine_builds_nothing_and_says_what_to_do(tmp_path: Path) -> None:
+    command = [sys.executable, "packaging/release.py", str(tmp_path)]
+    result = subprocess.run(command, cwd=ROOT, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert "make release IMAGE=no" in result.stderr
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow
