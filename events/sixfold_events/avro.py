@@ -373,6 +373,8 @@ class Codec:
             else cls
         )
         """A struct with only the fields that are not encrypted."""
+        self._time_fields = [wire[name] for name in unencrypted if models.has_times(hints[name])]
+        """The fields that can contain a datetime or a time, by their names in records."""
         self._flat_codec = None if self._has_models or self._encrypted else flat_avro.create_codec(cls)
 
     def encode(self, event: Event, prefix: bytes | None = None) -> bytes:
@@ -394,6 +396,8 @@ class Codec:
         else:
             datum = msgspec.structs.asdict(event) if self._flat else msgspec.to_builtins(event, builtin_types=_BUILTIN)
             msgspec.convert(datum, self._unencrypted_struct, builtin_types=_BUILTIN)
+            for name in self._time_fields:
+                _check_time_zones(datum.get(name), f"$.{name}")
         for name, encoded in self._encrypted.items():
             value = getattr(event, name)
             if not isinstance(value, EncryptedValue):
@@ -468,6 +472,25 @@ class Codec:
         return DecodeError(
             f"{self.cls.__event__.type}: {len(data)} bytes do not fit its schema: {str(error) or type(error).__name__}"
         )
+
+
+def _check_time_zones(datum: Any, path: str) -> None:
+    """Raises msgspec.ValidationError for a value in `datum` that would be read back as another time.
+
+    fastavro takes a datetime without a time zone for the machine's local time, and drops the time zone of a time.
+    """
+    if isinstance(datum, datetime.datetime):
+        if datum.utcoffset() is None:
+            raise msgspec.ValidationError(f"{models.NO_TIME_ZONE} - at `{path}`")
+    elif isinstance(datum, datetime.time):
+        if datum.tzinfo is not None:
+            raise msgspec.ValidationError(f"has a time zone, which Avro does not store; remove it - at `{path}`")
+    elif isinstance(datum, dict):
+        for name, value in datum.items():
+            _check_time_zones(value, f"{path}.{name}")
+    elif isinstance(datum, list | tuple):
+        for index, value in enumerate(datum):
+            _check_time_zones(value, f"{path}[{index}]")
 
 
 def _parse_reader_schema(schema: Schema, classes: Mapping[type, str]) -> Any:

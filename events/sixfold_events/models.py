@@ -28,6 +28,7 @@ T = TypeVar("T")
 
 ERRORS_MAX = 5
 """Number of validation errors that a message lists."""
+NO_TIME_ZONE = 'has no time zone; add one, or declare the event with format="json"'
 _PYDANTIC_VERSION_MIN = (2, 11)
 _PLAIN_TYPES: dict[str, type] = {
     "AnyUrl": str,
@@ -245,6 +246,11 @@ def _walk(hint: Any) -> Iterator[_Part]:
             elif not isinstance(cls, type):  # a NewType or a `type` statement
                 inner_hints += [getattr(cls, name) for name in ("__supertype__", "__value__") if hasattr(cls, name)]
         pending += [part._replace(hint=inner_hint) for inner_hint in inner_hints]
+
+
+def has_times(hint: Any) -> bool:
+    """Whether a value of the type `hint` can contain a datetime or a time."""
+    return any(part.hint in (datetime.datetime, datetime.time) for part in _walk(hint))
 
 
 def check(hint: Any) -> None:
@@ -576,7 +582,7 @@ def _is_same_value(written: Any, read: Any) -> bool:
 
 def _describe_change(written: Any, read: Any) -> str:
     if isinstance(written, datetime.datetime) and isinstance(read, datetime.datetime) and written.tzinfo is None:
-        return 'has no time zone; add one, or declare the event with format="json"'
+        return NO_TIME_ZONE
     if type(written) is not type(read):
         return f"has the type {type(written).__name__}, but would be read back as {type(read).__name__}; convert it"
     return "would be read back with another value; check that validators do not change a value that is already valid"

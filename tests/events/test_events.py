@@ -385,3 +385,30 @@ def test_a_missing_encrypted_field_has_its_default_after_decryption() -> None:
 )
 def test_ce_time_only_refines_the_timestamp(ce_time: bytes | None, timestamp_ms: int, microsecond: int) -> None:
     assert cloudevents.get_time_us([("ce_time", ce_time)], timestamp_ms) == timestamp_ms * 1000 + microsecond
+
+
+class Timed(Event, topic="test.timed"):
+    at: datetime.datetime | None = None
+    history: dict[str, list[datetime.datetime]] = {}  # noqa: RUF012 (msgspec copies it)
+    opens: datetime.time | None = None
+
+
+class Lined(Event, topic="test.lined"):
+    lines: tuple[Line, ...]
+
+
+NAIVE = datetime.datetime(2024, 1, 1)  # noqa: DTZ001
+
+
+@pytest.mark.parametrize(
+    ("timed", "message"),
+    [
+        (Timed(at=NAIVE), r"has no time zone.*`\$\.at`"),
+        (Timed(history={"ada": [NAIVE]}), r"has no time zone.*`\$\.history\.ada\[0\]`"),
+        (Lined(lines=(Line(at=NAIVE),)), r"has no time zone.*`\$\.lines\[0\]\.at`"),
+        (Timed(opens=datetime.time(9, tzinfo=datetime.UTC)), r"has a time zone.*`\$\.opens`"),
+    ],
+)
+def test_a_time_that_avro_would_change_is_rejected(timed: Event, message: str) -> None:
+    with pytest.raises(msgspec.ValidationError, match=message):
+        avro.codec(type(timed)).encode(timed)
