@@ -48,6 +48,16 @@ class DeclarationError(SixfoldError):
     """
 
 
+class AttemptEndedError(SixfoldError):
+    """A task or thread used a context after its handler had returned, failed or timed out. Nothing was changed."""
+
+    def __str__(self) -> str:
+        return (
+            "this attempt has ended, so its context cannot be used; wait for tasks and threads before the handler "
+            "returns, and keep no context, table or window for a later call"
+        )
+
+
 def get_message(error: BaseException) -> str:
     """`str(error)`, or a replacement text if `__str__` of a user's exception fails."""
     try:

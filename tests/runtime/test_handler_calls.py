@@ -30,8 +30,8 @@ from sixfold import (
 )
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError, Hook
 from sixfold.devtools.invoke import invoke
+from sixfold.errors import AttemptEndedError
 from sixfold.invocation.context import UndeclaredEmitError
-from sixfold.invocation.sync_context import AttemptEndedError
 from sixfold.testing import Harness
 from sixfold.worker.handler_call import HookError, ResultError
 

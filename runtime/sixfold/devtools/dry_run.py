@@ -260,6 +260,8 @@ class DryRun:
             if limit.expired():
                 raise retry.AttemptTimeoutError(f"took longer than timeout_s={limit_s:g}") from error
             raise
+        finally:
+            effects.close()
 
     async def _encrypt_outputs(self, effects: Effects) -> None:
         """Encrypts the secret fields of the handler's outputs, so that a dry run does not show their values."""

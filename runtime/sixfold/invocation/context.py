@@ -111,6 +111,8 @@ class BaseContext(msgspec.Struct, eq=False):
         Raises UndeclaredEmitError for an event type that is not listed in `@function(emits=...)`.
         """
         effects = self._effects
+        if effects.is_closed:
+            raise errors.AttemptEndedError
         for event in events:
             if type(event) not in effects.function.emits:
                 self._check_declared(event)
@@ -192,6 +194,8 @@ class BaseContext(msgspec.Struct, eq=False):
             raise UndeclaredEmitError(
                 f"{self.function.name} replied with {type(event).__name__}, but declares {declared}; add it to replies="
             )
+        if self._effects.is_closed:
+            raise errors.AttemptEndedError
         self._effects.reply = models.snapshot(event)
 
     def _check_declared(self, event: AnyEvent | Tombstone) -> None:
@@ -301,6 +305,8 @@ class BaseBatchContext(Sequence[C]):
             raise errors.UsageError(
                 f'expected an exception, found {error!r}; pass for example PermanentError("reason")'
             )
+        if self._effects.is_closed:
+            raise errors.AttemptEndedError
         self._effects.failures.setdefault(index % len(self), error)
 
     @property

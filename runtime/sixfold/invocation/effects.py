@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import encryption, origin, publisher, topics
+from sixfold import encryption, errors, origin, publisher, topics
 from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record, Rows, State, TopicPartition
 from sixfold.declaration import key_by
@@ -70,6 +70,8 @@ class Effects(msgspec.Struct, eq=False):
     """The copies of `record` that a function `NAME.key-by` writes."""
     windows: tuple[WindowChanges, ...] = ()
     """The changes to each spec's windows. They are not part of `encode_writes`."""
+    is_closed: bool = False
+    """Whether the handler's call has ended."""
     _tables: dict[str, Table[Any]] = {}
     _attributes: cloudevents.Attributes | None = None
 
@@ -102,6 +104,15 @@ class Effects(msgspec.Struct, eq=False):
         """Whether the handler has not emitted an event, opened a table or windows, set a timer or replied."""
         return not (self.emitted or self._tables or self.timers or self.windows) and self.reply is None
 
+    def close(self) -> None:
+        """Ends the handler's call. Later changes raise AttemptEndedError, because nothing would commit them."""
+        self.is_closed = True
+        if self._tables:
+            for table in self._tables.values():
+                table.end_attempt()
+        for changes in self.windows:
+            changes.is_closed = True
+
     @property
     def has_written_rows(self) -> bool:
         """Whether the handler changed a row of a table."""
@@ -112,6 +123,8 @@ class Effects(msgspec.Struct, eq=False):
 
         If `event_key` is given, the table accepts only the rows of this key (`check_row_key`).
         """
+        if self.is_closed:
+            raise errors.AttemptEndedError
         if name in self._tables:
             return self._tables[name].reopen(value_type, event_key)
         table = self._tables[name] = Table(
@@ -127,6 +140,8 @@ class Effects(msgspec.Struct, eq=False):
 
     def open_windows(self, spec: Spec) -> WindowChanges:
         """Returns the changes of this attempt to the windows of `spec` in the record's partition."""
+        if self.is_closed:
+            raise errors.AttemptEndedError
         for changes in self.windows:
             if changes.store.spec.name == spec.name:
                 return changes
@@ -136,6 +151,8 @@ class Effects(msgspec.Struct, eq=False):
 
     def set_timer(self, name: str | None, scheduled: ScheduledEvent | None) -> None:
         """Sets a timer, or cancels it if `scheduled` is None. A timer without a name is stored under its event's id."""
+        if self.is_closed:
+            raise errors.AttemptEndedError
         key = self._derive_id(-1 - len(self.timers)) if name is None else f"{state_timers.NAMED_PREFIX}{name}"
         self.timers[key] = scheduled
 
@@ -300,6 +317,7 @@ class BatchEffects:
         """The errors that the handler passed to `ctx.fail`, by the record's index."""
         self.by_index: dict[int, Effects] = {}
         """The effects of the records whose context the handler has used."""
+        self.is_closed = False
         self._partitions = partitions
         """The partition of each record."""
         self._pending_rows: dict[int, dict[str, Overlay]] = {}
@@ -321,6 +339,7 @@ class BatchEffects:
                 partition.tables,
                 self.attempts[index],
                 timer_partition=partition.tp.partition,
+                is_closed=self.is_closed,
                 pending_rows=pending_rows,
             )
         return self.by_index[index]
@@ -333,6 +352,12 @@ class BatchEffects:
     def is_empty(self) -> bool:
         """Whether the handler has not used the context of a single record or marked a record as failed."""
         return not (self.by_index or self.failures)
+
+    def close(self) -> None:
+        """See `Effects.close`."""
+        self.is_closed = True
+        for effects in self.by_index.values():
+            effects.close()
 
 
 class _BatchRecordEffects(Effects):

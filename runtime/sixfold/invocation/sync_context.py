@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, Opener
+from sixfold.errors import AttemptEndedError
 from sixfold.invocation.context import BaseBatchContext, BaseContext
 from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
@@ -23,13 +24,6 @@ from sixfold.state.table import Table
 
 T = TypeVar("T")
 D = TypeVar("D")
-
-
-class AttemptEndedError(errors.SixfoldError):
-    """A thread used its context after its attempt had ended, for example by a timeout. Nothing was changed."""
-
-    def __init__(self) -> None:
-        super().__init__("this attempt has ended, so its context cannot be used; its results are dropped")
 
 
 class Portal:
@@ -156,7 +150,7 @@ class SyncResources:
 class SyncContext(BaseContext, SyncResources):
     """The second argument of a plain `def` handler. It is like `Context`, without `await`.
 
-    After a timeout, its tables, windows and `resource` raise AttemptEndedError.
+    After a timeout, its tables, windows, `resource` and all changes raise AttemptEndedError.
     """
 
     _portal: Portal | None = None

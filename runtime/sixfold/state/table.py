@@ -227,6 +227,10 @@ class Table(Generic[T]):
         """Returns the rows that the handler has written, encoded for the commit. A deleted row has the value None."""
         return self._own_writes
 
+    def end_attempt(self) -> None:
+        """Makes later writes raise AttemptEndedError, also those to the tables that `reopen` has returned."""
+        self._overlay.is_closed = True
+
     def reopen(self, value_type: Any, event_key: bytes | None) -> Table[Any]:
         """Returns this table with another type or event key. Both objects have the same writes."""
         codec = get_codec(value_type)
@@ -269,6 +273,8 @@ class Table(Generic[T]):
             raise RowTypeError(f"{self._describe_row(key)}: {error}") from error.__cause__
 
     def _write(self, key: bytes, stored: bytes | None) -> None:
+        if self._overlay.is_closed:
+            raise errors.AttemptEndedError
         size = len(key) + len(stored or b"")
         if size > ROW_BYTES_MAX:
             raise RowTooLargeError(

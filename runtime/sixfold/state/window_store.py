@@ -15,6 +15,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from sixfold import errors
 from sixfold.bus.base import Rows, State
 from sixfold.declaration.window_specs import Spec
 from sixfold.state.overlay import Overlay, TableReader
@@ -249,6 +250,8 @@ class WindowChanges(msgspec.Struct, eq=False):
     """The written rows without the progress. None deletes a row."""
     created: list[bytes] = []
     """The written rows that the store does not have."""
+    is_closed: bool = False
+    """Whether the attempt has ended."""
 
     def find(self, row: bytes) -> bytes | msgspec.UnsetType | None:
         """Does the same as `WindowStore.find`, including these changes."""
@@ -257,7 +260,11 @@ class WindowChanges(msgspec.Struct, eq=False):
     async def get(self, row: bytes) -> bytes | None:
         """Returns the value of `row`; None if it does not exist."""
         data = self.find(row)
-        return await self.store.read(row) if data is msgspec.UNSET else data
+        if data is msgspec.UNSET:
+            data = await self.store.read(row)
+            if self.is_closed:  # while it waited
+                raise errors.AttemptEndedError
+        return data
 
     def create(self, row: bytes, data: bytes) -> None:
         """Writes a row that does not exist. If it is deleted before the next commit, it is never stored."""

@@ -199,6 +199,8 @@ class Window:
         await store.lock.acquire()  # `async with` takes twice as long
         try:
             previous = changes.progress or store.progress or await store.load_progress()
+            if changes.is_closed:
+                raise errors.AttemptEndedError
             progress = previous.advance(self._now_ms, spec.grace_ms)
             if isinstance(spec, (Tumbling, Hopping)):
                 aggregate = await self._add_to_fixed(spec, encoded_key, at_ms, value, progress)
@@ -248,7 +250,7 @@ class Window:
             row = prefix + suffix
             data = changes.find(row)
             if data is msgspec.UNSET:
-                data = await changes.store.read(row)
+                data = await changes.get(row)
             if data is None:
                 new_windows.append((row, end_ms))
                 aggregate = spec.add(copy.deepcopy(spec.initial), value)

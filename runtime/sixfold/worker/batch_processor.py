@@ -283,6 +283,8 @@ class BatchProcessor(Processor):
             error = classify_row_key_error(raised, effects.records, events)
         except ATTEMPT_ERRORS as raised:
             error = to_attempt_error(slot, raised)
+        finally:
+            effects.close()
         if not isinstance(error, PermitCancelledError):
             self._counters.observe(self._monotonic() - now_s)
         slot.started_s = None

@@ -7,6 +7,7 @@ output goes to the output of the parent. It is killed when its parent dies.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import importlib
@@ -177,8 +178,9 @@ def call_handler(function: AnyFunction, call: CallRequest) -> CallResponse:
 
 def _call_with_record(function: AnyFunction, call: CallRequest, process: Process) -> CallResponse:
     effects = Effects(function, call.records[0], process, _NoRows(), call.attempts[0])
-    result = function.handler(call.events, handler_call.create_sync_context(effects, None))
-    handler_call.apply_worker_result(effects, result)
+    with contextlib.closing(effects):
+        result = function.handler(call.events, handler_call.create_sync_context(effects, None))
+        handler_call.apply_worker_result(effects, result)
     return CallResponse({0: HandlerOutput.from_effects(effects)}, {})
 
 
@@ -186,8 +188,9 @@ def _call_with_batch(function: AnyFunction, call: CallRequest, process: Process)
     rows = _NoRows()
     partitions = [_PartitionStub(TopicPartition(record.topic, record.partition), rows) for record in call.records]
     batch = BatchEffects(function, call.records, partitions, process, call.attempts)
-    result = function.handler(call.events, handler_call.create_sync_context(batch, None))
-    handler_call.apply_worker_result(batch, result)
+    with contextlib.closing(batch):
+        result = function.handler(call.events, handler_call.create_sync_context(batch, None))
+        handler_call.apply_worker_result(batch, result)
     outputs = {index: HandlerOutput.from_effects(effects) for index, effects in batch.by_index.items()}
     failures = {index: to_picklable(failure) for index, failure in batch.failures.items()}
     return CallResponse(outputs, failures)

@@ -182,8 +182,11 @@ class RecordProcessor(Processor):
                 result = await self._call_in_span(self._process.tracing, slot, event, effects)
         except RowKeyError as error:
             raise classify_row_key_error(error, [effects.record], [event]) from None
-        if result is not None:
-            handler_call.apply_worker_result(effects, result)
+        else:
+            if result is not None:
+                handler_call.apply_worker_result(effects, result)
+        finally:
+            effects.close()
         if effects.is_empty():
             return NO_RESULTS
         if effects.timers or self._encrypts_output:
