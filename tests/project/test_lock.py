@@ -74,7 +74,7 @@ def test_the_image_has_the_versions_that_the_tests_run_with(lock: str) -> None:
 def test_the_image_installs_by_hash() -> None:
     """What is locked first, then Sixfold itself, for which nothing more is fetched, not even what builds it."""
     locked, own_install = re.findall(r"pip install (.*)", (ROOT / "packaging" / "Containerfile").read_text())
-    assert f"--require-hashes --requirement /{IMAGE}" in locked
+    assert f"--no-deps --require-hashes --requirement /{IMAGE}" in locked
     assert "--no-deps --no-build-isolation" in own_install
 
 
