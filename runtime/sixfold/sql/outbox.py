@@ -172,10 +172,11 @@ class Relay:
 
     def _measure(self, cursor: Cursor) -> None:
         oldest = cursor.execute(f"SELECT created_at_ms FROM {OUTBOX_TABLE} ORDER BY id LIMIT 1", {}).rows
-        self._oldest_ms = oldest[0][0] if oldest else None
         statement = f"SELECT COUNT(*), MIN(error) FROM {OUTBOX_TABLE} WHERE is_stopping_key = 1"
         [(self._failed_rows, error)] = cursor.execute(statement, {}).rows
         self._row_problem = f"a row of its outbox cannot be published: {error}" if self._failed_rows else ""
+        # Last, so that the event loop never sees a new lag without the failed rows that explain it.
+        self._oldest_ms = oldest[0][0] if oldest else None
 
     async def _relay(self, begin: Begin, *, is_alone: bool = False) -> bool:
         """Publishes the oldest rows. Returns whether there were any that no other relay has."""
