@@ -21,7 +21,8 @@ UV_LOCK = ROOT / "requirements-test.lock"
 """The lock file that has the version and the hashes of uv."""
 PYTHON_MIN = (3, 11)
 PROGRESS_INTERVAL_S = 5
-_PIP_INSTALL = ("-m", "pip", "install", "--disable-pip-version-check")
+_PIP_INSTALL = ("-m", "pip", "install", "--disable-pip-version-check", "--no-deps")
+"""A lock has all dependencies. The pip of Debian 12 would take one with extras for an unlocked package."""
 
 
 def run(description: str, command: list[str | Path], environment: dict[str, str] | None = None) -> bool:
