@@ -17,11 +17,13 @@ import sys
 import tempfile
 import tomllib
 import uuid
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 LOCKED = re.compile(r"^([a-z0-9-]+)==(\S+)(?: ; (.+))? \\$", re.MULTILINE)
+ENGINES = ("docker", "podman")
 VENDOR_LIST = "runtime/sixfold/dashboard/static/vendor/README.txt"
 VENDORED = re.compile(r"^\S+\.js +(\S+) (\d+\.\d+\.\d+)", re.MULTILINE)
 
@@ -96,10 +98,10 @@ def build_packages(source: Path, directory: Path) -> list[Path]:
     return [directory / name for name in sorted(files)]
 
 
-def find_engine() -> str:
-    """Returns the first container engine that responds. Exits if there is none."""
+def find_engine(engines: Sequence[str]) -> str:
+    """Returns the first of the container `engines` that responds. Exits if there is none."""
     problems = []
-    for engine in ("docker", "podman"):
+    for engine in engines:
         if shutil.which(engine) is None:
             problems.append(f"{engine} is not installed")
         elif subprocess.run([engine, "info"], capture_output=True, check=False).returncode:
@@ -137,9 +139,9 @@ def build_image(engine: str, source: Path, commit: str, directory: Path) -> list
     return [archive, checksum]
 
 
-def build_release(directory: Path, *, has_image: bool) -> list[Path]:
-    """Builds the release into `directory`. Returns its files. Raises CalledProcessError."""
-    engine = find_engine() if has_image else None
+def build_release(directory: Path, engines: Sequence[str]) -> list[Path]:
+    """Builds the release into `directory`; without `engines`, no image. Returns its files. Raises CalledProcessError."""
+    engine = find_engine(engines) if engines else None
     directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
         source = Path(scratch)
@@ -153,9 +155,10 @@ def build_release(directory: Path, *, has_image: bool) -> list[Path]:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path)
-    parser.add_argument("--image", choices=["yes", "no"], default="yes")
+    parser.add_argument("--image", choices=["yes", "no", *ENGINES], default="yes")
     parsed = parser.parse_args()
+    candidates = {"yes": ENGINES, "no": ()}.get(parsed.image, (parsed.image,))
     try:
-        sys.stdout.writelines(f"{path}\n" for path in build_release(parsed.directory, has_image=parsed.image == "yes"))
+        sys.stdout.writelines(f"{path}\n" for path in build_release(parsed.directory, candidates))
     except subprocess.CalledProcessError as error:
         sys.exit(f"{error} Expected a clone of Sixfold in {ROOT}, after `make setup`.")

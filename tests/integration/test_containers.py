@@ -120,7 +120,7 @@ def test_the_image_of_a_release_loads_and_runs_the_readmes_function(image: str, 
     version = releases.PROJECT["version"]
     tag = f"sixfold:{version}"
     archive = tmp_path / f"sixfold-{version}.image.tar"
-    subprocess.run([sys.executable, "packaging/release.py", tmp_path], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "packaging/release.py", tmp_path, f"--image={engine}"], cwd=ROOT, check=True)
     releases.run("sha256sum", "--check", "--strict", f"{archive}.sha256", cwd=tmp_path)
     releases.run(engine, "rmi", tag)
     releases.run(engine, "load", "--input", archive)
