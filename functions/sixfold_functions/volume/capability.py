@@ -53,6 +53,7 @@ capability = Capability(
         "sixfold_functions.volume.backup.relocation:PENDING_MOVE",
         "sixfold_functions.volume.backup.system:RESTORE_REQUEST",
         "sixfold_functions.volume.settings:BACKUP_URLS",
+        "sixfold_functions.volume.settings:DEFAULT_URLS",
     ),
     bus_checks={"volume-quorum": "sixfold_functions.volume.checks:check_quorum"},
     deep_checks={

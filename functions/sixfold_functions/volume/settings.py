@@ -54,12 +54,34 @@ BACKUP_URLS = StateFile(
     on_damage="refuse",
     fix="delete it, and set the place of the backups again with `sixfold backup start`",
 )
+_DEFAULT_PLACE = ""
+"""Stands for the default directory in that file, because the data directory may be moved or copied."""
+_DEFAULT_URLS = "volume/_default-urls"
+"""File with each URL that the default directory has had."""
+DEFAULT_URLS = StateFile(_DEFAULT_URLS, list[str], on_damage="recreate")
+
+
+def _get_default_url(data_dir: Path) -> str:
+    return get_default_directory(data_dir).absolute().as_uri()
+
+
+def record_default_url(data_dir: Path) -> list[str]:
+    """Stores the URL of the default directory. Returns it with those from before the data directory was moved.
+
+    Writers know a backup by its URL, and keep records for it until they learn that it has moved. Raises StoreError.
+    """
+    urls = DEFAULT_URLS.read(data_dir / _DEFAULT_URLS) or []
+    if (url := _get_default_url(data_dir)) not in urls:
+        urls.append(url)
+        object_store.DirectoryStore(data_dir.absolute()).replace(_DEFAULT_URLS, DEFAULT_URLS.encode(urls))
+    return urls
 
 
 def list_backup_urls(data_dir: Path) -> list[str]:
     """Returns all backup URLs that were set for the volumes in `data_dir`. The last one is in use now."""
     configured = BACKUP_URLS.read(data_dir / _URLS) or []
-    return [get_default_directory(data_dir).absolute().as_uri(), *configured]
+    default_url = _get_default_url(data_dir)
+    return [default_url, *(default_url if place == _DEFAULT_PLACE else place for place in configured)]
 
 
 def set_backup_url(data_dir: Path, url: str) -> None:
@@ -67,7 +89,9 @@ def set_backup_url(data_dir: Path, url: str) -> None:
     urls = list_backup_urls(data_dir)
     if urls[-1] != url:
         configured = [*(other_url for other_url in urls[1:] if other_url != url), url]
-        object_store.DirectoryStore(data_dir.absolute()).replace(_URLS, BACKUP_URLS.encode(configured))
+        default_url = _get_default_url(data_dir)
+        places = [_DEFAULT_PLACE if place == default_url else place for place in configured]
+        object_store.DirectoryStore(data_dir.absolute()).replace(_URLS, BACKUP_URLS.encode(places))
 
 
 TICK_S = 0.05

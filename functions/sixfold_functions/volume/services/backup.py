@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import Callable
 
@@ -34,6 +35,7 @@ async def _back_up_to_current_url(process: Process, volume: str, backup_settings
     Returns when that URL changes or the process stops.
     """
     *former, url = urls = settings.list_backup_urls(process.data_dir)
+    default_urls = await asyncio.to_thread(settings.record_default_url, process.data_dir)
     if former:  # part of a system's backup, which is only as recent as its oldest part
         backup_settings = dataclasses.replace(backup_settings, empty_every_s=backup_settings.every_s)
     await _back_up(
@@ -42,7 +44,7 @@ async def _back_up_to_current_url(process: Process, volume: str, backup_settings
         url,
         backup_settings,
         lambda: settings.list_backup_urls(process.data_dir) != urls,
-        set(former) - {url},
+        {*former, *default_urls} - {url},
     )
 
 

@@ -153,3 +153,29 @@ async def test_a_running_backup_moves_to_the_configured_location(
         await eventually(lambda: client.list_volume_backups(url)[0].last_lsn == 1, "the record is in the backup")
     reports = [(Path(call.args[2]).name, call.args[3]) for call in report.call_args_list]
     assert reports.index(("store", 0)) < reports.index(("backups", 1 << 62)), "some place always holds the records"
+
+
+@pytest.mark.parametrize("has_returned", [False, True])
+async def test_the_default_backup_follows_a_moved_data_directory(tmp_path: Path, has_returned: bool) -> None:
+    """Nothing is written to the old path, and no records are kept for it. Also after `sixfold backup stop`."""
+    old = tmp_path / "old"
+    new = tmp_path / "new"
+
+    async def back_up(data_dir: Path, lsn: int) -> None:
+        async def read_backups() -> list[tuple[str, int]]:
+            return [(backup.url, backup.last_lsn) for backup in (await volume.status()).backups]
+
+        async with in_process_cluster.running(data_dir) as volume:
+            await volume.append_each([b"%d" % lsn])
+            async with backup_service(volume):
+                await waiting.wait_until_equal(read_backups, [((data_dir / "backups").as_uri(), lsn)])
+
+    if has_returned:
+        settings.set_backup_url(old, (tmp_path / "store").as_uri())
+        settings.set_backup_url(old, (old / "backups").as_uri())
+    await back_up(old, 1)
+    old.rename(new)
+    await back_up(new, 2)
+
+    assert read_records(open_archive(new / "backups")) == [b"1", b"2"]
+    assert not old.exists()
