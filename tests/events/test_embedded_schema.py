@@ -15,7 +15,8 @@ from sixfold import bus, publisher
 from sixfold.bus import reader
 from sixfold.catalog import load_catalog
 from sixfold.clock import SystemClock
-from sixfold_events import DecodeError, Event, avro, embedded_schema
+from sixfold.devtools.samples import build_sample
+from sixfold_events import DecodeError, Event, avro, embedded_schema, json_format
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.iam import AccessKeyChanged
 
@@ -46,11 +47,11 @@ async def test_a_view_reads_a_newer_version_and_skips_invalid_records(tmp_path: 
 
 def test_the_embedded_schema_of_every_event_type_is_accepted_and_small() -> None:
     for cls in load_catalog().registry.classes.values():
-        codec = avro.codec(cls)
-        embedded_schema._check_type(avro.to_wire_form(codec.schema), set())
-        for _, header in embedded_schema.build_headers(cls):
+        embedded_schema._check_type(avro.to_wire_form(avro.codec(cls).schema), set())
+        newer = type(releases.to_next_version(json_format.convert(cls, build_sample(cls))))
+        for _, header in embedded_schema.build_headers(newer):
             assert len(header) < 1200, cls
-            embedded_schema._resolve(cls, codec.id, header)
+            embedded_schema._resolve(cls, avro.codec(newer).id, header)
 
 
 def test_a_schema_with_a_type_that_no_event_has_is_rejected() -> None:

@@ -7,7 +7,7 @@ import msgspec
 from sixfold_events.event import Event
 
 
-class FunctionInvocationRequested(Event, topic="lambda.invocations", key="request_id", version=2):
+class FunctionInvocationRequested(Event, topic="lambda.invocations", key="request_id"):
     """A request to invoke a function asynchronously. The caller does not get the result."""
 
     request_id: str
@@ -26,7 +26,7 @@ class FunctionInvocationRequested(Event, topic="lambda.invocations", key="reques
     """For a throttled invocation that was published again: the attempts that it had used up before."""
 
 
-class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid", version=3):
+class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid"):
     """The current state of an event source mapping, which passes records of a topic to a Lambda handler."""
 
     uuid: str

@@ -15,7 +15,7 @@ import hashlib
 import msgspec
 
 from sixfold_events.event import Event
-from sixfold_events.unique_ids import NO_DEPLOYMENT_GROUP, NO_INSTANCE, DeploymentGroupId, InstanceId
+from sixfold_events.unique_ids import NO_DEPLOYMENT_GROUP, DeploymentGroupId, InstanceId
 
 # Parts of several events.
 
@@ -110,7 +110,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 # Requests and results.
 
 
-class DeploymentRequested(Event, topic="deploy.requests", key="application", version=2):
+class DeploymentRequested(Event, topic="deploy.requests", key="application"):
     """A request to deploy a revision to a deployment group.
 
     An application or group that does not exist is created. A new group has the instances of the fleet with its name.
@@ -154,7 +154,7 @@ class DeploymentStopRequested(Event, topic="deploy.requests", key="application")
     """Whether the instances that got the new revision get the last good one again."""
 
 
-class DeploymentChanged(Event, topic="deploy.status", key="deployment_id", version=3):
+class DeploymentChanged(Event, topic="deploy.status", key="deployment_id"):
     """The current state of a deployment. The newest record of a key counts."""
 
     deployment_id: str
@@ -208,7 +208,7 @@ class DeploymentTargetChanged(Event, topic="deploy.targets", key="deployment_id"
     step: Step | None = None
 
 
-class DeploymentFinished(Event, topic="deploy.results", key="group", version=2):
+class DeploymentFinished(Event, topic="deploy.results", key="group"):
     """A deployment has ended. Its state no longer changes."""
 
     deployment_id: str
@@ -253,7 +253,7 @@ class DeploymentAccepted(Event, topic="deploy.events", key="group_id"):
     problem: str = ""
 
 
-class DeploymentPrepared(Event, topic="deploy.events", key="group_id", version=2):
+class DeploymentPrepared(Event, topic="deploy.events", key="group_id"):
     """The revision of a deployment was fetched and checked, and its course was planned."""
 
     group_id: str
@@ -353,7 +353,7 @@ class TrafficChangeRequested(Event, topic="deploy.traffic", key="balancer"):
     command_id: str = ""
 
 
-class AgentCommandIssued(Event, topic="deploy.commands", key="instance", version=2):
+class AgentCommandIssued(Event, topic="deploy.commands", key="instance"):
     """A command for the agent of one instance. The agent trusts only the signed payload."""
 
     instance: str
@@ -368,7 +368,7 @@ class AgentCommandIssued(Event, topic="deploy.commands", key="instance", version
     signature: bytes
     """Ed25519 signature with the system's deployment key."""
     expires_at_ms: int
-    instance_id: InstanceId = NO_INSTANCE
+    instance_id: InstanceId
     """Distinguishes the instance from a later one with the same name."""
 
 

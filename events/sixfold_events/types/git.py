@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 
 from sixfold_events.event import Event
-from sixfold_events.unique_ids import NO_REPOSITORY, RepositoryId
+from sixfold_events.unique_ids import RepositoryId
 
 NO_COMMIT = "0" * 40
 """The commit id for "none", as in git's protocol: in `old` for a new ref, in `new` for a deleted one."""
 
 
-class GitPushed(Event, key="repository", version=3):
+class GitPushed(Event, key="repository"):
     """A ref of a repository changed.
 
     Stored before the push is acknowledged, with one event per ref and change.
@@ -31,15 +31,13 @@ class GitPushed(Event, key="repository", version=3):
     """Time of the change in Unix milliseconds (git's own log has whole seconds)."""
     options: list[str] = msgspec.field(default_factory=list)
     """Push options (`git push -o`), for example `ci.skip`."""
-    repository_id: RepositoryId = NO_REPOSITORY
+    repository_id: RepositoryId
     """Unique id of the repository, whose name can change."""
     is_bulk: bool = False
     """Whether the ref is one of many tags or branches of its push. It then starts no pipeline and no trigger."""
 
 
-class PullRequestChanged(
-    Event, topic="git.pull_requests", key="repository", type="git.pull_request.changed", version=2
-):
+class PullRequestChanged(Event, topic="git.pull_requests", key="repository", type="git.pull_request.changed"):
     """A pull request was opened, got new commits, or was closed."""
 
     repository: str
@@ -57,11 +55,11 @@ class PullRequestChanged(
     actor: str
     """Principal that caused the change, as in `GitPushed.pusher`."""
     at_ms: int
-    repository_id: RepositoryId = NO_REPOSITORY
+    repository_id: RepositoryId
     """Unique id of the repository, whose name can change."""
 
 
-class CommitStatusPosted(Event, topic="git.statuses", key="repository", type="git.status.posted", version=3):
+class CommitStatusPosted(Event, topic="git.statuses", key="repository", type="git.status.posted"):
     """The result of a check for a commit. The newest one of a context counts."""
 
     repository: str
@@ -75,7 +73,7 @@ class CommitStatusPosted(Event, topic="git.statuses", key="repository", type="gi
     creator: str
     """Principal that posted it, or `pipeline:<name>`."""
     at_ms: int
-    repository_id: RepositoryId = NO_REPOSITORY
+    repository_id: RepositoryId
     """Unique id of the repository, whose name can change."""
     ref: str = ""
     """Empty for the status of the commit itself. Otherwise the branch, or the pull request as `refs/pull/<id>/head`,

@@ -28,7 +28,7 @@ class IssuerRegistered(Event, topic="iam.directory", key="entry"):
     """Whether the issuer was removed, so its tokens are rejected."""
 
 
-class RoleDefined(Event, topic="iam.directory", key="entry", version=2):
+class RoleDefined(Event, topic="iam.directory", key="entry"):
     """The current state of a role and its policies."""
 
     entry: str
@@ -109,7 +109,7 @@ class GroupChanged(Event, topic="iam.directory", key="entry"):
     deleted: bool = False
 
 
-class AccessKeyChanged(Event, topic="iam.directory", key="entry", version=2):
+class AccessKeyChanged(Event, topic="iam.directory", key="entry"):
     """The current state of a user's access key.
 
     The secret is not stored; it is derived from the id with the root key.
@@ -137,7 +137,7 @@ class AccessKeyUsed(Event, topic="iam.directory", key="entry"):
     region: str
 
 
-class PolicyChanged(Event, topic="iam.directory", key="entry", version=2):
+class PolicyChanged(Event, topic="iam.directory", key="entry"):
     """The current state of a managed policy, which several roles and users can share."""
 
     entry: str

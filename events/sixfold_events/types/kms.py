@@ -10,7 +10,7 @@ import msgspec
 from sixfold_events.event import Event
 
 
-class KeyRequested(Event, topic="kms.requests", key="partition_key", version=2):
+class KeyRequested(Event, topic="kms.requests", key="partition_key"):
     """A signed request for a KMS operation. Others who read the topic can neither change it nor get the plaintext."""
 
     request_id: str
@@ -55,7 +55,7 @@ class KeyReplied(Event, topic="kms.replies", key="request_id"):
     """HMAC over the request's digest and all other fields, with the session's reply key; empty without a session."""
 
 
-class KeyChanged(Event, topic="kms.keys", key="entry", version=2):
+class KeyChanged(Event, topic="kms.keys", key="entry"):
     """The current state of a key."""
 
     entry: str

@@ -59,7 +59,7 @@ class PipelineDefined(Event, topic=REQUESTS, key="pipeline"):
     """CodePipeline's `PipelineDeclaration` as JSON, already validated; empty with `delete`."""
 
 
-class PipelineTriggered(Event, topic=REQUESTS, key="pipeline", version=3):
+class PipelineTriggered(Event, topic=REQUESTS, key="pipeline"):
     """A request to start an execution."""
 
     pipeline: PipelineId
@@ -116,7 +116,7 @@ class CancellationRequested(Event, topic=REQUESTS, key="pipeline", type="pipelin
     """The commits whose executions stop; None for all."""
 
 
-class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.action.reported", version=3):
+class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.action.reported"):
     """Progress or the result of an action or a rule. A report about a run that has ended changes nothing."""
 
     pipeline: PipelineId
@@ -169,7 +169,7 @@ class PipelineStatusChanged(Event, topic="pipeline.status", key="entry", type="p
     """`model.Pipeline` or `model.Execution` as JSON; empty if it was deleted."""
 
 
-class PipelineProgressed(Event, topic="pipeline.events", key="pipeline", version=2):
+class PipelineProgressed(Event, topic="pipeline.events", key="pipeline"):
     """An execution, one of its stages, or one of its actions or rules has a new status."""
 
     pipeline: str

@@ -91,7 +91,7 @@ class CountReport(msgspec.Struct, frozen=True, kw_only=True):
     count: int
 
 
-class ProcessMetricsReported(Event, topic="system.processes", key="process", version=8):
+class ProcessMetricsReported(Event, topic="system.processes", key="process"):
     """Metrics of a process that runs functions or the gateway.
 
     Sent after changes, at most every few seconds, and at least every 20 seconds. A process without reports for a longer

@@ -18,13 +18,7 @@ from sixfold_functions.git.review import tracking
 )
 async def fire(push: GitPushed, ctx: Context) -> None:
     """Delivers a change of a ref to the topics and functions of its repository's triggers."""
-    try:
-        repository_id = push.repository_id or (await ctx.process.resources.get(client.open_repositories)).get_id(
-            push.repository
-        )
-    except (client.RepositoryNotFoundError, client.RepositoryNameError):
-        return
-    settings = (await catalog.STORE.read(ctx.process)).get_repository(repository_id)
+    settings = (await catalog.STORE.read(ctx.process)).get_repository(push.repository_id)
     bus = ctx.process.require_bus()
     for trigger in settings.triggers:
         if triggers.is_fired(trigger, push):

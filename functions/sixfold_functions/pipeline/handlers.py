@@ -281,7 +281,7 @@ async def report(status: CommitStatusPosted, ctx: Context) -> None:
     if status.ref and not status.destination_ref:  # providers have no statuses for a branch
         return
     link = await connection.find(ctx.process, status.repository)
-    if link is not None and status.repository_id in ("", link.repository_id):
+    if link is not None and status.repository_id == link.repository_id:
         if status.is_fallback and status.context in await git.read_statuses(
             ctx.process, link.repository_id, status.commit
         ):

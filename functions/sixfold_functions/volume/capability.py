@@ -34,7 +34,6 @@ capability = Capability(
             name="volume.segments",
             summary="Logs of storage nodes",
             version=2,
-            oldest=2,
             probe="sixfold_functions.volume.checks:list_segment_versions",
             path="volume",
         ),

@@ -20,7 +20,7 @@ import msgspec
 from sixfold import bus, capability, errors, topics
 from sixfold.capability import Format, FormatError
 from sixfold.catalog import SCHEMAS, Catalog, load_catalog
-from sixfold.files import json_checksum, private_files, state_file
+from sixfold.files import private_files, state_file
 from sixfold.topics import plan as topic_plan
 from sixfold_events import DecodeError, avro, cloudevents
 
@@ -29,9 +29,9 @@ LOG = Format(
     name="bus.log", summary="The embedded log", version=4, path="bus", probe="sixfold.supervisor.formats:log_versions"
 )
 RUNTIME = (
-    Format(name="layout", summary="Directories, credentials and other small files", version=3),
+    Format(name="layout", summary="Directories, credentials and other small files", version=4),
     LOG,
-    Format(name="tables", summary="Rows of tables, timers and ids of handled events", version=3, oldest=2),
+    Format(name="tables", summary="Rows of tables, timers and ids of handled events", version=3),
 )
 _SETTINGS = "bus.topics"
 _SCHEMAS = "bus.events"
@@ -79,14 +79,7 @@ def list_installed() -> tuple[Format, ...]:
 def read(data_dir: Path) -> Stamp | None:
     """Reads `formats.json`; None if no version has started in the directory. Raises FormatError or OSError."""
     try:
-        content = (data_dir / FILE).read_bytes()
-        if content.startswith(json_checksum.PREFIX):
-            return STAMP.decode(content, data_dir / FILE)
-        return msgspec.json.decode(content, type=Stamp)  # of a version whose small files had no checksums
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise FormatError(f"cannot read {data_dir / FILE}: {error}; {STAMP.fix}") from error
+        return STAMP.read(data_dir / FILE)
     except state_file.DamagedFileError as error:
         raise FormatError(str(error)) from error
 

@@ -92,7 +92,7 @@ class StatusChanged(Event):
 @functools.cache
 def get_message_class(workflow: str) -> type[Message]:
     """Returns the event class of the topic `NAME.inbox`."""
-    cls = EventMeta("Message", (Message,), _describe(Message), type=workflow + INBOX_SUFFIX, key="run_id", version=2)
+    cls = EventMeta("Message", (Message,), _describe(Message), type=workflow + INBOX_SUFFIX, key="run_id")
     return cast("type[Message]", cls)
 
 

@@ -484,7 +484,7 @@ def test_statuses_and_events_are_bounded(cloud: Cloud, pull: Pull) -> None:
     store = statuses.Statuses(3)
     for commit, context in ("a1", "b1", "b2", "a1", "c1"):
         fields: dict[str, Any] = {"repository": "r", "state": "success", "description": "", "url": "", "creator": ""}
-        store.apply(CommitStatusPosted(**fields, commit=commit, context=context, at_ms=1))
+        store.apply(CommitStatusPosted(**fields, repository_id=NO_REPOSITORY, commit=commit, context=context, at_ms=1))
     assert [len(store.get_for_commit(NO_REPOSITORY, commit)) for commit in "abc"] == [1, 0, 1]
     with mock.patch.object(entries, "EVENTS_MAX", 2):
         for status in ("OVERRIDE", "REVOKE"):

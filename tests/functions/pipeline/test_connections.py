@@ -27,6 +27,7 @@ from sixfold_events import Event
 from sixfold_events.types.git import NO_COMMIT, CommitStatusPosted, GitPushed, PullRequestChanged
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.types.pipeline import RemoteChanged
+from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, handlers, triggers
@@ -247,8 +248,11 @@ async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secr
     context = "pipeline/" + "long" * 10
     same: dict[str, Any] = {"commit": commit, "context": context, "description": "x" * 200, "url": "", "creator": ""}
     posted = [("web", "error"), ("web", "pending"), ("own", "pending"), ("web", "failure"), ("web", "success")]
+    ids = {"web": GitRepositories(site.harness.data_dir).get_id("web"), "own": RepositoryId("own")}
     for name, state in posted:
-        await site.harness.publish(CommitStatusPosted(repository=name, state=state, at_ms=1, **same))
+        await site.harness.publish(
+            CommitStatusPosted(repository=name, repository_id=ids[name], state=state, at_ms=1, **same)
+        )
     await site.harness.until_idle(HANG_TIMEOUT_S)
     paths, bodies = zip(*site.provider.statuses, strict=True)
     if kind == "github":

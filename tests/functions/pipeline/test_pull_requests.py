@@ -35,14 +35,17 @@ async def push(world: World, *arguments: str) -> None:
     await PushEventPublisher(GitRepositories(world.harness.data_dir), world.harness.bus, SystemClock()).sweep()
 
 
+def build_push(world: World, **fields: Any) -> GitPushed:
+    repository_id = GitRepositories(world.harness.data_dir).get_id("web")
+    return GitPushed(repository="web", repository_id=repository_id, pusher="", pushed_at_ms=1, **fields)
+
+
 async def create_branch(world: World, name: str, option: str) -> None:
     """Pushes the working copy's commit with a push option, which a push to a directory cannot carry."""
     ref = f"refs/heads/{name}"
     commit = await world.git.head(world.directory)
     await world.git("push", "--quiet", "--force", "origin", f"HEAD:{ref}", cwd=world.directory)
-    await world.harness.publish(
-        GitPushed(repository="web", ref=ref, old=NO_COMMIT, new=commit, pusher="", pushed_at_ms=1, options=[option])
-    )
+    await world.harness.publish(build_push(world, ref=ref, old=NO_COMMIT, new=commit, options=[option]))
     await world.harness.until_idle()
 
 
@@ -192,9 +195,7 @@ async def test_a_forced_push_that_stops_an_execution_starts_its_replacement_what
     skipped = await world.git.head(world.directory)
     amended = await amend(world, "Changes src since the merge base")
     await world.git("push", "--quiet", "--force", "origin", f"HEAD:{topic}", cwd=world.directory)
-    await world.harness.publish(
-        GitPushed(repository="web", ref=topic, old=skipped, new=amended, pusher="", pushed_at_ms=1)
-    )
+    await world.harness.publish(build_push(world, ref=topic, old=skipped, new=amended))
     assert await list_running(world) == sorted([(topic, replacement), (topic, amended)])
 
 
@@ -207,8 +208,7 @@ async def test_moved_tags_and_updated_pull_requests_replace_the_executions_that_
     await push(world, "HEAD:refs/heads/topic1")
     for number in (1, 2):
         await change_pull(world, number, old, "UPDATED")
-        fields: dict[str, Any] = {"repository": "web", "pusher": "", "pushed_at_ms": 1, "is_bulk": True}
-        await world.harness.publish(GitPushed(ref=f"refs/tags/v{number}", old=old, new=new, **fields))
+        await world.harness.publish(build_push(world, ref=f"refs/tags/v{number}", old=old, new=new, is_bulk=True))
     assert await list_running(world) == [("refs/pull/1/head", new), ("refs/tags/v1", new)]
 
 

@@ -51,13 +51,15 @@ FILTERS = [
 ]
 
 
-def build_change(description: str, old: str, new: str, options: tuple[str, ...] = ()) -> triggers.Change:
+def build_change(world: World, description: str, old: str, new: str, options: tuple[str, ...] = ()) -> triggers.Change:
+    repository_id = GitRepositories(world.harness.data_dir).get_id("web")
     if "/" in description:
         fields: dict[str, Any] = {"repository": "web", "ref": f"refs/{description}", "pusher": "operator:bootstrap"}
-        return GitPushed(**fields, old=old, new=new, pushed_at_ms=1, options=list(options))
+        return GitPushed(**fields, repository_id=repository_id, old=old, new=new, pushed_at_ms=1, options=list(options))
     change, destination = description.split()
     return PullRequestChanged(
         repository="web",
+        repository_id=repository_id,
         pull_request_id="7",
         change=change,
         source_ref="refs/heads/topic",
@@ -80,25 +82,29 @@ async def test_filters_decide_what_starts_a_pipeline_and_say_why_not(harness: Ha
         commits[on] = old, await world.git.commit(world.directory, "docs/a.md", on)
     await world.git("push", "--quiet", "origin", "HEAD:main", cwd=world.directory)
     for on, description, reason in FILTERS:
-        [request] = await triggers.match_triggers(harness.process, build_change(description, *commits[on]), "id")
+        [request] = await triggers.match_triggers(harness.process, build_change(world, description, *commits[on]), "id")
         assert (bool(request.ignored), reason in request.ignored) == (bool(reason), True), (
             on,
             description,
             request.ignored,
         )
     [skipped] = await triggers.match_triggers(
-        harness.process, build_change("heads/main", *commits["{}"], ("ci.skip",)), "id"
+        harness.process, build_change(world, "heads/main", *commits["{}"], ("ci.skip",)), "id"
     )
     [with_variable] = await triggers.match_triggers(
-        harness.process, build_change("heads/main", *commits["{}"], ("ci.variable=A=b=c",)), "id"
+        harness.process, build_change(world, "heads/main", *commits["{}"], ("ci.variable=A=b=c",)), "id"
     )
     assert ("ci.skip" in skipped.ignored, with_variable.variables) == (True, {"A": "b=c"})
     assert (
-        await triggers.match_triggers(harness.process, build_change("heads/main", commits["{}"][0], NO_COMMIT), "id")
+        await triggers.match_triggers(
+            harness.process, build_change(world, "heads/main", commits["{}"][0], NO_COMMIT), "id"
+        )
         == []
     )
     assert (
-        await triggers.match_triggers(harness.process, build_change("heads/main", NO_COMMIT, without_pipeline), "id")
+        await triggers.match_triggers(
+            harness.process, build_change(world, "heads/main", NO_COMMIT, without_pipeline), "id"
+        )
         == []
     )
 
@@ -151,7 +157,7 @@ async def test_a_branch_with_the_name_of_a_commit_or_a_ref_does_not_stand_in_for
 @pytest.mark.slow
 async def test_an_operators_pull_request_does_not_get_the_operators_permissions(harness: Harness, world: World) -> None:
     commit = await world.run(f"on: {{pull_requests: }}\n{SHIP}")
-    await harness.publish(build_change("OPEN main", commit, commit))
+    await harness.publish(build_change(world, "OPEN main", commit, commit))
     await harness.until_idle()
     [execution] = await world.executions()
     assert "a pull request is not an operator" in execution.reason

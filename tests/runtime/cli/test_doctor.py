@@ -78,7 +78,9 @@ def unfinished_restore(sixfold: Sixfold) -> None:
 
 
 def newer_version(sixfold: Sixfold) -> None:
-    (sixfold.data_dir / formats.FILE).write_text('{"release": "9.0", "formats": {"tables": 7}, "schemas": []}')
+    formats.STAMP.write(
+        sixfold.data_dir / formats.FILE, formats.Stamp(release="9.0", formats={"tables": 7}, schemas=[])
+    )
 
 
 def damaged_log(sixfold: Sixfold) -> None:

@@ -20,6 +20,7 @@ from tests.support.waiting import eventually_sync
 
 from sixfold import bus
 from sixfold.bus.embedded import integrity
+from sixfold.files import json_checksum
 from sixfold.supervisor import formats
 from sixfold_functions.backup import settings as backup_settings
 from sixfold_functions.volume.storage import frames
@@ -83,7 +84,8 @@ def write_stamp(data_dir: Path, *, schemas: tuple[int, ...] = (), **versions: in
     stamp = formats.read(data_dir)
     assert stamp is not None
     changed = {"formats": {**stamp.formats, **versions}, "schemas": [*stamp.schemas, *schemas]}
-    edit_json(data_dir / formats.FILE, release="9.0", added_later=True, **changed)
+    document = json.dumps({"release": "9.0", "added_later": True, **changed})
+    (data_dir / formats.FILE).write_bytes(json_checksum.add(document.encode()))
 
 
 def newer_tables(sixfold: Sixfold) -> None:
@@ -151,8 +153,8 @@ def replaced(pattern: str, old: bytes, new: bytes) -> Callable[[Sixfold], None]:
 
 
 CASES = [
-    (newer_tables, "tables", "Sixfold 9.0 has used tables in format 4, expected 2 to 3"),
-    (lambda sixfold: write_stamp(sixfold.data_dir, layout=0), "layout", "format 0, expected 3"),
+    (newer_tables, "tables", "Sixfold 9.0 has used tables in format 4, expected 3"),
+    (lambda sixfold: write_stamp(sixfold.data_dir, layout=3), "layout", "format 3, expected 4"),
     (log_of_format(5), "bus.log", "has format 5, expected 4; use a newer version"),
     (log_of_format(1), "bus.log", "has format 1, expected 4; use an older version"),
     (newer_log_after_a_crash, "bus.log", "has format 5"),

@@ -165,10 +165,9 @@ class GitRepositories:
     def find_name(self, repository_id: RepositoryId, last_name: str) -> str:
         """Returns the current name of a repository; empty if it was deleted. `last_name` is tried first.
 
-        If the id is empty, as in events of earlier versions, the result is `last_name`. Raises DamagedFileError if it
-        may be a repository whose id is damaged.
+        Raises DamagedFileError if it may be a repository whose id is damaged.
         """
-        if not repository_id or self._has_id(last_name, repository_id):
+        if self._has_id(last_name, repository_id):
             return last_name
         names: list[str] = []
         damage: DamagedFileError | None = None

@@ -24,6 +24,8 @@ from tests.support.waiting import eventually
 
 from sixfold import clock
 from sixfold_events.types.pipeline import ActionReported, Artifact, BuildRequested, Origin
+from sixfold_events.unique_ids import RepositoryId
+from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.iam.capability import capability as iam
 from sixfold_functions.pipeline import handlers
 from sixfold_functions.pipeline.build import build_user, directories, logs
@@ -42,6 +44,10 @@ class Machine(Checkout):
 
     commit: str = ""
 
+    @property
+    def repository_id(self) -> RepositoryId:
+        return GitRepositories(self.harness.data_dir).get_id("web")
+
     async def push(self, files: dict[str, str], branch: str = "main") -> str:
         for name, content in files.items():
             self.commit = await self.git.commit(self.directory, name, content)
@@ -55,7 +61,10 @@ class Machine(Checkout):
             return {name: settings.pop(name) for name in kind.__struct_fields__ if name in settings}
 
         ref = settings.pop("ref", "refs/heads/main")
-        origin = Origin(**{"repository": "web", "commit": self.commit, "ref": ref} | pop_fields(Origin))
+        origin = Origin(
+            **{"repository": "web", "repository_id": self.repository_id, "commit": self.commit, "ref": ref}
+            | pop_fields(Origin)
+        )
         options = pop_fields(BuildOptions)
         work_fields = pop_fields(Work)
         action: dict[str, Any] = {
@@ -78,7 +87,11 @@ class Machine(Checkout):
             "role_arn": "",
             "in_file": True,
             "action": Action(**action | settings),
-            "inputs": {"source": Artifact(format="git", repository="web", revision=origin.commit)},
+            "inputs": {
+                "source": Artifact(
+                    format="git", repository="web", repository_id=self.repository_id, revision=origin.commit
+                )
+            },
             "actor": "operator:bootstrap",
             "started_at_ms": clock.now_ms(self.harness.clock),
         }

@@ -93,7 +93,7 @@ async def test_artifacts_have_the_address_of_their_content_and_reach_later_build
         hashlib.sha256(await machine.harness.process.objects.get(build_owner(app.execution), app.digest)).hexdigest()
         == app.digest
     )
-    source = Artifact(format="git", repository="web", revision=machine.commit)
+    source = Artifact(format="git", repository="web", repository_id=machine.repository_id, revision=machine.commit)
     process = machine.harness.process
     zipped = await artifacts.as_archive(process, app, "zip", app.execution)
     source_zip = await artifacts.as_archive(process, source, "zip", app.execution)
