@@ -212,6 +212,8 @@ class Directory:
     roles: dict[str, Role] = field(default_factory=dict)
     users: dict[str, User] = field(default_factory=dict)
     groups: dict[str, Group] = field(default_factory=dict)
+    invalid_groups: dict[str, GroupChanged] = field(default_factory=dict)
+    """Groups with a policy that this version cannot read."""
     keys: dict[str, AccessKeyChanged] = field(default_factory=dict)
     used: dict[str, AccessKeyUsed] = field(default_factory=dict)
     managed: dict[str, ManagedPolicy] = field(default_factory=dict)
@@ -242,7 +244,9 @@ class Directory:
             case UserChanged():
                 _replace(self.users, event.name, event, parse_user)
             case GroupChanged():
+                self.invalid_groups[event.name] = event  # stays if the next line fails
                 _replace(self.groups, event.name, event, parse_group)
+                del self.invalid_groups[event.name]
             case PolicyChanged():
                 _replace(self.managed, format_policy_arn(event.name, event.path), event, parse_managed_policy)
             case AccessKeyChanged():
@@ -261,6 +265,12 @@ class Directory:
 
         A missing policy might contain a deny, so no decision is possible without it.
         """
+        for name, invalid_group in self.invalid_groups.items():
+            if isinstance(entity, User) and entity.name in invalid_group.members:
+                raise InvalidEntryError(
+                    f"the group {name} has a policy that this version cannot read, so nothing is allowed; create the "
+                    "group again, or run the version of Sixfold that wrote it"
+                )
         groups = self.get_groups(entity.name) if isinstance(entity, User) else []
         return [
             *entity.inline,
