@@ -12,6 +12,7 @@ import msgspec
 
 import sixfold_events
 from sixfold import extras, topics
+from sixfold.bus import own_events
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.capability import (
     Capability,
@@ -31,7 +32,7 @@ from sixfold_events import Event, is_event_class
 from sixfold_events.event import get_encrypted_fields
 from sixfold_events.type_registry import TypeRegistry
 
-SCHEMAS = Path(sixfold_events.__file__).parent / "schemas"
+SCHEMAS = own_events.SCHEMAS
 SAMPLES = Path(sixfold_events.__file__).parent / "samples"
 DEAD_LETTER_BYTES_MAX = 256_000_000
 """Size of the dead-letter topic of a capability's function, beyond which the oldest dead letters are deleted."""

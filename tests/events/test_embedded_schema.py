@@ -12,7 +12,7 @@ import pytest
 from tests.support import releases
 
 from sixfold import bus, publisher
-from sixfold.bus import reader
+from sixfold.bus import binding, reader
 from sixfold.catalog import load_catalog
 from sixfold.clock import SystemClock
 from sixfold.devtools.samples import build_sample
@@ -37,6 +37,8 @@ async def test_a_view_reads_a_newer_version_and_skips_invalid_records(tmp_path: 
         msgspec.structs.replace(newer, headers=others),
         msgspec.structs.replace(newer, headers=[*others, (embedded_schema.HEADER, b"data:application/zlib;base64,x")]),
     ]
+    # With a binding that fits, they would stop the view: see tests/release/test_unknown_events.py.
+    invalid = [msgspec.structs.replace(record, headers=binding.remove(record.headers)) for record in invalid]
     events: list[Event] = []
     async with bus.open_bus("embedded:", data_dir=tmp_path) as embedded_bus:
         await embedded_bus.create_topics([bus.TopicSpec(name=newer.topic, partitions=1)])

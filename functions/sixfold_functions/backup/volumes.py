@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from sixfold.bus import reader
+from sixfold.bus import own_events, reader
 from sixfold.bus.base import TopicPartition
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeDurableAdvanced
@@ -66,10 +66,7 @@ class DurableLsns:
             end = (await bus.offsets(partition)).end
             self._last[topic] = last._replace(end=end)
             if end != last.end and (record := await reader.record_at(bus, partition, end - 1)):
-                try:
-                    event = self._process.registry.decode(record.value, record.headers)
-                except ValueError:
-                    event = None  # not an announcement
+                event = own_events.try_decode(self._process.registry, record)
                 if isinstance(event, VolumeDurableAdvanced) and event.durable_lsn:
                     self._last[topic] = _Announcement(end, event.volume, event.durable_lsn)
         return {announcement.volume: announcement.lsn for announcement in self._last.values() if announcement.lsn}

@@ -11,13 +11,13 @@ from typing import TypeVar
 
 import msgspec
 
-from sixfold.bus import EARLIEST, Record, Start, TopicPartition, reader
+from sixfold.bus import EARLIEST, Record, Start, TopicPartition, own_events, reader
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold_events import DecodeError, Event, cloudevents
+from sixfold_events import Event, cloudevents
 from sixfold_events.types.deploy import (
     AgentSeen,
     DeploymentChanged,
@@ -260,13 +260,11 @@ async def records(
 
 
 def _decode(process: Process, cls: type[E], record: Record) -> E | None:
-    """Returns the decoded event, or None for other types and for records that cannot be decoded."""
+    """Returns the decoded event, or None for other types and invalid records. Raises UnknownFormatError."""
     if record.value is None or cloudevents.parse_attributes(record.headers).type != cls.__event__.type:
+        own_events.check_skippable(process.registry, record)
         return None
-    try:
-        event = process.registry.decode(record.value, record.headers)
-    except DecodeError:
-        return None
+    event = own_events.try_decode(process.registry, record)
     return event if isinstance(event, cls) else None
 
 

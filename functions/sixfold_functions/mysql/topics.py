@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from sixfold import errors, publisher
-from sixfold.bus import reader
+from sixfold.bus import own_events, reader
 from sixfold.bus.base import EARLIEST, LATEST, Bus, BusUnavailableError, Cleanup, Start, TopicPartition, TopicSpec
 from sixfold.process import Process
 from sixfold_events import Event
@@ -147,11 +147,9 @@ async def _follow(process: Process, topic: TopicSpec, start: Start) -> AsyncIter
                 await process.clock.sleep(RETRY_S)
                 continue
             for record in fetched.get(partition, ()):
-                try:
-                    event = process.registry.decode(record.value, record.headers)
-                except ValueError:
-                    continue  # not one of our events
-                yield event
+                event = own_events.try_decode(process.registry, record)
+                if event is not None:
+                    yield event
 
 
 async def load_last_reports(process: Process, name: str) -> dict[str, DatabaseServerReported]:
@@ -169,10 +167,7 @@ async def load_last_reports(process: Process, name: str) -> dict[str, DatabaseSe
             await consumer.seek(partition, max(start, end - 8 * SERVERS_MAX))
             async for records in reader.read_to_end(consumer, {partition: end}):
                 for record in records:
-                    try:
-                        event = process.registry.decode(record.value, record.headers)
-                    except ValueError:
-                        continue
+                    event = own_events.try_decode(process.registry, record)
                     if isinstance(event, DatabaseServerReported):
                         reports[event.server] = event
     return reports

@@ -24,6 +24,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from sixfold.bus import Cleanup, TopicSpec
+from sixfold.bus.own_events import UnknownSymbolError
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -83,7 +84,9 @@ class Entries:
         text = getattr(event, "document", "")
         kind, _, key = path.partition("/")
         if kind not in self._structs:
-            return  # another event type, or a kind of a later version
+            if text:
+                raise UnknownSymbolError(f"the entry {path} has an unknown kind")
+            return  # another event type, or a deletion
         try:
             entry = msgspec.json.decode(text, type=self._structs[kind]) if text else None
         except msgspec.DecodeError as error:

@@ -20,7 +20,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import reader
+from sixfold.bus import own_events, reader
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.type_registry import TypeRegistry
@@ -53,7 +53,7 @@ class MembershipView:
 
         Returns the event if it announces this volume's members or asks to replace one of them; otherwise None.
         """
-        event = topics.try_decode(self._registry, record)
+        event = own_events.try_decode(self._registry, record)
         if isinstance(event, VolumeMembersAnnounced) and event.volume == self._volume:
             self.requests.pop(event.request_id, None)
             membership = from_event(event.membership)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher
+from sixfold.bus import own_events
 from sixfold.bus.base import LATEST, Bus, BusError, TopicPartition
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait
@@ -112,7 +113,7 @@ class NodeClient:
     async def _listen(self) -> None:
         async for records in topics.follow(self._consumer, self._clock):
             for record in records if self._pending else ():  # replies to other clients are long
-                reply = topics.try_decode(self._registry, record)
+                reply = own_events.try_decode(self._registry, record)
                 if isinstance(reply, VolumeReadReplied):
                     self.on_reply(reply)
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from sixfold.bus import own_events
 from sixfold.bus.base import Bus
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
@@ -308,7 +309,7 @@ async def read_replica_reports(
     """
     since_ms = now_ms - int(REPLICA_TIMEOUT_S * 1000)
     events = [
-        topics.try_decode(registry, record)
+        own_events.try_decode(registry, record)
         for record in await topics.read_last_records(bus, placement.topics(volume).read_points, REPLICA_REPORTS_MAX)
         if record.timestamp_ms >= since_ms
     ]
@@ -319,7 +320,7 @@ async def read_backup_states(bus: Bus, registry: TypeRegistry, volume: str, now_
     """The last reported progress of each of the volume's backups, without the locations that it has left."""
     states: dict[str, BackupState] = {}
     for record in await topics.read_last_records(bus, placement.topics(volume).retention, BACKUP_REPORTS_MAX):
-        event = topics.try_decode(registry, record)
+        event = own_events.try_decode(registry, record)
         if isinstance(event, VolumeBackupAdvanced) and event.volume == volume:
             silent_s = max(now_ms - record.timestamp_ms, 0) / 1000
             states[event.backup] = BackupState(url=event.backup, last_lsn=event.last_lsn, silent_s=silent_s)
@@ -329,7 +330,7 @@ async def read_backup_states(bus: Bus, registry: TypeRegistry, volume: str, now_
 async def read_tracker_status(bus: Bus, registry: TypeRegistry, volume: str) -> Tracked | None:
     """The last status event of the function `volume.tracker`; None if there is none."""
     for record in await topics.read_last_records(bus, placement.topics(volume).status, 1):
-        event = topics.try_decode(registry, record)
+        event = own_events.try_decode(registry, record)
         if isinstance(event, Tracked):
             return event
     return None

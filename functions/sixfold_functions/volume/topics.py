@@ -21,8 +21,6 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.volume.protocol import placement
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
@@ -126,11 +124,3 @@ async def receive(channel: Channel, clock: clocks.Clock, *, wait_s: float, count
         structlog.get_logger().warning("the bus is unavailable; retrying", action="volume.bus.failed", error=str(error))
         await clock.sleep(BUS_RETRY_S)
         return []
-
-
-def try_decode(registry: TypeRegistry, record: Record) -> Event | None:
-    """Decodes the event in `record`. Returns None if the record does not contain a known event."""
-    try:
-        return registry.decode(record.value, record.headers)
-    except ValueError:
-        return None

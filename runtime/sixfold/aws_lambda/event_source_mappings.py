@@ -31,7 +31,7 @@ from sixfold.aws_lambda.request import (
     get_reference,
     select_page,
 )
-from sixfold.bus import reader
+from sixfold.bus import own_events, reader
 from sixfold.bus.base import EARLIEST, BusError, Record, Start, TopicPartition
 from sixfold.concurrency.backoff import Backoff
 from sixfold.declaration import filters
@@ -178,6 +178,7 @@ class EventSourceMappingRunner:
             try:
                 event = self._process.registry.decode(record.value, record.headers)
             except DecodeError as error:
+                own_events.check_skippable(self._process.registry, record, error)
                 self._log.error(
                     "skipped an invalid event source mapping", action="lambda.mapping.skipped", reason=str(error)
                 )

@@ -84,6 +84,13 @@ def verify_all(records: Sequence[Record]) -> list[Record]:
     return verified
 
 
+def is_original(record: Record) -> bool:
+    """Whether `record` has a binding for exactly its topic, key and value."""
+    _, expected = create_header(record.topic, record.key, record.value, b"")
+    actual = dict(record.headers).get(HEADER)
+    return expected is not None and actual is not None and actual[: _ID.start] == expected[: _ID.start]
+
+
 def get_type_hint(record: Record) -> str:
     """Returns the type that the value of a verified record had in another topic or under another key; empty if none."""
     return (dict(record.headers).get(TYPE_HINT_HEADER) or b"").decode(errors="replace")

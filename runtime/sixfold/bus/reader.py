@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 import structlog
 
 from sixfold import clock as clocks
-from sixfold.bus import binding, validation
+from sixfold.bus import binding, own_events, validation
 from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold_events import DecodeError, Event, cloudevents
@@ -177,29 +177,61 @@ def _build_sort_key(record: Record) -> tuple[int, int]:
 async def read_once(bus: Bus, registry: TypeRegistry, topic: str, apply: Callable[[Event], None]) -> None:
     """Passes the events of `topic` to `apply`, from its start to its current end.
 
-    Events are in order within each partition, and otherwise by time. Logs and skips invalid records. Raises BusError.
+    Events are in order within each partition, and otherwise by time. Logs and skips invalid records. Raises BusError,
+    and UnknownFormatError for one of Sixfold's own events that needs another version.
     """
     partitions = await list_partitions(bus, topic)
     ends = await end_offsets(bus, partitions)
     if not any(ends.values()):
         return
 
-    async def on_record(record: Record) -> None:
-        await _apply_record(registry, record, apply)
-
+    applier = _Applier(bus, registry, apply)
     async with bus.assign(partitions, start=EARLIEST) as consumer:
-        await _PartitionMerger(on_record).read(dict.fromkeys(partitions, consumer), ends, STALL_TIMEOUT_S)
+        await _PartitionMerger(applier.add).read(dict.fromkeys(partitions, consumer), ends, STALL_TIMEOUT_S)
+    applier.check_complete()
 
 
-async def _apply_record(
-    registry: TypeRegistry, record: Record, apply: Callable[[Event], None], look_up: SchemaLookup | None = None
-) -> bool:
-    """Passes the record's event to `apply`, unless it is a tombstone. Returns False if the record is invalid."""
-    if record.value is None:
-        return True
-    try:
-        apply(await _decode(registry, record, look_up))
-    except (DecodeError, ValueError) as error:
+class _Applier:
+    """Passes the events of records to `apply`, and keeps track of the records that it cannot use."""
+
+    def __init__(
+        self, bus: Bus, registry: TypeRegistry, apply: Callable[[Event], None], look_up: SchemaLookup | None = None
+    ) -> None:
+        self.invalid_offsets: dict[bytes | None, int] = {}
+        self._unknown_formats: dict[bytes | None, str] = {}
+        """The error for each key whose newest record needs another version of Sixfold."""
+        self._bus = bus
+        self._registry = registry
+        self._apply = apply
+        self._look_up = look_up
+
+    async def add(self, record: Record) -> None:
+        """Applies the record's event, unless it is a tombstone. Raises UnknownFormatError."""
+        try:
+            if record.value is not None:
+                self._apply(await _decode(self._registry, record, self._look_up))
+        except (DecodeError, ValueError) as error:
+            await self._on_invalid(record, error)
+        else:
+            self.invalid_offsets.pop(record.key, None)
+            self._unknown_formats.pop(record.key, None)
+
+    def check_complete(self) -> None:
+        """Raises UnknownFormatError if the newest record of a key needs another version of Sixfold."""
+        for message in self._unknown_formats.values():
+            raise own_events.UnknownFormatError(message)
+
+    async def _on_invalid(self, record: Record, error: Exception) -> None:
+        try:
+            if record.topic in own_events.list_topics(self._registry.classes.values()):
+                own_events.check_skippable(self._registry, record, error)
+        except own_events.UnknownFormatError as unknown:
+            spec = (await self._bus.topics([record.topic])).get(record.topic)
+            if spec is None or not spec.cleanup.is_compacted:
+                raise
+            self._unknown_formats[record.key] = str(unknown)  # a later record may replace it
+            return
+        self.invalid_offsets[record.key] = record.offset
         structlog.get_logger().error(
             "skipped an invalid record of a compacted topic",
             action="follower.skipped",
@@ -207,8 +239,6 @@ async def _apply_record(
             offset=record.offset,
             reason=str(error),
         )
-        return False
-    return True
 
 
 async def _decode(registry: TypeRegistry, record: Record, look_up: SchemaLookup | None) -> Event:
@@ -282,18 +312,16 @@ class TopicView:
         If the bus returns nothing for `stalled_s` seconds, `catch_up` fails, so that no outdated view is used.
         `on_tombstone` is called with the key of each tombstone.
         """
-        self.invalid_offsets: dict[bytes | None, int] = {}
+        self._applier = _Applier(bus, registry, apply, look_up)
+        self.invalid_offsets = self._applier.invalid_offsets
         """For each key whose newest record was skipped as invalid, the offset of that record."""
         self.has_lost_records = False
         """Whether the topic has lost events that were applied. A state that must equal the topic needs a new view."""
         self._on_tombstone = on_tombstone
         self._deletion_check = _DeletionCheck(topic)
-        self._look_up = look_up
         self._topic = topic
         self._bus = bus
-        self._registry = registry
         self._clock = clock
-        self._apply = apply
         self._stalled_s = stalled_s
         self._consumers: dict[TopicPartition, Consumer] = {}
         """Added partitions get a further consumer, because a new one could not detect a truncation of the others."""
@@ -305,7 +333,7 @@ class TopicView:
         """Updates this view with all events that were published to its topic until now.
 
         Does nothing if the last update was less than `age_s_max` seconds ago. Raises BusUnavailableError if not all
-        events could be read. The next call continues from there.
+        events could be read. The next call continues from there. Raises UnknownFormatError as `read_once` does.
         """
         called_s = self._clock.monotonic()
         if called_s - self._updated_s < age_s_max:
@@ -323,6 +351,7 @@ class TopicView:
                     self.has_lost_records = True
             await self._merger.read(self._consumers, ends, self._stalled_s)
             self._deletion_check.report()
+            self._applier.check_complete()
             self._updated_s = started_s
 
     async def _list_added_partitions(self) -> list[TopicPartition]:
@@ -334,10 +363,7 @@ class TopicView:
         return [TopicPartition(self._topic, number) for number in numbers]
 
     async def _read(self, record: Record) -> None:
-        if await _apply_record(self._registry, record, self._apply, self._look_up):
-            self.invalid_offsets.pop(record.key, None)
-        else:
-            self.invalid_offsets[record.key] = record.offset
+        await self._applier.add(record)
         if self._on_tombstone is None:
             return
         self._deletion_check.add(record)

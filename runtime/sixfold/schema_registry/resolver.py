@@ -100,7 +100,7 @@ class SchemaResolver:
             )
 
     async def _resolve_for_view(self, topic: str, unknown: UnknownSchemaError) -> None:
-        """As `resolve`. Sixfold announces no schemas of its own types, so their views skip the record immediately."""
+        """As `resolve`. Sixfold announces no schemas of its own types, so their views do not wait for one."""
         user_types = filter_user_types(self._process.registry.classes.values())
         if not any(cls.__event__.topic == topic for cls in user_types):
             raise unknown

@@ -18,7 +18,6 @@ from sixfold import encryption, errors
 from sixfold.bus.base import BusError, Record
 from sixfold.invocation.context import BatchContext
 from sixfold.invocation.effects import BatchEffects, Effects
-from sixfold.schema_registry import resolver
 from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
@@ -146,9 +145,7 @@ class BatchProcessor(Processor):
                 decoded.append(decode(original))
             except UnknownSchemaError:
                 try:
-                    decoded.append(
-                        await resolver.decode_with_lookup(self._process, functools.partial(decode, original))
-                    )
+                    decoded.append(await self._decode_with_lookup(original))
                 except Exception as error:
                     decoded.append(_classify_decode_error(error))
             except Exception as error:

@@ -28,13 +28,14 @@ from typing import Any
 
 import msgspec
 
-from sixfold.bus import binding
+from sixfold.bus import binding, own_events
 from sixfold.bus.base import Record
 from sixfold.declaration import filters
 from sixfold.declaration.functions import BY_KEY_SUFFIX, AnyFunction
 from sixfold.telemetry.skipped_records import SkipReason
+from sixfold.topics import filter_user_types
 from sixfold_events import DecodeError, Event, Tombstone, avro, cloudevents, json_format, protobuf_format
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 from sixfold_events.types.system import ScheduleFired
 
 _TYPE_INDEX = 2
@@ -203,6 +204,30 @@ class KeyByDecoder:
         return (self._copies if is_copy else self._direct).decode(record)
 
 
+class OwnEventDecoder:
+    """The decoder for functions that consume Sixfold's own events. It stops at those that need another version."""
+
+    def __init__(self, function: AnyFunction, registry: TypeRegistry, decoder: EventDecoder | KeyByDecoder) -> None:
+        self._registry = registry
+        self._decoder = decoder
+        self._topics = own_events.list_topics(function.on)
+        self._announced_topics = own_events.list_topics(filter_user_types(function.on))
+        """Those of workflows. Their schemas are looked up as those of users are."""
+
+    def decode(self, record: Record) -> Event | Tombstone | SkipReason:
+        """Decodes `record` as `EventDecoder.decode` does. Also raises UnknownFormatError."""
+        try:
+            event = self._decoder.decode(record)
+        except DecodeError as error:
+            needs_lookup = isinstance(error, UnknownSchemaError) and record.topic in self._announced_topics
+            if record.topic in self._topics and not needs_lookup:
+                own_events.check_skippable(self._registry, record, error)
+            raise
+        if event is SkipReason.UNKNOWN_TYPE and record.topic in self._topics:
+            own_events.check_skippable(self._registry, record)
+        return event
+
+
 class RawDecoder:
     """The decoder for functions that take raw records: it only applies the function's filter.
 
@@ -219,11 +244,14 @@ class RawDecoder:
         return SkipReason.FILTER
 
 
-def create_decoder(function: AnyFunction, registry: TypeRegistry) -> EventDecoder | KeyByDecoder | RawDecoder:
+def create_decoder(
+    function: AnyFunction, registry: TypeRegistry
+) -> EventDecoder | KeyByDecoder | OwnEventDecoder | RawDecoder:
     """Returns the decoder for the records of `function`."""
     if function.raw_topics:
         return RawDecoder(function)
-    return KeyByDecoder(function, registry) if function.key_by else EventDecoder(function, registry)
+    decoder = KeyByDecoder(function, registry) if function.key_by else EventDecoder(function, registry)
+    return OwnEventDecoder(function, registry, decoder) if own_events.list_topics(function.on) else decoder
 
 
 def _parse_json_or_text(value: bytes | None) -> Any:

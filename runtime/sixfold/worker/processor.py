@@ -10,20 +10,23 @@ from __future__ import annotations
 import abc
 import asyncio
 import datetime
+import functools
 import random
 from collections.abc import Awaitable, Callable, Container, Sequence
+from typing import Any
 
 import structlog
 
 from sixfold import clock as clocks
 from sixfold import encryption, errors, tracebacks
-from sixfold.bus import binding, validation
+from sixfold.bus import binding, own_events, validation
 from sixfold.bus.base import ROW_BYTES_MAX, Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import KeyByFunction
 from sixfold.invocation import request_reply
 from sixfold.invocation.effects import Effects
 from sixfold.process import Process
+from sixfold.schema_registry import resolver
 from sixfold.state import deduplication, timers
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters
@@ -36,7 +39,7 @@ from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.retry import BreakerState, CircuitBreaker
 from sixfold.worker.run import NO_RESULTS, Results, Run
 from sixfold.worker.settings import WorkerSettings
-from sixfold_events import cloudevents
+from sixfold_events import DecodeError, cloudevents
 
 HALF_OPEN_WAIT_S = 0.1
 """Interval between checks whether the trial call of a half-open circuit breaker has ended."""
@@ -144,6 +147,15 @@ class Processor(abc.ABC):
                 self._on_partition_idle()
         slot.partitions = ()
         slot.forget_cancellations()
+
+    async def _decode_with_lookup(self, record: Record) -> Any:
+        """Returns the event of `record`, or a `SkipReason`. Fetches an unknown schema."""
+        try:
+            return await resolver.decode_with_lookup(self._process, functools.partial(self._decode, record))
+        except DecodeError as error:  # also if the schema was not found in time
+            if record.topic in own_events.list_topics(self._function.on):
+                own_events.check_skippable(self._process.registry, record, error)
+            raise
 
     async def _encode_results(self, effects: Effects) -> Results:
         """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""

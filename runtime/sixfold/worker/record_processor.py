@@ -7,7 +7,6 @@ fails before the next one starts. It is then retried, or becomes a dead letter.
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Sequence
 from typing import Any
@@ -16,7 +15,6 @@ from sixfold import encryption, errors
 from sixfold.declaration.functions import ALL
 from sixfold.invocation import outputs
 from sixfold.invocation.effects import Effects
-from sixfold.schema_registry import resolver
 from sixfold.state.deduplication import compute_digests
 from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing
@@ -194,7 +192,7 @@ class RecordProcessor(Processor):
         """Returns the event of a record that was not decoded ahead, or a `SkipReason`. Fetches an unknown schema."""
         if item.partition.deduplicator is not None:
             item.digests = self._compute_digests(effects.record)
-        return await resolver.decode_with_lookup(self._process, functools.partial(self._decode, effects.record))
+        return await self._decode_with_lookup(effects.record)
 
     async def _call_in_span(self, spans: tracing.Tracing, slot: WorkerSlot, event: Any, effects: Effects) -> Any:
         """Calls the handler in a new tracing span. The events that it emits join that trace."""

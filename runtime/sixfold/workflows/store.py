@@ -20,13 +20,14 @@ All rows of a run are in the partition of its id. Values are bytes that hold Mes
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Any, Literal, NamedTuple, Protocol
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus
+from sixfold.bus.own_events import UnknownFormatError
 from sixfold.bus.partitioner import select_partition
 from sixfold.state import queries
 from sixfold.state.table import Table
@@ -34,6 +35,8 @@ from sixfold.workflows import history
 from sixfold.workflows.history import Entry, Failure, Waiting
 from sixfold.workflows.inbox import INBOX_SUFFIX, STATUS_SUFFIX, Parent
 from sixfold_events import cloudevents
+
+T = TypeVar("T")
 
 TABLE = "sixfold-runs"
 RUN = "run/"
@@ -239,12 +242,25 @@ class QueueEntry(NamedTuple):
         return f"{QUEUE}{self.due_ms:020d}/{self.path}"
 
 
+def _build_decoder(row_type: type[T]) -> Callable[[bytes | msgspec.Raw], T]:
+    """Returns a decoder whose error stops the worker, so that it changes no run of a later version."""
+    decoder = msgspec.msgpack.Decoder(row_type)
+
+    def decode(row: bytes | msgspec.Raw) -> T:
+        try:
+            return decoder.decode(row)
+        except msgspec.ValidationError as error:
+            raise UnknownFormatError.at(f"the table {TABLE}", f"a row in another format ({error})") from error
+
+    return decode
+
+
 encode = msgspec.msgpack.Encoder().encode
-decode_head = msgspec.msgpack.Decoder(Head).decode
-decode_pending = msgspec.msgpack.Decoder(Pending).decode
-decode_entry = msgspec.msgpack.Decoder(Entry).decode
-decode_task = msgspec.msgpack.Decoder(Task).decode
-_decode_page = msgspec.msgpack.Decoder(list[Entry]).decode
+decode_head = _build_decoder(Head)
+decode_pending = _build_decoder(Pending)
+decode_entry = _build_decoder(Entry)
+decode_task = _build_decoder(Task)
+_decode_page = _build_decoder(list[Entry])
 
 
 def format_step_path(history_id: str, number: int) -> str:

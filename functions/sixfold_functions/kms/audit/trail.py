@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold.bus import reader
+from sixfold.bus import own_events, reader
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.process import Process
 from sixfold_events import DecodeError, Event
@@ -150,6 +150,7 @@ def decode_event(process: Process, record: Record) -> Event | None:
     try:
         return process.registry.decode(record.value, record.headers)
     except DecodeError as error:
+        own_events.check_skippable(process.registry, record, error)
         structlog.get_logger().error(
             "skipped an invalid record of the audit trail",
             action="kms.audit.skipped",

@@ -21,6 +21,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher, times
+from sixfold.bus import own_events
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
@@ -338,10 +339,7 @@ async def read_origin(bus: Bus, volume: str, name: str, registry: TypeRegistry) 
         while True:
             for records in (await consumer.fetch(records_max=1, wait_s=1.0)).values():
                 for record in records[:1]:
-                    try:
-                        event = registry.decode(record.value, record.headers)
-                    except ValueError:
-                        return None
+                    event = own_events.try_decode(registry, record)
                     return event if isinstance(event, VolumeRestored) and event.volume == volume else None
 
 

@@ -18,6 +18,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher, times
+from sixfold.bus import own_events
 from sixfold.bus.base import Bus, BusError, Offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.tasks import race
@@ -198,7 +199,7 @@ class BackupService:
 
     async def _fetch_announced_lsn(self) -> int:
         records = await topics.read_last_records(self._bus, placement.topics(self._archive.volume).durable, 1)
-        event = topics.try_decode(self._registry, records[0]) if records else None
+        event = own_events.try_decode(self._registry, records[0]) if records else None
         return event.durable_lsn if isinstance(event, VolumeDurableAdvanced) else 0
 
     async def _try_step(self, status_timeout_s: float = node_client.STATUS_TIMEOUT_S) -> None:

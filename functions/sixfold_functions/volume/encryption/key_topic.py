@@ -10,11 +10,10 @@ from collections.abc import Iterable, Sequence
 
 from sixfold import clock as clocks
 from sixfold import publisher
-from sixfold.bus import reader
+from sixfold.bus import own_events, reader
 from sixfold.bus.base import Bus, Record, TopicPartition
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeKeyAdded
-from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
 
 NO_KEY = "none-"
@@ -43,7 +42,7 @@ async def read(bus: Bus, registry: TypeRegistry, volume: str) -> list[VolumeKeyA
         async with bus.assign([partition]) as consumer:
             async for batch in reader.read_to_end(consumer, {partition: end}):
                 records += batch
-    events = (topics.try_decode(registry, record) for record in records)
+    events = (own_events.try_decode(registry, record) for record in records)
     keys = [event for event in events if isinstance(event, VolumeKeyAdded)]
     if not is_encrypted(keys):
         return keys[:1]

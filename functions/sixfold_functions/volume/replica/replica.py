@@ -22,9 +22,9 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
+from sixfold.bus import own_events
 from sixfold.bus.base import LATEST, Bus, BusError, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
 from sixfold.concurrency.tasks import cancel_and_wait
-from sixfold_events import Event
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeDurableAdvanced, VolumeReadPointReported, VolumeRedoBatch
@@ -504,11 +504,9 @@ class VolumeReplica:
                 await self.clock.sleep(topics.BUS_RETRY_S)  # meanwhile `_watch` may switch to another node
 
     async def _on_record(self, record: Record) -> None:
-        event: Event | None
-        try:
-            event = self.registry.decode(record.value, record.headers)
-        except ValueError:
-            return  # not a known event; if a batch is missing, the gap is filled
+        event = own_events.try_decode(self.registry, record)
+        if event is None:
+            return  # if a batch is missing, the gap is filled
         if isinstance(event, VolumeDurableAdvanced):
             self.core.on_announcement(event)
         elif isinstance(event, Redo):

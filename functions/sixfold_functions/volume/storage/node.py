@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from sixfold import errors
+from sixfold.bus import own_events
 from sixfold.bus.base import Record
 from sixfold_events import avro
 from sixfold_events.errors import DecodeError
@@ -252,28 +253,37 @@ class StorageNode:
     def consume(self, records: Sequence[Record]) -> VolumeNodeAcknowledged:
         """Applies the writer's events in `records`, stores them, and fsyncs once.
 
-        Returns the acknowledgement to send.
+        Returns the acknowledgement to send. Raises UnknownFormatError before it has applied any record.
         """
+        decoded_records = [self._decode_record(record) for record in records]
         location = self._log.prepare_next_location()
         entries: list[frames.FrameEntry] = []
-        for record in records:
-            kind = frames.parse_kind(record.headers)
-            if kind is not None and record.value is not None:
-                entry = frames.FrameEntry(kind, record.offset, record.value)
-                try:
-                    event: Redo | None = self.decode_header(record.value) or self._decode(entry)
-                except DecodeError:
-                    event = None  # not a known event; if a batch is missing, the gap is filled
+        for record, decoded in zip(records, decoded_records, strict=True):
+            if decoded is not None:
+                entry, event = decoded
                 if isinstance(event, VolumeRestored):
                     self.shared.check(event)
                 batch_location = index.BatchLocation(location, len(entries))
-                if event is not None and self._apply(event, batch_location):
+                if self._apply(event, batch_location):
                     entries.append(entry)
                 control_files.check_durable(self.acceptor, self._directory, self._label)
             self.position = record.offset + 1
         if not entries or entries[-1].offset + 1 != self.position:
             entries.append(frames.FrameEntry(frames.EntryKind.POSITION, self.position, b""))
         return self._store(entries)
+
+    def _decode_record(self, record: Record) -> tuple[frames.FrameEntry, Redo] | None:
+        """Returns None for a record that nodes do not store. If a batch is missing then, the gap is filled."""
+        kind = frames.parse_kind(record.headers)
+        if kind is None or record.value is None:
+            own_events.check_skippable(self._registry, record)
+            return None
+        entry = frames.FrameEntry(kind, record.offset, record.value)
+        try:
+            return entry, self.decode_header(record.value) or self._decode(entry)
+        except DecodeError as error:  # an embedded schema does not help, because the log has no headers
+            own_events.check_skippable(self._registry, record, error)
+            return None
 
     def consume_frames(self, link_frames: Sequence[link.Frame]) -> bytes | None:
         """Applies the batches that came over a link, stores them, and fsyncs once. Returns the response for the link.

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from sixfold import clock as clocks
+from sixfold.bus import own_events
 from sixfold.bus.base import Channel
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged
@@ -143,7 +144,7 @@ class Appender:
             wait_s = GATHER_S if count > 1 else clocks.compute_tick_delay_s(self.clock.monotonic(), topics.RECEIVE_S)
 
             for record in await topics.receive(self.channel, self.clock, wait_s=wait_s, count=count):
-                event = decode(record.value or b"") or topics.try_decode(self.registry, record)
+                event = decode(record.value or b"") or own_events.try_decode(self.registry, record)
                 if isinstance(event, VolumeNodeAcknowledged) and event.volume == self.volume:
                     self.on_ack(event)
 

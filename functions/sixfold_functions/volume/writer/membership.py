@@ -12,6 +12,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
+from sixfold.bus import own_events
 from sixfold.bus.base import Bus, BusError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeReplaceRequested
@@ -82,7 +83,7 @@ class MembershipManager:
         await discovery.add_partitions(self._bus, self._volume, hint)
         self._set_membership(hint)
         for record in await topics.read_last_records(self._bus, self._topics.acks, 2 * len(hint.placements)):
-            event = topics.try_decode(self._registry, record)
+            event = own_events.try_decode(self._registry, record)
             if isinstance(event, VolumeNodeAcknowledged):
                 self._recovery.newest_seen = max(self._recovery.newest_seen, event.epoch)
 

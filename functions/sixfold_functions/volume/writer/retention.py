@@ -19,7 +19,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
-from sixfold.bus import reader
+from sixfold.bus import own_events, reader
 from sixfold.bus.base import Bus, BusError, Record, TopicPartition
 from sixfold.bus.reader import read_to_end
 from sixfold.clock_guard import ClockGuard
@@ -151,10 +151,7 @@ class ReadPointRegistry:
                     self._on_record(record)
 
     def _on_record(self, record: Record) -> None:
-        try:
-            event = self._registry.decode(record.value, record.headers)
-        except ValueError:
-            return  # not a known event
+        event = own_events.try_decode(self._registry, record)
         if not isinstance(event, RetentionEvent) or event.volume != self._volume:
             return
         match event:
@@ -233,7 +230,7 @@ async def read_rule(bus: Bus, registry: TypeRegistry, volume: str) -> VolumeRete
         async with bus.assign([partition]) as consumer:
             async for records in reader.read_to_end(consumer, {partition: end}):
                 for record in records:
-                    event = topics.try_decode(registry, record)
+                    event = own_events.try_decode(registry, record)
                     if isinstance(event, VolumeRetentionSet) and event.volume == volume:
                         rule = event
     return rule if rule is not None and (rule.age_ms or rule.bytes) else None

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import structlog
 
 from sixfold import clock as clocks
+from sixfold.bus import own_events
 from sixfold.bus.base import Bus
 from sixfold.concurrency.backoff import FULL_JITTER, Backoff
 from sixfold_events.type_registry import TypeRegistry
@@ -154,7 +155,7 @@ async def recover_results(
     announced_lsn = max(0, last_lsn - RESCAN_LSNS)
     announced_offset = 0
     for record in await topics.read_last_records(bus, placement.topics(volume).durable, 1):
-        event = topics.try_decode(registry, record)
+        event = own_events.try_decode(registry, record)
         if isinstance(event, VolumeDurableAdvanced):
             announced_lsn = event.durable_lsn
             announced_offset = event.append_offset
