@@ -43,7 +43,7 @@ def test_each_of_the_two_releases_reads_the_events_of_the_other(tmp_path: Path) 
 
 @pytest.mark.slow
 def test_no_new_event_type_changes_a_permission_or_a_key(tmp_path: Path) -> None:
-    """The previous release would skip it. Add a field to an existing type instead."""
+    """The previous release would stop at it. Add a field to an existing type instead."""
     schemas = str(SCHEMAS.relative_to(releases.ROOT))
     previous = {path.name for path in (releases.unpack_previous(tmp_path / "previous", schemas) / schemas).iterdir()}
     classes = load_catalog().registry.classes
@@ -99,9 +99,7 @@ class Machine:
 @pytest.fixture
 def machines(java: None, tmp_path: Path) -> Iterator[tuple[Machine, Machine]]:
     """The previous release and this one, on a broker of their own. A write quorum needs nodes of both."""
-    source = releases.unpack_previous(
-        tmp_path / "source", "runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE"
-    )
+    source = releases.unpack_previous(tmp_path / "source", *releases.WHEEL_SOURCES)
     with brokers.local() as bootstrap, contextlib.ExitStack() as stack:
         bus = f"kafka://{bootstrap}"
         old = Machine(source, tmp_path / "old", bus, ("volume.storage.b2", "volume.storage.c1", "volume.storage.c2"))

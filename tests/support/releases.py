@@ -21,15 +21,21 @@ from sixfold_events import Event
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-BEFORE_THE_FIRST = "32ab495b"
-"""Stands for the previous release until a commit has a tag such as `v0.1.0`. Move it only with a changelog entry."""
+FIRST_RELEASE = "76028717c3294b49a9646249e4acb246c57655ce"
+"""The commit of version 0.1.0."""
+WHEEL_SOURCES = ("runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE")
+
+
+def build_environment(**variables: str) -> dict[str, str]:
+    """Returns `variables`, and the tests' own except those of Sixfold and Python."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("SIXFOLD_", "PYTHON"))}
+    return inherited | variables
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> str:
     """What a command prints. It gets no variable of Sixfold or Python from the tests, and must succeed."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("SIXFOLD_", "PYTHON"))}
     result = subprocess.run(
-        command, cwd=cwd, env={**environment, **variables}, capture_output=True, text=True, check=False
+        command, cwd=cwd, env=build_environment(**variables), capture_output=True, text=True, check=False
     )
     assert result.returncode == 0, f"{command}: {result.stdout[-3000:]}{result.stderr[-3000:]}"
     return result.stdout
@@ -43,7 +49,7 @@ def unpack_previous(directory: Path, *paths: str) -> Path:
         capture_output=True,
         text=True,
     )
-    revision = tags.stdout.strip() or BEFORE_THE_FIRST
+    revision = tags.stdout.strip() or FIRST_RELEASE
     archive = subprocess.run(["git", "archive", revision, *paths], cwd=ROOT, capture_output=True)
     if archive.returncode:
         missing(f"the previous release, {revision}, is not in this clone; fetch it: git fetch --unshallow --tags")
