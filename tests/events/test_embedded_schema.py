@@ -12,10 +12,11 @@ import pytest
 from tests.support import releases
 
 from sixfold import bus, publisher
-from sixfold.bus import reader
+from sixfold.bus import binding, reader
 from sixfold.catalog import load_catalog
 from sixfold.clock import SystemClock
-from sixfold_events import DecodeError, Event, avro, embedded_schema
+from sixfold.devtools.samples import build_sample
+from sixfold_events import DecodeError, Event, avro, embedded_schema, json_format
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.iam import AccessKeyChanged
 
@@ -36,6 +37,8 @@ async def test_a_view_reads_a_newer_version_and_skips_invalid_records(tmp_path: 
         msgspec.structs.replace(newer, headers=others),
         msgspec.structs.replace(newer, headers=[*others, (embedded_schema.HEADER, b"data:application/zlib;base64,x")]),
     ]
+    # With a binding that fits, they would stop the view: see tests/release/test_unknown_events.py.
+    invalid = [msgspec.structs.replace(record, headers=binding.remove(record.headers)) for record in invalid]
     events: list[Event] = []
     async with bus.open_bus("embedded:", data_dir=tmp_path) as embedded_bus:
         await embedded_bus.create_topics([bus.TopicSpec(name=newer.topic, partitions=1)])
@@ -46,11 +49,11 @@ async def test_a_view_reads_a_newer_version_and_skips_invalid_records(tmp_path: 
 
 def test_the_embedded_schema_of_every_event_type_is_accepted_and_small() -> None:
     for cls in load_catalog().registry.classes.values():
-        codec = avro.codec(cls)
-        embedded_schema._check_type(avro.to_wire_form(codec.schema), set())
-        for _, header in embedded_schema.build_headers(cls):
+        embedded_schema._check_type(avro.to_wire_form(avro.codec(cls).schema), set())
+        newer = type(releases.to_next_version(json_format.convert(cls, build_sample(cls))))
+        for _, header in embedded_schema.build_headers(newer):
             assert len(header) < 1200, cls
-            embedded_schema._resolve(cls, codec.id, header)
+            embedded_schema._resolve(cls, avro.codec(newer).id, header)
 
 
 def test_a_schema_with_a_type_that_no_event_has_is_rejected() -> None:
