@@ -37,10 +37,10 @@ class UnknownFormatError(errors.DeclarationError):
     """Another version of Sixfold has written an event or a row that this one cannot read. The reader must stop."""
 
     @classmethod
-    def at(cls, location: str, found: str) -> UnknownFormatError:
+    def at(cls, location: str, description: str) -> UnknownFormatError:
         """Creates the error for the data at `location`."""
         return cls(
-            f"{location}: expected data that this version of Sixfold can read, found {found[:_REASON_CHARS_MAX]}. "
+            f"{location}: expected data that this version of Sixfold can read, found {description[:_REASON_CHARS_MAX]}. "
             "Nothing was skipped; run the version of Sixfold that wrote it, or a later one"
         )
 
