@@ -34,7 +34,6 @@ capability = Capability(
             name="volume.segments",
             summary="Logs of storage nodes",
             version=2,
-            oldest=2,
             probe="sixfold_functions.volume.checks:list_segment_versions",
             path="volume",
         ),
@@ -53,6 +52,7 @@ capability = Capability(
         "sixfold_functions.volume.backup.relocation:PENDING_MOVE",
         "sixfold_functions.volume.backup.system:RESTORE_REQUEST",
         "sixfold_functions.volume.settings:BACKUP_URLS",
+        "sixfold_functions.volume.settings:DEFAULT_URLS",
     ),
     bus_checks={"volume-quorum": "sixfold_functions.volume.checks:check_quorum"},
     deep_checks={
