@@ -107,6 +107,7 @@ async def test_views_read_added_partitions_and_apply_a_moved_key_in_order(
     """The records are those of another producer, without headers."""
     spec = TopicSpec(name=names("stock"), partitions=2, cleanup=Cleanup.COMPACT)
     start_ms = clocks.now_ms(clocks.SystemClock())
+    records_by_partition = [0] * 4
 
     class Counted(Event, topic=spec.name, format="json"):
         count: int
@@ -118,7 +119,9 @@ async def test_views_read_added_partitions_and_apply_a_moved_key_in_order(
 
     async def publish(count: int, partition: int) -> None:
         value = b'{"count": %d}' % count
-        await bus.publish([NewRecord(spec.name, value, b"key", partition=partition, timestamp_ms=start_ms + count)])
+        key = b"key-%d" % records_by_partition[partition]  # it moves, but compaction finds no second record of it
+        records_by_partition[partition] += 1
+        await bus.publish([NewRecord(spec.name, value, key, partition=partition, timestamp_ms=start_ms + count)])
 
     await bus.create_topics([spec])
     process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Counted]), bus=bus)

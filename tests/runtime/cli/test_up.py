@@ -166,7 +166,9 @@ def test_a_killed_process_is_restarted(system: Sixfold) -> None:
         return [(process["state"], process["restarts"]) for process in now] == [("running", 1)] * 2
 
     eventually_sync(are_restarted, "both run again")
-    assert (get_health(system)["status"], read_system_file(system).gateway_url) == ("ok", url)
+    assert read_system_file(system).gateway_url == url
+    with client(system) as http:  # the gateway caches the health, and may have seen a process that was starting
+        eventually_sync(lambda: http.get("/health").json()["status"] == "ok", "the system is healthy")
     log = (system.data_dir / "logs" / "supervisor.log").read_text()
     assert "process_restarts" in log
     assert "killed by SIGKILL" in log
