@@ -522,8 +522,11 @@ def upgrade(
     if not check:
         raise errors.UsageError("no data has to be converted for this version; run `sixfold upgrade --check`")
     settings = base.get_settings(ctx)
-    if not settings.data_dir.is_dir():
-        raise errors.UsageError(f"there is no data directory {settings.data_dir}; name it with --data-dir")
+    if not any((settings.data_dir / name).exists() for name in (formats.FILE, "bus")):
+        raise errors.UsageError(
+            f"expected a data directory, found neither {formats.FILE} nor a log in {settings.data_dir}; name it with "
+            "--data-dir"
+        )
     with progress.report_waits(), Wait("reading the data directory"):
         findings = formats.check(settings.data_dir, settings.bus_url, base.get_catalog(ctx), outside=True)
     stamp = formats.read(settings.data_dir)

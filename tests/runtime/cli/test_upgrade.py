@@ -234,3 +234,8 @@ def test_a_damaged_stamp_is_reported_with_what_to_do(sixfold: Sixfold) -> None:
     sixfold.data_dir.mkdir()
     (sixfold.data_dir / formats.FILE).write_text("{")
     assert "delete it if" in sixfold.run_failing("upgrade", "--check", code=1)
+
+
+def test_a_directory_without_data_is_not_approved(sixfold: Sixfold) -> None:
+    (sixfold.data_dir / ".sixfold").mkdir(parents=True)
+    assert "--data-dir" in sixfold.run_failing("upgrade", "--check", code=2)
