@@ -6,9 +6,11 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import json
+import pkgutil
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,11 +29,24 @@ MODULES = (
 )
 """All names in their `__all__` are public."""
 OTHER_NAMES = (
+    "sixfold.testing.simulation.run",
     "sixfold.errors.AttemptEndedError",
     "sixfold.bus.NewRecord",
     "sixfold.bus.Record",
     "sixfold_events.types.system.ScheduleFired",
 )
+INDIRECT_NAMES = {
+    "sixfold.Event.__init_subclass__": "sixfold_events.event.EventMeta.__new__",
+    "sixfold.aws_lambda.lambda_function.context": "sixfold.aws_lambda.bootstrap.LambdaContext",
+}
+"""What users call without importing it, and where it is defined."""
+CONSTANTS = {
+    "data directory": "sixfold.files.system_file:DATA_DIR",
+    "table of the inbox": "sixfold.sql.database:INBOX_TABLE",
+    "table of the outbox": "sixfold.sql.database:OUTBOX_TABLE",
+}
+STRUCTS = ("sixfold.Tombstone", "sixfold.bus.NewRecord")
+"""Users create these, and their constructors exist only at run time."""
 INTERNAL = re.compile(
     r"""(
       .*\.(__post_init__|__repr__|__str__)
@@ -40,7 +55,7 @@ INTERNAL = re.compile(
     | .*\.(Hopping|Session|Sliding|Tumbling)\.(aggregate_\w+|compute_starts|has_result|\w+_ms)
     | .*\.(Table|table\(\)|window\(\))\.(checks_fields|codec|event_key|end_attempt|reopen|writes|find_row|list_rows)
     | .*\.(App\.event_classes|Retry\.validation_error|RunHandle\.(read|sent|start)|Faults\.draw|LocalKeys\.get_\w+)
-    | .*\.(service|boot_time)\(\)
+    | .*\.(service|boot_time|bus|process|commands|LIMITS|ALL)\(\)
     | .*\.Harness\.(chaos|event_classes|has_function|open_client|worker)
     )""",
     re.VERBOSE,
@@ -79,8 +94,14 @@ def describe() -> Api:
     modules = loader.modules_collection
     exported = [f"{module}.{name}" for module in MODULES for name in modules[module].exports]
     objects = {name: modules[name] for name in (*exported, *OTHER_NAMES)}
-    objects["sixfold.Event.__init_subclass__"] = modules["sixfold_events.event.EventMeta.__new__"]  # `key=` and others
-    api = describe_python(objects)
+    api = describe_python(objects | {name: modules[path] for name, path in INDIRECT_NAMES.items()})
+    for name in objects:
+        if not name.startswith("sixfold.sql.django."):  # it needs a Django project
+            pkgutil.resolve_name(name)  # a lazy import can fail although the source has the name
+    for name in STRUCTS:
+        api.update(_describe_constructor(name))
+    for name, path in CONSTANTS.items():
+        api[name] = [str(pkgutil.resolve_name(path))]
 
     api.update(describe_command("sixfold", commandline.root().params))
     for command in commandline.commands():
@@ -94,7 +115,7 @@ def describe() -> Api:
 
 
 def describe_python(objects: dict[str, Any]) -> Api:
-    """Describes griffe's objects by their public names. A returned class without such a name is called `FUNCTION()`."""
+    """Describes griffe's objects by their public names. `NAME()` is the class of a result or an attribute, if it has none."""
     described = {member.canonical_path for member in objects.values()}
     return dict(entry for name, member in objects.items() for entry in _describe_object(name, member, described))
 
@@ -104,13 +125,25 @@ def _describe_object(name: str, member: Any, described: set[str]) -> Entries:
         return
     if member.is_class:
         yield from _describe_class(name, member, described | {member.canonical_path})
-    elif member.is_function:
+        return
+    if member.is_module:
+        return
+    if member.is_function:
         yield from _describe_function(name, member)
-        for cls in _find_returned_classes(member):
-            if cls.canonical_path not in described:
-                yield from _describe_object(f"{name}()", cls, described)
     else:
-        yield name, ["attribute"]
+        kind = "async attribute" if "async" in member.labels else "attribute"
+        yield name, [kind, *_list_literals(member, member.annotation)]
+    for cls in _find_referenced(member, member.annotation):
+        if cls.is_class and cls.canonical_path not in described:
+            yield from _describe_object(f"{name}()", cls, described)
+
+
+def _describe_constructor(name: str) -> Entries:
+    for position, parameter in enumerate(inspect.signature(pkgutil.resolve_name(name)).parameters.values()):
+        facts = [REQUIRED if parameter.default is parameter.empty else f"default {parameter.default}"]
+        if parameter.kind is not parameter.KEYWORD_ONLY:
+            facts.append(f"position {position}")
+        yield name + PARAMETER + parameter.name, facts
 
 
 def _describe_class(name: str, cls: Any, described: set[str]) -> Entries:
@@ -121,12 +154,19 @@ def _describe_class(name: str, cls: Any, described: set[str]) -> Entries:
             yield from _describe_object(f"{name}.{member_name}", member, described)
 
 
-def _find_returned_classes(function: Any) -> Iterator[Any]:
-    if isinstance(function.returns, griffe.Expr):
-        for part in function.returns.iterate(flat=True):
-            target = _look_up(function, part)
-            if target is not None and target.is_class:
+def _find_referenced(member: Any, annotation: Any) -> Iterator[Any]:
+    if isinstance(annotation, griffe.Expr):
+        for part in annotation.iterate(flat=True):
+            target = _look_up(member, part)
+            if target is not None:
                 yield target
+
+
+def _list_literals(member: Any, annotation: Any) -> list[str]:
+    """Returns a fact for each text of a `Literal` in an annotation, or in the type aliases that it names."""
+    aliases = [target.value for target in _find_referenced(member, annotation) if target.is_attribute]
+    literals = re.findall(r"Literal\[(.*?)\]", " ".join(map(str, (annotation, *aliases))))
+    return [f"value {value}" for literal in literals for value in literal.split(", ")]
 
 
 def _look_up(function: Any, expression: Any) -> Any:
@@ -150,7 +190,7 @@ def _describe_function(name: str, function: Any) -> Entries:
             kinds.keyword_only: (parameter.name, [default]),
             kinds.var_keyword: ("**", []),
         }[parameter.kind]
-        yield name + PARAMETER + key, facts
+        yield name + PARAMETER + key, facts + _list_literals(function, parameter.annotation)
 
 
 def _resolve_constant(function: Any, expression: Any) -> str:
@@ -161,18 +201,19 @@ def _resolve_constant(function: Any, expression: Any) -> str:
     return _resolve_constant(function, constant.value)
 
 
-def describe_command(name: str, parameters: Iterable[Any]) -> Entries:
-    yield name, ["command"]
+def describe_command(name: str, parameters: Sequence[Any]) -> Entries:
+    global_options = [parameter.opts[0] for parameter in parameters if not parameter.expose_value]
+    yield name, ["command", *global_options]
     position = 0
     for parameter in parameters:
-        if not parameter.expose_value and name != "sixfold":  # a copy of a global option
+        if not parameter.expose_value:
             continue
         facts = [REQUIRED if parameter.required else f"default {_format_value(parameter.default)}"]
         facts += [f"accepts {_format_value(choice)}" for choice in getattr(parameter.type, "choices", ())]
         if parameter.multiple or parameter.nargs < 0:
             facts.append("repeatable")
         if parameter.param_type_name == "argument":
-            yield f"{name}{PARAMETER}{position}", facts
+            yield f"{name}{PARAMETER}{position}", [*facts, f"named {parameter.name}"]
             position += 1
             continue
         facts.append("flag" if parameter.is_flag else "takes a value")
