@@ -28,7 +28,7 @@ LARGE_QUANTITY = 150
 """Such an order waits for an approval."""
 LARGE_SHARE = 0.05
 RETRY_S = 2.0
-SETTLE_S = 300.0
+DRAIN_S = 300.0
 
 
 class Order(NamedTuple):
@@ -90,7 +90,7 @@ class Customers:
             await self._request("POST", f"/orders/{placed['order_id']}/approval")
 
     async def _request(self, method: str, path: str, **options: Any) -> Any:
-        deadline_s = time.monotonic() + 2 * SETTLE_S
+        deadline_s = time.monotonic() + 2 * DRAIN_S
         while True:
             try:
                 response = await self._http.request(method, self._system.shop_url + path, **options)
@@ -103,7 +103,7 @@ class Customers:
 
     async def check(self) -> dict[str, int]:
         """Waits for the last orders. Then compares the database, the carrier's books and the revenue with all orders."""
-        deadline_s = time.monotonic() + SETTLE_S
+        deadline_s = time.monotonic() + DRAIN_S
         while time.monotonic() < deadline_s:
             with contextlib.suppress(sa.exc.OperationalError):
                 if not any((await self._count_differences()).values()):
