@@ -65,6 +65,7 @@ class Operator:
         )
 
     async def _repeat(self, operation: Callable[[], Awaitable[str]], interval_s: float, duration_s: float) -> None:
+        interval_s = min(interval_s, duration_s)  # a short run has each operation too
         first_s = time.monotonic() + interval_s / 4
         for number in range(round(duration_s / interval_s)):
             await asyncio.sleep(first_s + number * interval_s - time.monotonic())
