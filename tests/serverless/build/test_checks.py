@@ -122,6 +122,9 @@ async def test_a_failure_says_why(process: Process, files: dict[str, str], name:
 
 @pytest.mark.slow
 async def test_an_import_that_does_not_end_is_stopped(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The limit of the whole process stays as in production. It includes the start, which can take more than a second.
+    process_timeout_s = 2 * checking.IMPORT_TIMEOUT_S
+    monkeypatch.setattr(checking, "compute_timeout_s", lambda _request: process_timeout_s)
     monkeypatch.setattr(checking, "IMPORT_TIMEOUT_S", 1.0)
     version = await store_version(process, {"app.py": "import time\ntime.sleep(600)"})
     problems = get_problems(await checks.check(process, version, None))
