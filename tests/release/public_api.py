@@ -100,8 +100,8 @@ def describe() -> Api:
             pkgutil.resolve_name(name)  # a lazy import can fail although the source has the name
     for name in STRUCTS:
         api.update(_describe_constructor(name))
-    for name, path in CONSTANTS.items():
-        api[name] = [str(pkgutil.resolve_name(path))]
+    for name, location in CONSTANTS.items():
+        api[name] = [str(pkgutil.resolve_name(location))]
 
     api.update(describe_command("sixfold", commandline.root().params))
     for command in commandline.commands():
