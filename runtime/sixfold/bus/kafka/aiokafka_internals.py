@@ -13,7 +13,7 @@ import functools
 import itertools
 import logging
 import socket
-from collections import OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -34,10 +34,14 @@ from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 
 from sixfold.bus.base import Header
+from sixfold.concurrency.backoff import Backoff
 
 _log = logging.getLogger("aiokafka.client")
 
 GROUP_ID_NOT_FOUND = 69
+BROKER_BACKOFF = Backoff(0.05, 0.5)
+"""Delays the requests for one broker that is down, as `reconnect.backoff.ms` does (KIP-144). Each failure also asks
+another broker for metadata. Without the delay, these requests slow down the election that the clients wait for."""
 
 # Network clients and their connections.
 
@@ -91,6 +95,8 @@ class _Router:
         self.source = source
         self.options = {"client_id": network._client_id, "request_timeout_ms": network._request_timeout_ms}
         self.locks: defaultdict[tuple[int, int], asyncio.Lock] = defaultdict(asyncio.Lock)
+        self.failures: Counter[int] = Counter()
+        """By broker: the requests that have found no connection since one was last opened."""
 
     async def bootstrap(self, servers: str) -> None:
         network = self.network
@@ -105,10 +111,18 @@ class _Router:
             async with self.locks[key]:
                 connection = self.find_open(key) or await self.connect(key)
         if connection is None:
-            self.network.force_metadata_update()
-            if not any(other.connected() for other in self.network._conns.values()):
-                await self.source.on_unreachable(self.network)
+            await self.on_failure(node_id)
         return connection
+
+    async def on_failure(self, node_id: int) -> None:
+        network = self.network
+        if not any(other.connected() for other in network._conns.values()):
+            network.force_metadata_update()
+            await self.source.on_unreachable(network)
+        elif asyncio.current_task() is not network._sync_task:  # which asks the next broker immediately
+            self.failures[node_id] += 1
+            await asyncio.sleep(BROKER_BACKOFF.compute_delay_s(self.failures[node_id]))
+            network.force_metadata_update()
 
     def find_open(self, key: tuple[int, int]) -> AIOKafkaConnection | None:
         connection = self.network._conns.get(key)
@@ -139,6 +153,7 @@ class _Router:
         except (kafka.KafkaError, OSError, TimeoutError) as error:
             _log.warning("cannot connect to broker %s at %s:%s: %r", node_id, broker.host, broker.port, error)
             return None
+        del self.failures[node_id]
         return network._conns[key]
 
     async def update_metadata(self, update: Callable[..., Awaitable[bool]], *arguments: Any) -> bool:
