@@ -55,8 +55,9 @@ def _take_sample(system: System) -> journal.Sample:
 def _add_processes(values: Values, subject: str, pids: list[int]) -> None:
     for pid in pids:
         with contextlib.suppress(OSError):  # it has ended
-            resident_pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-            values["memory_mb"][subject] += resident_pages * os.sysconf("SC_PAGE_SIZE") / 1e6
+            # Without mapped files: the kernel may drop their pages, which would hide a leak.
+            _, resident_pages, file_pages, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
+            values["memory_mb"][subject] += (resident_pages - file_pages) * os.sysconf("SC_PAGE_SIZE") / 1e6
             values["threads"][subject] += len(list(Path(f"/proc/{pid}/task").iterdir()))
             values["processes"][subject] += 1
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():

@@ -17,7 +17,7 @@ import sqlalchemy as sa
 
 from bench.day.system import System
 
-ORDERS_PER_S = 0.5
+ORDERS_PER_S = 0.2
 """Leaves CPU time for a release on two cores, of which the brokers and the idle services need one."""
 CUSTOMERS = 30
 COUNTRIES = ("DE", "FR", "GB", "US", "AQ")

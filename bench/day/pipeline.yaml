@@ -17,4 +17,10 @@ stages:
   - name: production
     actions:
       - {name: storefront, category: Deploy, application: storefront, group: production}
-      - {name: functions, category: Deploy, function: order_service/released.py, application: shop, inputs: [source], canary: 60s}
+      - name: functions
+        category: Deploy
+        function: order_service/released.py
+        application: shop
+        inputs: [source]
+        canary: 60s
+        canary_partitions: 2

@@ -28,18 +28,21 @@ from sixfold.files import system_file
 BROKERS = (1, 2, 3)
 SPARED = ("supervisor", "gateway", "worker.1", "mysql.storage.shop.a1")
 """These processes are never killed, so that a leak shows in them."""
-COMMAND_TIMEOUT_S = 600.0
+COMMAND_TIMEOUT_S = 900.0
 RESTART_S = 1.0
 DATABASE_PORT = 14306
 _KAFKA_SETTINGS = """\
 num.network.threads=1
 num.io.threads=2
+num.replica.fetchers=4
 broker.heartbeat.interval.ms=2000
 broker.session.timeout.ms=9000
 log.retention.check.interval.ms=300000
 log.cleaner.backoff.ms=15000
 """
 """Few threads, because the brokers share one machine, and Kafka's default intervals instead of those of the tests."""
+_JAVA_OPTIONS = "-XX:-UseG1GC -XX:+UseSerialGC -Xms512m"
+"""On two cores, the threads of G1 and of the optimizing compiler take about 40 % of a new broker's CPU time."""
 _RELEASED = """\
 from order_service import functions
 from sixfold import App
@@ -181,9 +184,8 @@ def _replace(path: Path, old: str, new: str) -> None:
 
 async def start_brokers(directory: Path) -> str:
     """Starts the brokers that do not run, and returns the bootstrap servers."""
-    return await asyncio.to_thread(
-        brokers.start_local, directory / "kafka", len(BROKERS), settings=_KAFKA_SETTINGS, is_quick=False
-    )
+    os.environ["_JAVA_OPTIONS"] = _JAVA_OPTIONS
+    return await asyncio.to_thread(brokers.start_local, directory / "kafka", len(BROKERS), settings=_KAFKA_SETTINGS)
 
 
 @contextlib.asynccontextmanager
