@@ -20,8 +20,10 @@ from aiokafka.protocol.group import JoinGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.record.memory_records import MemoryRecords
+from aiokafka.structs import BrokerMetadata
 
 from sixfold.bus.kafka import aiokafka_internals
+from sixfold.testing import simulation
 
 PRIVATE_NAME = re.compile(r"_[a-z]\w*")
 
@@ -100,3 +102,38 @@ async def test_errors_of_two_leaders_for_one_partition_do_not_end_the_fetching(c
     for error in (first, ValueError("second")):
         consumer._fetcher._set_error(partition, error)
     assert consumer._fetcher._records.pop(partition)._error is first
+
+
+def test_only_the_requests_for_a_broker_that_is_down_are_delayed() -> None:
+    down = {"two"}
+
+    async def connect(host: str, port: int, **_: object) -> mock.Mock:
+        if host in down:
+            raise ConnectionRefusedError
+        return mock.Mock(host=host, port=port)
+
+    async def simulate() -> None:
+        clock = simulation.VirtualClock()
+        network = AIOKafkaClient()
+        network.cluster._brokers = {1: BrokerMetadata(1, "one", 9092, None), 2: BrokerMetadata(2, "two", 9092, None)}
+        aiokafka_internals.route_connections(network, mock.Mock(connect=connect), "one:9092")
+
+        async def measure_delays_ms(*node_ids: int) -> list[int]:
+            delays_ms = []
+            for node_id in node_ids:
+                started_s = clock.monotonic()
+                await network.ready(node_id)
+                delays_ms.append(round((clock.monotonic() - started_s) * 1000))
+            return delays_ms
+
+        assert await measure_delays_ms(1, 2, 2, 2, 2, 2, 2, 1) == [0, 50, 100, 200, 400, 500, 500, 0]
+        with mock.patch.object(network, "_sync_task", asyncio.current_task()):
+            assert await measure_delays_ms(2) == [0], "an update of the metadata continues with the next broker"
+
+        down.clear()
+        connection = await network._get_conn(2)
+        down.add("two")
+        connection.connected.return_value = False
+        assert await measure_delays_ms(2) == [50], "the next outage starts with the shortest delay"
+
+    simulation.run(simulate())
