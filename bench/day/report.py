@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import collections
+import re
 import statistics
 from collections.abc import Sequence
 
 import msgspec
 
 from bench.day.journal import Entry, LoggedError, Operation, Sample
+from sixfold.telemetry import log_limit
 
 MEMORY_RATIO_MAX = 1.15
 RECOVERY_S = 60.0
 """A kill explains the errors of this time after it."""
 GROWTH_MIN = 1.0
 """Less growth is not listed: one megabyte, file, socket, thread or topic."""
+_SUMMARY = re.compile(rf'\b{log_limit.SUPPRESSED}(=|":)\d')
+"""Such a line counts the repeats of an error that was logged in the minute before it."""
 
 
 class Report(msgspec.Struct):
     operations: dict[str, int]
     failed_operations: list[Operation]
     memory_ratios: dict[str, float]
-    """For each spared process, its mean resident memory in the fourth quarter, divided by that in the second."""
+    """For each spared process, its mean anonymous memory in the fourth quarter, divided by that in the second."""
     restarted: list[str]
     """Spared processes that did not live all the time."""
     growth: dict[str, list[float]]
@@ -60,7 +64,8 @@ def build(entries: Sequence[Entry]) -> Report:
 
 
 def _is_after_kill(error: LoggedError, kills: Sequence[Operation]) -> bool:
-    return any(kill.started_s <= error.time_s <= kill.ended_s + RECOVERY_S for kill in kills)
+    delay_s = log_limit.WINDOW_S if _SUMMARY.search(error.line) else 0.0
+    return any(kill.started_s <= error.time_s <= kill.ended_s + RECOVERY_S + delay_s for kill in kills)
 
 
 def _split_into_quarters(samples: Sequence[Sample], measure: str, subject: str) -> list[list[float]]:
