@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.bus import reader
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
@@ -423,7 +424,7 @@ async def follow(process: Process, release_id: str) -> AsyncIterator[Release]:
     """Yields the state of a release after each change, until it has ended. Raises UnknownNameError."""
     last: Release | None = None
     while last is None or last.finished_at_ms is None:
-        release = await _read_known_release(process, release_id)
+        release = await reader.retry_during_outage(process.clock, lambda: _read_known_release(process, release_id))
         if release != last:
             last = release
             yield release

@@ -11,6 +11,7 @@ import contextlib
 import heapq
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from typing import TypeVar
 
 import structlog
 
@@ -18,9 +19,11 @@ from sixfold import clock as clocks
 from sixfold.bus import binding, own_events, validation
 from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
 from sixfold.concurrency.single_flight import SingleFlightLock
+from sixfold.concurrency.waits import Wait
 from sixfold_events import DecodeError, Event, cloudevents
 from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 
+T = TypeVar("T")
 SchemaLookup = Callable[[str, UnknownSchemaError], Awaitable[None]]
 """Adds the schema of a topic's record to the registry. Raises DecodeError to skip the record, or TemporaryError."""
 
@@ -35,6 +38,24 @@ FOLLOW_WAIT_S = 5.0
 STALL_TIMEOUT_S = 15.0
 """How long reading may make no progress: the maximum duration of one request to a Kafka broker
 (`KafkaSettings.request_timeout_s`)."""
+OUTAGE_TIMEOUT_S = 300.0
+OUTAGE_RETRY_S = 1.0
+
+
+async def retry_during_outage(clock: clocks.Clock, read: Callable[[], Awaitable[T]]) -> T:
+    """Returns the result of `read`. Raises its BusUnavailableError only after retries for `OUTAGE_TIMEOUT_S`.
+
+    It is for a command that follows long work. The work continues after the loss of a broker, so the command must too.
+    """
+    deadline_s = clock.monotonic() + OUTAGE_TIMEOUT_S
+    while True:
+        try:
+            return await read()
+        except BusUnavailableError as error:
+            if clock.monotonic() >= deadline_s:
+                raise
+            with Wait("waiting for the bus", str(error)):
+                await clock.sleep(OUTAGE_RETRY_S)
 
 
 async def end_offsets(bus: Bus, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:

@@ -20,8 +20,11 @@ from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
 from sixfold.auth import credentials
+from sixfold.bus.base import BusUnavailableError
+from sixfold.concurrency import waits
 from sixfold.files import system_file
 from sixfold.gateway_client import Signature
+from sixfold_functions.pipeline import client
 
 REPORT = '<testsuite><testcase name="adds"><failure message="1 is not 2"/></testcase></testsuite>'
 RELEASE = """\
@@ -235,3 +238,25 @@ def test_following_a_first_push_waits_until_its_execution_exists(sixfold: Sixfol
         sixfold.run_ok("resume", "pipeline.source")
     assert "Succeeded" in follower.communicate(timeout=HANG_TIMEOUT_S)[0]
     assert "there is no pipeline" in sixfold.run_failing("pipeline", "show", "absent", "--follow", code=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["show", "logs"])
+def test_following_outlasts_an_outage_of_the_bus(
+    sixfold: Sixfold, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    read_history = client.read_history
+
+    async def fail_once_while_following(*arguments: Any, **options: Any) -> client.History:
+        if any(wait.activity == f"waiting for {command}/1" for wait in waits.list_current()):
+            monkeypatch.setattr(client, "read_history", read_history)
+            await asyncio.to_thread(sixfold.spawn, "resume", "pipeline.build")
+            raise BusUnavailableError("no leader")
+        return await read_history(*arguments, **options)
+
+    monkeypatch.setattr(client, "read_history", fail_once_while_following)
+    definition = "version: 1\nstages: [{name: a, actions: [{name: a, category: Test, commands: [':']}]}]"
+    sixfold.run_ok("pause", "pipeline.build")
+    commit = push(sixfold, tmp_path, command, definition)
+    sixfold.run_ok("pipeline", command, command, "--commit", commit, "--follow")
+    assert client.read_history is read_history

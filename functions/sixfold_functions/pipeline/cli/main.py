@@ -13,6 +13,7 @@ import typer
 from rich.live import Live
 
 from sixfold import errors
+from sixfold.bus import reader
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -99,8 +100,12 @@ def _require_execution(
     raise errors.UsageError(f"there is no execution of {selector}{condition and ' '}{condition}: {advice}")
 
 
+async def _poll_history(process: Process, *, age_s_max: float = 0.0) -> History:
+    return await reader.retry_during_outage(process.clock, lambda: client.read_history(process, age_s_max=age_s_max))
+
+
 async def _reload(process: Process, execution: Execution) -> Execution:
-    latest = (await client.read_history(process)).find_execution(execution.pipeline_id, execution.id)
+    latest = (await _poll_history(process)).find_execution(execution.pipeline_id, execution.id)
     if latest is None:
         raise errors.UsageError(f"the pipeline {execution.pipeline} was deleted")
     return latest
@@ -150,7 +155,7 @@ async def _select_execution(process: Process, selector: str, commit: str, *, wai
     history = await client.read_history(process)
     if commit and wait and _find(history, selector, matches_commit) is None:
         with Wait(f"waiting for an execution of {commit[:12]}", needs="functions") as commit_wait:
-            while _find(await client.read_history(process), selector, matches_commit) is None:
+            while _find(await _poll_history(process), selector, matches_commit) is None:
                 commit_wait.update(history.pipeline(selector.partition("/")[0]).ignored or "no push of it has arrived")
                 await process.clock.sleep(POLL_INTERVAL_S)
     elif wait and _find(history, selector) is None:  # the first push may have arrived a moment ago
@@ -312,7 +317,7 @@ async def _print_log(
     process: Process, execution: Execution, run: Run, *, live: bool, as_json: bool, alone: bool
 ) -> None:
     async def has_ended() -> bool:
-        latest = (await client.read_history(process, age_s_max=POLL_INTERVAL_S)).find_execution(
+        latest = (await _poll_history(process, age_s_max=POLL_INTERVAL_S)).find_execution(
             execution.pipeline_id, execution.id
         )
         return ((latest and latest.run(run.id)) or run).status != model.IN_PROGRESS or latest is None
