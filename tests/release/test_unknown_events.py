@@ -26,6 +26,7 @@ from sixfold.testing import Harness, ManualClock
 from sixfold.worker.decoder import create_decoder
 from sixfold.workflows import inbox, store
 from sixfold_events import DecodeError, Event, json_format
+from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.iam import GroupChanged, UserChanged
 from sixfold_events.types.serverless import ServerlessCatalogChanged
@@ -98,6 +99,14 @@ def test_each_function_of_the_services_reads_a_later_event_or_stops(change: str)
             for garbage in create_garbage(record):
                 with contextlib.suppress(DecodeError):
                     assert decode(binding.verify(to_stored(garbage))) is SkipReason.UNKNOWN_TYPE
+
+
+def test_a_process_without_the_services_skips_the_other_types_of_their_topics() -> None:
+    @function(on=UserChanged)
+    async def handle(change: UserChanged, ctx: Context) -> None: ...
+
+    decoder = create_decoder(handle, TypeRegistry([UserChanged]))
+    assert decoder.decode(to_stored(encode(create_sample(GroupChanged)))) is SkipReason.OTHER_TYPE
 
 
 @CHANGES

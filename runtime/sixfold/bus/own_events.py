@@ -68,10 +68,7 @@ def check_skippable(registry: TypeRegistry, record: Record, error: Exception | N
 
     `error` is why it cannot be used; None if the reader does not consume its type.
     """
-    is_avro = cloudevents.get_content_type(record.headers).endswith(b"avro")
-    if record.topic in SHARED_TOPICS or not is_avro or not binding.is_original(record):
-        return
-    if unknown := _describe_unknown(registry, record, error):
+    if unknown := describe_unknown(registry, record, error):
         failure = UnknownFormatError.at(f"{record.topic}:{record.partition}:{record.offset}", unknown)
         # Some readers are background tasks, whose users see only a timeout.
         structlog.get_logger().error(
@@ -80,8 +77,11 @@ def check_skippable(registry: TypeRegistry, record: Record, error: Exception | N
         raise failure from error
 
 
-def _describe_unknown(registry: TypeRegistry, record: Record, error: Exception | None) -> str:
-    """Names the part of `record` that this version lacks; empty if there is none."""
+def describe_unknown(registry: TypeRegistry, record: Record, error: Exception | None) -> str:
+    """Names the part of `record` that this version lacks; empty if a reader may skip the record."""
+    is_avro = cloudevents.get_content_type(record.headers).endswith(b"avro")
+    if record.topic in SHARED_TOPICS or not is_avro or not binding.is_original(record):
+        return ""
     try:
         schema_id = avro.read_schema_id(record.value or b"", record.headers).identifier
     except DecodeError:
@@ -89,7 +89,7 @@ def _describe_unknown(registry: TypeRegistry, record: Record, error: Exception |
     event_type = cloudevents.parse_attributes(record.headers).type
     cls = registry.get_class(event_type)
     if cls is None:  # a process may have loaded only the types that it uses
-        return "" if event_type in _list_installed_types() else f"the unknown event type {event_type!r}"
+        return "" if event_type in list_installed_types() else f"the unknown event type {event_type!r}"
     if error is None or not list_topics([cls]):
         return ""
     if _is_unknown_symbol(error) or _is_unknown_symbol(error.__cause__):
@@ -106,5 +106,6 @@ def _is_unknown_symbol(error: BaseException | None) -> bool:
 
 
 @functools.cache
-def _list_installed_types() -> frozenset[str]:
+def list_installed_types() -> frozenset[str]:
+    """Returns the event types of all services, also of those whose extra is not installed."""
     return frozenset(path.name for path in SCHEMAS.iterdir())

@@ -195,9 +195,13 @@ async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = Non
     """Opens the bus and yields a `Process` object for one CLI command. Closes both afterwards.
 
     `events` lists the event classes that the object can decode. None means all installed event classes, which are slow
-    to import. Raises ProcessDownError if the command waits for a process that is down; see `liveness`.
+    to import. Raises ProcessDownError if the command waits for a process that is down; see `liveness`. Raises
+    FormatError if the data directory needs another version.
     """
+    from sixfold.supervisor import formats  # `--help` and the completion do not need it
+
     options = get_settings(ctx)
+    formats.require_known_formats(options.data_dir)
     registry = get_catalog(ctx).events_only.registry if events is None else TypeRegistry(events)
     options.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     tracing.configure(os.environ, "cli")

@@ -72,8 +72,11 @@ async def open_client(spec: ClientSpec) -> AsyncIterator[Client]:
         async with _select_harness(spec).open_client(spec) as client:
             yield client
         return
+    from sixfold.supervisor import formats
+
     logs.forward_to_stdlib()
     data_dir, bus_url = spec.locate()
+    formats.require_known_formats(data_dir)
     async with open_bus(bus_url, data_dir=data_dir) as bus:
         process = Process(name=f"client-of-{spec.name}", data_dir=data_dir, registry=spec.build_registry(), bus=bus)
         try:

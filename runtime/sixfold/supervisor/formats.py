@@ -7,22 +7,22 @@ version numbers in the data itself. They also reveal data that was copied into t
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import importlib.metadata
-import json
+import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from sixfold import bus, capability, errors, topics
+from sixfold import bus, capability, errors
 from sixfold.capability import Format, FormatError
-from sixfold.catalog import SCHEMAS, Catalog, load_catalog
+from sixfold.catalog import Catalog, load_catalog
 from sixfold.files import private_files, state_file
+from sixfold.supervisor import unreadable_events
+from sixfold.supervisor.unreadable_events import load_frozen_schemas
 from sixfold.topics import plan as topic_plan
-from sixfold_events import DecodeError, avro, cloudevents
 
 FILE = "formats.json"
 LOG = Format(
@@ -122,14 +122,7 @@ def _build_stamp(before: Stamp | None) -> Stamp:
         **(before.formats if before else {}),
         **{data_format.name: data_format.version for data_format in list_installed()},
     }
-    return Stamp(release=importlib.metadata.version("sixfold"), formats=formats, schemas=sorted(_load_frozen_schemas()))
-
-
-@functools.cache
-def _load_frozen_schemas() -> dict[int, str]:
-    """Maps the fingerprint of each Avro schema that is installed with Sixfold to the name of its event type."""
-    paths = SCHEMAS.glob("*/v*.avsc")
-    return {avro.fingerprint(json.loads(path.read_bytes())): path.parent.name for path in paths}
+    return Stamp(release=_get_release(), formats=formats, schemas=sorted(load_frozen_schemas()))
 
 
 def require_readable(data_dir: Path, bus_url: str, catalog: Catalog | None = None) -> None:
@@ -137,7 +130,25 @@ def require_readable(data_dir: Path, bus_url: str, catalog: Catalog | None = Non
 
     Damaged data is not an error here. The code that uses the data reports it.
     """
-    rejected = [finding.detail for finding in check(data_dir, bus_url, catalog) if finding.verdict == "rejected"]
+    _raise_if_rejected(data_dir, check(data_dir, bus_url, catalog))
+
+
+def require_known_formats(data_dir: Path) -> None:
+    """Raises FormatError if another version has noted a format in `formats.json` that this one cannot read.
+
+    It is for commands and clients, and reads no other file.
+    """
+    try:
+        stamp = read(data_dir)
+    except (FormatError, OSError):  # a start and `sixfold doctor` report that
+        return
+    if stamp is not None and stamp.release != _get_release():
+        findings = [_check_format(data_dir, data_format, stamp, probe=False) for data_format in list_installed()]
+        _raise_if_rejected(data_dir, findings)
+
+
+def _raise_if_rejected(data_dir: Path, findings: Collection[Finding]) -> None:
+    rejected = [finding.detail for finding in findings if finding.verdict == "rejected"]
     if rejected:
         raise FormatError(
             f"this version of Sixfold cannot use {data_dir}, and has changed nothing: {rejected[0]}. "
@@ -235,43 +246,34 @@ def _check_bus(data_dir: Path, stamp: Stamp | None, catalog: Catalog | None) -> 
             yield _build_finding(_SETTINGS, "rejected", f"{detail}; `sixfold topics plan --all` shows what can be done")
         else:
             yield _build_finding(_SETTINGS, "ok", f"{len(existing)} topics")
-        yield _check_schemas(data_dir, stamp, existing, {spec.name for spec in declared})
+        yield _check_events(data_dir, stamp, existing)
     except bus.BusError as error:
         yield _build_finding(_SCHEMAS, "warning", f"not checked: {error}")
 
 
-def _check_schemas(
-    data_dir: Path, stamp: Stamp | None, existing: Collection[str], declared: Collection[str]
-) -> Finding:
-    """Checks that this version of Sixfold knows the schemas of the system events stored in the embedded log.
+def _check_events(data_dir: Path, stamp: Stamp | None, existing: Collection[str]) -> Finding:
+    """Checks that this version can read Sixfold's own events in the embedded log.
 
-    `stamp` lists the schemas of the Sixfold version that last used `data_dir`. The log is searched only for listed
-    schemas that this version lacks, so a record from another program cannot prevent a start. Without `stamp`, any
-    unknown schema fails the check.
+    The log is searched only if the version in `stamp`, which last used it, is later or unknown.
     """
-    types = set(_load_frozen_schemas().values())
-    missing = None if stamp is None else set(stamp.schemas) - _load_frozen_schemas().keys()
-    if missing is not None and not missing:
-        return _build_finding(_SCHEMAS, "ok", "this version has all schemas of the last one")
-    for topic in sorted(set(existing) - {topics.REPORTS.name}):  # reports are replaced within seconds
-        with contextlib.closing(bus.read_stored_records(data_dir, topic)) as records:
-            for bus_record in records:
-                event_type = cloudevents.parse_attributes(bus_record.headers).type
-                if event_type not in types and topic not in declared:
-                    break  # a user's topic, whose schemas are on the bus or in a registry
-                schema = _read_schema_id(bus_record)
-                is_ours = event_type in types if missing is None else schema in missing
-                if is_ours and schema is not None and schema not in _load_frozen_schemas():
-                    writer = f"Sixfold {stamp.release}" if stamp else "the version of Sixfold that wrote it"
-                    position = f"{topic}:{bus_record.partition}:{bus_record.offset}"
-                    detail = f"the event {position} ({event_type}) has schema {schema}, which this version lacks"
-                    return _build_finding(_SCHEMAS, "rejected", f"{detail}; use {writer}, or a later one")
+    if stamp is None:
+        writer = "the version of Sixfold that wrote it"
+        problem = unreadable_events.find_unknown_schema(data_dir, existing)
+    else:
+        writer = f"Sixfold {stamp.release}"
+        newer_schemas = set(stamp.schemas) - load_frozen_schemas().keys()
+        if not newer_schemas and _parse_release(stamp.release) <= _parse_release(_get_release()):
+            return _build_finding(_SCHEMAS, "ok", "this version has all schemas of the last one")
+        problem = unreadable_events.find_unreadable(data_dir, existing, newer_schemas)
+    if problem:
+        return _build_finding(_SCHEMAS, "rejected", f"{problem}; use {writer}, or a later one")
     return _build_finding(_SCHEMAS, "ok", "this version has the schemas of all stored events")
 
 
-def _read_schema_id(bus_record: bus.Record) -> int | None:
-    try:
-        identifier = avro.read_schema_id(bus_record.value or b"", bus_record.headers).identifier
-    except DecodeError:
-        return None
-    return identifier if isinstance(identifier, int) else None
+@functools.cache
+def _get_release() -> str:
+    return importlib.metadata.version("sixfold")
+
+
+def _parse_release(release: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", release)]

@@ -52,6 +52,8 @@ class EventDecoder:
         self._registry = registry
         self._classes = {cls.__event__.type.encode(): cls for cls in function.on}
         self._known_types = {name.encode() for name in registry.classes}
+        if own_events.list_topics(function.on):  # the registry may lack the other types of a service's topic
+            self._known_types |= {name.encode() for name in own_events.list_installed_types()}
         by_topic: dict[str, set[str]] = {topic: set() for topic in function.topics}
         for cls in (*registry.classes.values(), *function.on):
             if cls.__event__.topic in by_topic:

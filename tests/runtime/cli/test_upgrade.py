@@ -21,7 +21,7 @@ from tests.support.waiting import eventually_sync
 from sixfold import bus
 from sixfold.bus.embedded import integrity
 from sixfold.files import json_checksum
-from sixfold.supervisor import formats
+from sixfold.supervisor import formats, unreadable_events
 from sixfold_functions.backup import settings as backup_settings
 from sixfold_functions.volume.storage import frames
 
@@ -116,7 +116,7 @@ def topic_with(**settings: Any) -> Callable[[Sixfold], None]:
 
 def foreign_event(sixfold: Sixfold) -> None:
     """Between events with a known schema."""
-    known_id = next(number for number, name in formats._load_frozen_schemas().items() if name == TOPIC)
+    known_id = next(number for number, name in unreadable_events.load_frozen_schemas().items() if name == TOPIC)
     values = [b"\0" + number.to_bytes(4) for number in (known_id, FOREIGN_ID, known_id)]
     records = [bus.NewRecord(topic="pushes", value=value, headers=[("ce_type", TOPIC.encode())]) for value in values]
     sixfold.create_topics(bus.TopicSpec(name="pushes", partitions=1), records=records)
