@@ -258,5 +258,5 @@ def test_following_outlasts_an_outage_of_the_bus(
     definition = "version: 1\nstages: [{name: a, actions: [{name: a, category: Test, commands: [':']}]}]"
     sixfold.run_ok("pause", "pipeline.build")
     commit = push(sixfold, tmp_path, command, definition)
-    sixfold.run_ok("pipeline", command, command, "--commit", commit, "--follow")
+    sixfold.run_ok("pipeline", command, command, "--commit", commit, "--follow", "--json")
     assert client.read_history is read_history
