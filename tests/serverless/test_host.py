@@ -319,3 +319,16 @@ async def test_a_deleted_application_leaves_no_process_status_or_data(shop: Shop
 
     await eventually(lambda: not data_dir.exists() and not leftovers.is_alive(server), "everything is removed")
     await wait_until_equal(lambda: host.read_status(shop.function), None)
+
+
+@embedded_only
+async def test_a_worker_that_finds_no_bus_at_its_start_has_not_crashed(shop: Shop) -> None:
+    prelude = """
+from unittest import mock
+from sixfold.bus.base import BusUnavailableError
+mock.patch("sixfold.worker.runner.create_client_topics", side_effect=BusUnavailableError("no leader")).start()
+"""
+    await shop.host.move_alias(await shop.publish_version("one", prelude))
+    status = await shop.host.wait_for(shop.function, lambda status: any(worker.reason for worker in status.workers))
+    assert [(worker.reason, worker.crashes) for worker in status.workers] == [("no leader", 0)]
+    assert status.applied_revision != status.wanted_revision

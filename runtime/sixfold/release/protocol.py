@@ -44,6 +44,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
     """The worker is about to end with an error."""
 
     reason: str
+    is_outage: bool = False
+    """Whether the cause is an unavailable bus."""
 
 
 WorkerMessage = Failed | Load

@@ -17,6 +17,7 @@ import structlog
 from sixfold import errors, user_code
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.aws_lambda.execution_environment import open_environments
+from sixfold.bus.base import BusUnavailableError
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base
 from sixfold.declaration import key_by
@@ -156,5 +157,5 @@ async def _report_failure(channel: Channel) -> AsyncIterator[None]:
     except Exception as error:
         reason = str(error) if isinstance(error, errors.SixfoldError) else f"{type(error).__name__}: {error}"
         with contextlib.suppress(OSError):
-            await channel.send(Failed(reason))
+            await channel.send(Failed(reason, is_outage=isinstance(error, BusUnavailableError)))
         raise

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from sixfold.bus.base import BusError
+from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
 from sixfold.release.protocol import Failed, Retire, WorkerArguments, WorkerMessage
@@ -25,6 +25,7 @@ from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServe
 from sixfold_functions.serverless.host.members import Members
 from sixfold_functions.serverless.host.output import append_line
 from sixfold_functions.serverless.host.reports import end_reports
+from sixfold_functions.serverless.isolation.variables import VariablesError
 from sixfold_functions.serverless.launches import Launch
 from sixfold_functions.serverless.model import WorkerStatus
 
@@ -32,6 +33,8 @@ PREFIX = "released"
 """Worker processes and their logs are named `released.FUNCTION.SLOT`, and in a pod `released.POD.SLOT`."""
 CRASH_LOOP = 3
 """After this many failures in a row, a worker is a problem of its function."""
+OUTAGE_STARTS_MAX = 8
+"""Replaces `CRASH_LOOP` while the bus or KMS is unavailable. With their timeouts, this outlasts the loss of a broker."""
 _ENTRY = "sixfold.release.worker:main"
 _REASON_CHARS_MAX = 1000
 _STATES: dict[ChildState, Literal["starting", "running", "stopping", "waiting", "halted"]] = {
@@ -99,6 +102,9 @@ class Worker:
         self._timeout_s = timeout_s
         self._has_process = False
         self._crashes = 0
+        self._has_outage = False
+        """Whether the current start has failed for lack of the bus or KMS. That says nothing about the version."""
+        self._failures_max = CRASH_LOOP
         self._error = ""
         self._last_line = ""
         self._child = Child(
@@ -160,7 +166,7 @@ class Worker:
         status = self.get_status()
         if self.has_ended:
             return f"version {status.number} has stopped for good: {status.reason}"
-        if self._child.failures >= CRASH_LOOP:
+        if self._child.failures >= self._failures_max:
             verb = "keeps crashing" if self.has_been_ready else "does not start"
             return f"version {status.number} {verb}: {status.reason.removeprefix('cannot start: ')}"
         return ""
@@ -168,7 +174,9 @@ class Worker:
     def _on_child_change(self, child: Child) -> None:
         self.has_been_ready |= child.state is ChildState.RUNNING
         if child.state is ChildState.WAITING:
-            self._crashes += 1
+            self._failures_max = OUTAGE_STARTS_MAX if self._has_outage else CRASH_LOOP
+            if not self._has_outage:
+                self._crashes += 1
             if self._pool.log_dir is not None:  # otherwise `Child` has written to the same log
                 append_line(self._pool.log_dir, self.name, f"will be restarted: {child.status().reason}")
         self._on_change()
@@ -205,6 +213,7 @@ class Worker:
             await cancel_and_wait(*tasks)
         if self.is_retired:
             raise StartError("it is no longer needed")
+        self._has_outage = _is_outage(acquiring.exception())
         return acquiring.result()
 
     def _build_arguments(self, server: ForkServer) -> WorkerArguments:
@@ -253,6 +262,14 @@ class Worker:
     def _on_message(self, message: WorkerMessage) -> None:
         if isinstance(message, Failed):
             self._error = message.reason[:_REASON_CHARS_MAX]
+            self._has_outage = message.is_outage and not self.is_running
         elif isinstance(message, Load) and self.is_running:
             self.load = message
             self._on_load(self.spec)
+
+
+def _is_outage(error: BaseException | None) -> bool:
+    cause = error.__cause__ if isinstance(error, StartError) else error
+    if isinstance(cause, VariablesError):
+        return cause.code == "ServiceException"
+    return isinstance(cause, BusUnavailableError)
