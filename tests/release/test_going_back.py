@@ -13,7 +13,7 @@ from tests.release.test_unknown_events import CANCEL, CLASSES, create_garbage, c
 from tests.runtime.cli.commands import Sixfold
 from tests.support import releases
 
-from sixfold import App
+from sixfold import App, Event
 from sixfold.bus import NewRecord, TopicSpec, binding
 from sixfold.capability import FormatError
 from sixfold.supervisor import formats
@@ -89,3 +89,17 @@ def test_commands_and_clients_reject_a_later_format(tmp_path: Path, monkeypatch:
     monkeypatch.setenv("SIXFOLD_DATA_DIR", str(tmp_path))
     with pytest.raises(FormatError, match="tables in format 99"):
         asyncio.run(open_client())
+
+
+class UserChanged(Event):
+    """An event of a user. IAM has one of the same type, in another topic."""
+
+    email: str
+
+
+def test_a_users_event_with_the_type_of_a_service_is_accepted(tmp_path: Path) -> None:
+    write_as_later_version(tmp_path, [encode(UserChanged(email="ada@example.com"))])
+    formats.claim(tmp_path, "embedded:")
+    (tmp_path / formats.FILE).unlink()  # as after `sixfold publish` in a new directory
+    formats.claim(tmp_path, "embedded:")
+    assert formats.is_current(tmp_path)

@@ -10,7 +10,7 @@ import functools
 import importlib
 import json
 import pkgutil
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Generator, Iterable, Iterator
 from pathlib import Path
 
 import sixfold_events.types
@@ -36,44 +36,46 @@ def find_unknown_schema(data_dir: Path, existing: Collection[str]) -> str:
 
     It is for a log whose last version is not known. `existing` has the names of all topics.
     """
-    for topic in _select_topics(existing):
-        with contextlib.closing(bus.read_stored_records(data_dir, topic)) as records:
-            for record in records:
-                if _get_type(record) not in own_events.list_installed_types():
-                    break  # a user's topic, whose schemas are on the bus or in a registry
-                schema_id = _read_schema_id(record)
-                if schema_id is not None and schema_id not in load_frozen_schemas():
-                    return _describe(record, f"schema {schema_id}")
+    if not existing:  # the first start need not import the classes
+        return ""
+    with contextlib.closing(_read_topics(data_dir, existing, _list_service_classes())) as records:
+        for record in records:
+            schema_id = _read_schema_id(record)
+            is_unknown = schema_id is not None and schema_id not in load_frozen_schemas()
+            if is_unknown and _get_type(record) in own_events.list_installed_types():
+                return _describe(record, f"has schema {schema_id}, which this version lacks")
     return ""
 
 
 def find_unreadable(data_dir: Path, existing: Collection[str], newer_schemas: Collection[int]) -> str:
     """Describes the first event of a service or a workflow that needs a newer version; empty if none. Raises BusError.
 
-    `newer_schemas` has the ids that only that version has. A record of another program does not count.
+    `newer_schemas` has the ids that only that version has.
     """
     registry = TypeRegistry([*_list_service_classes(), *_list_workflow_classes(existing)])
-    own_topics = own_events.list_topics(registry.classes.values())
     if SchemaAnnounced.__event__.topic in existing:
         _add_announced_schemas(data_dir, registry)
 
-    for topic in _select_topics(existing):
-        with contextlib.closing(bus.read_stored_records(data_dir, topic)) as records:
-            for record in records:
-                schema_id = _read_schema_id(record)
-                if schema_id in newer_schemas:
-                    if not _is_readable(registry, record):
-                        return _describe(record, f"schema {schema_id}")
-                elif registry.get_class(_get_type(record)):
-                    if unknown := _describe_unknown(registry, record):
-                        return _describe(record, unknown)
-                elif topic not in own_topics:
-                    break
+    with contextlib.closing(_read_topics(data_dir, existing, registry.classes.values())) as records:
+        for record in records:
+            schema_id = _read_schema_id(record)
+            if schema_id in newer_schemas:
+                if not _is_readable(registry, record):
+                    return _describe(record, f"has schema {schema_id}, which this version cannot read")
+            elif registry.get_class(_get_type(record)) and (unknown := _describe_unknown(registry, record)):
+                return _describe(record, f"cannot be read: found {unknown}")
     return ""
 
 
-def _select_topics(existing: Collection[str]) -> list[str]:
-    return sorted(set(existing) - {topics.REPORTS.name})  # reports are replaced within seconds
+def _read_topics(
+    data_dir: Path, existing: Collection[str], classes: Iterable[type[Event]]
+) -> Generator[bus.Record, None, None]:
+    """Yields the records in the topics of `classes`. A user's event may have the same type in another topic."""
+    own_topics = own_events.list_topics(classes) - {topics.REPORTS.name}  # reports are replaced within seconds
+    for topic in sorted(existing):
+        base_topic, _, _ = topic.rpartition(".")  # each volume and database appends its name
+        if topic in own_topics or base_topic in own_topics:
+            yield from bus.read_stored_records(data_dir, topic)
 
 
 def _list_service_classes() -> Iterator[type[Event]]:
@@ -122,9 +124,9 @@ def _describe_unknown(registry: TypeRegistry, record: bus.Record) -> str:
     return ""
 
 
-def _describe(record: bus.Record, unknown: str) -> str:
+def _describe(record: bus.Record, problem: str) -> str:
     position = f"{record.topic}:{record.partition}:{record.offset}"
-    return f"the event {position} ({_get_type(record)}) has {unknown}, which this version cannot read"
+    return f"the event {position} ({_get_type(record)}) {problem}"
 
 
 def _get_type(record: bus.Record) -> str:

@@ -26,7 +26,8 @@ from sixfold_functions.backup import settings as backup_settings
 from sixfold_functions.volume.storage import frames
 
 FOREIGN_ID = 12345
-TOPIC = "git.pushed"
+TOPIC = "volume.redo.orders"
+EVENT_TYPE = "volume.restored"
 
 pytestmark = pytest.mark.slow  # the data comes from a whole system
 
@@ -116,10 +117,10 @@ def topic_with(**settings: Any) -> Callable[[Sixfold], None]:
 
 def foreign_event(sixfold: Sixfold) -> None:
     """Between events with a known schema."""
-    known_id = next(number for number, name in unreadable_events.load_frozen_schemas().items() if name == TOPIC)
+    known_id = next(number for number, name in unreadable_events.load_frozen_schemas().items() if name == EVENT_TYPE)
     values = [b"\0" + number.to_bytes(4) for number in (known_id, FOREIGN_ID, known_id)]
-    records = [bus.NewRecord(topic="pushes", value=value, headers=[("ce_type", TOPIC.encode())]) for value in values]
-    sixfold.create_topics(bus.TopicSpec(name="pushes", partitions=1), records=records)
+    records = [bus.NewRecord(topic=TOPIC, value=value, headers=[("ce_type", EVENT_TYPE.encode())]) for value in values]
+    sixfold.create_topics(bus.TopicSpec(name=TOPIC, partitions=1), records=records)
 
 
 def newer_event(sixfold: Sixfold) -> None:
@@ -161,8 +162,8 @@ CASES = [
     (topic_with(cleanup="tiered"), "bus.topics", "'tiered'"),
     (topic_with(encrypted=True), "bus.topics", "the setting encrypted"),
     (topic_with(partitions=99), "bus.topics", "exists with 99 partitions"),
-    (newer_event, "bus.events", f"pushes:0:1 ({TOPIC}) has schema {FOREIGN_ID}"),
-    (event_of_an_unknown_version, "bus.events", "pushes:0:1"),
+    (newer_event, "bus.events", f"{TOPIC}:0:1 ({EVENT_TYPE}) has schema {FOREIGN_ID}"),
+    (event_of_an_unknown_version, "bus.events", f"{TOPIC}:0:1"),
     (root_key_with(format="sixfold-root-v2"), "root_key", "has format 2"),
     (root_key_with(seal="tpm"), "root_key", "the seal 'tpm'"),
     (segment_with(frames.EntryKind.SEGMENT, b'{"format": 4}'), "volume.segments", "has format 4, expected 2"),
