@@ -15,7 +15,7 @@ from sixfold.testing import simulation
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
 from sixfold_functions.serverless.host.worker import CRASH_LOOP, OUTAGE_STARTS_MAX, Worker
-from sixfold_functions.serverless.isolation.variables import VariablesError
+from sixfold_functions.serverless.launches import VariablesError
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,21 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from sixfold import errors
 from sixfold.files.temporary import remove_directory
 from sixfold_functions.serverless.isolation.limits import LimitedDirectory
 
 SANDBOX_TMP = Path("/tmp")  # noqa: S108 (the sandbox's own)
 _SECRET_CHARS_MIN = 6
+
+
+class VariablesError(errors.UsageError):
+    """A version's variables are invalid, or their key cannot be used. The message has no value of a variable."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+        """Lambda's error code. `ServiceException` if KMS is unavailable, so that a later attempt may succeed."""
 
 
 @dataclass(frozen=True, kw_only=True)

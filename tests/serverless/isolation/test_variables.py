@@ -20,11 +20,11 @@ from sixfold_functions.serverless.build import checks
 from sixfold_functions.serverless.isolation import role
 from sixfold_functions.serverless.isolation.variables import (
     SERVICE_KEY,
-    VariablesError,
     check_variables,
     decrypt_variables,
     encrypt_variables,
 )
+from sixfold_functions.serverless.launches import VariablesError
 from sixfold_functions.serverless.model import Configuration
 from sixfold_functions.shared.root_key import unseal_secrets
 from sixfold_functions.shared.root_key.vault import open_vault

@@ -26,6 +26,7 @@ from sixfold_functions.serverless.catalog import APPLICATIONS, VERSIONS, format_
 from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.isolation import variables
 from sixfold_functions.serverless.isolation.role import resolve_role
+from sixfold_functions.serverless.launches import VariablesError
 from sixfold_functions.serverless.model import LATEST, Application, Code, Configuration, Version
 from sixfold_functions.shared.catalog import Change
 
@@ -233,7 +234,7 @@ async def _apply_variables(request: LambdaRequest, version: Version, after: Conf
 async def _find_variables(request: LambdaRequest, version: Version) -> dict[str, str] | None:
     try:
         return await variables.decrypt_variables(request.process, version, request.caller)
-    except variables.VariablesError:
+    except VariablesError:
         return None
 
 

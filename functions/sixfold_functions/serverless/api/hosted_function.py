@@ -18,7 +18,8 @@ from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.api import downloads
 from sixfold_functions.serverless.catalog import Catalog
 from sixfold_functions.serverless.invocation import connection, routing
-from sixfold_functions.serverless.isolation.variables import VariablesError, decrypt_variables
+from sixfold_functions.serverless.isolation.variables import decrypt_variables
+from sixfold_functions.serverless.launches import VariablesError
 from sixfold_functions.serverless.model import Application, Version
 from sixfold_functions.shared.aws.operation import ApiRequest
 

@@ -25,8 +25,7 @@ from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServe
 from sixfold_functions.serverless.host.members import Members
 from sixfold_functions.serverless.host.output import append_line
 from sixfold_functions.serverless.host.reports import end_reports
-from sixfold_functions.serverless.isolation.variables import VariablesError
-from sixfold_functions.serverless.launches import Launch
+from sixfold_functions.serverless.launches import Launch, VariablesError
 from sixfold_functions.serverless.model import WorkerStatus
 
 PREFIX = "released"

@@ -41,8 +41,7 @@ from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.invocation.connection import DISABLED, THROTTLED, UNAVAILABLE
 from sixfold_functions.serverless.isolation import limits
 from sixfold_functions.serverless.isolation.launch import open_launch
-from sixfold_functions.serverless.isolation.variables import VariablesError
-from sixfold_functions.serverless.launches import Launch
+from sixfold_functions.serverless.launches import Launch, VariablesError
 from sixfold_functions.serverless.model import Application, Version
 
 SWEEP_INTERVAL_S = 5.0

@@ -18,7 +18,6 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from sixfold import errors
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
@@ -26,6 +25,7 @@ from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.kms import client as kms
 from sixfold_functions.serverless.isolation import client_settings, role
+from sixfold_functions.serverless.launches import VariablesError
 from sixfold_functions.serverless.model import Configuration, Version
 
 BYTES_MAX = 4096
@@ -74,15 +74,6 @@ _REJECTIONS = {
     "InvalidCiphertextException": (_INVALID, "release a version with new variables"),
 }
 """Lambda's error code and the advice, by the error code of KMS."""
-
-
-class VariablesError(errors.UsageError):
-    """The variables are invalid, or their key cannot be used. The message has no value of a variable."""
-
-    def __init__(self, code: str, message: str) -> None:
-        super().__init__(message)
-        self.code = code
-        """Lambda's error code. `ServiceException` if KMS is unavailable, so that a later attempt may succeed."""
 
 
 class _Envelope(msgspec.Struct, frozen=True, array_like=True):
