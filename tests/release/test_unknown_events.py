@@ -102,11 +102,14 @@ def test_each_function_of_the_services_reads_a_later_event_or_stops(change: str)
 
 
 def test_a_process_without_the_services_skips_the_other_types_of_their_topics() -> None:
-    @function(on=UserChanged)
-    async def handle(change: UserChanged, ctx: Context) -> None: ...
+    @function(on=[UserChanged, Order])
+    async def handle(event: UserChanged | Order, ctx: Context) -> None: ...
 
-    decoder = create_decoder(handle, TypeRegistry([UserChanged]))
-    assert decoder.decode(to_stored(encode(create_sample(GroupChanged)))) is SkipReason.OTHER_TYPE
+    decoder = create_decoder(handle, TypeRegistry([UserChanged, Order]))
+    record = to_stored(encode(create_sample(GroupChanged)))
+    assert decoder.decode(record) is SkipReason.OTHER_TYPE
+    with pytest.raises(DecodeError, match="unknown type"):  # in a user's topic, it becomes a dead letter
+        decoder.decode(replace(record, topic=Order.__event__.topic))
 
 
 @CHANGES

@@ -52,8 +52,7 @@ class EventDecoder:
         self._registry = registry
         self._classes = {cls.__event__.type.encode(): cls for cls in function.on}
         self._known_types = {name.encode() for name in registry.classes}
-        if own_events.list_topics(function.on):  # the registry may lack the other types of a service's topic
-            self._known_types |= {name.encode() for name in own_events.list_installed_types()}
+        self._own_topics = own_events.list_topics(function.on)
         by_topic: dict[str, set[str]] = {topic: set() for topic in function.topics}
         for cls in (*registry.classes.values(), *function.on):
             if cls.__event__.topic in by_topic:
@@ -90,7 +89,7 @@ class EventDecoder:
         if cls is not None:
             return self._decode_or_skip(cls, record, value)
         self._reject_copy(record, name)
-        if name in self._known_types:
+        if name in self._known_types or self._is_service_type(record.topic, name):
             return SkipReason.OTHER_TYPE
         if name and record.topic not in self._single_type_by_topic:
             return SkipReason.UNKNOWN_TYPE
@@ -105,6 +104,10 @@ class EventDecoder:
             )
         )
         raise DecodeError(f"{self._function.name}: expected an event of {expected} on {record.topic}, found {actual}")
+
+    def _is_service_type(self, topic: str, event_type: bytes) -> bool:
+        """Without the services, the registry lacks the other types of their topics."""
+        return topic in self._own_topics and event_type.decode(errors="replace") in own_events.list_installed_types()
 
     def _reject_copy(self, record: Record, event_type: bytes) -> None:
         """Raises DecodeError if another version has copied `record`. If that version returns, it cannot copy it again."""
