@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import collections
-import re
 import statistics
 from collections.abc import Sequence
 
 import msgspec
 
 from bench.day.journal import Entry, LoggedError, Operation, Sample
-from sixfold.telemetry import log_limit
 
 MEMORY_RATIO_MAX = 1.15
 RECOVERY_S = 60.0
 """A kill explains the errors of this time after it."""
 GROWTH_MIN = 1.0
 """Less growth is not listed: one megabyte, file, socket, thread or topic."""
-_SUMMARY = re.compile(rf'\b{log_limit.SUPPRESSED}(=|":)\d')
-"""Such a line counts the repeats of an error that was logged in the minute before it."""
 
 
 class Report(msgspec.Struct):
@@ -64,8 +60,7 @@ def build(entries: Sequence[Entry]) -> Report:
 
 
 def _is_after_kill(error: LoggedError, kills: Sequence[Operation]) -> bool:
-    delay_s = log_limit.WINDOW_S if _SUMMARY.search(error.line) else 0.0
-    return any(kill.started_s <= error.time_s <= kill.ended_s + RECOVERY_S + delay_s for kill in kills)
+    return any(kill.started_s <= error.time_s <= kill.ended_s + RECOVERY_S for kill in kills)
 
 
 def _split_into_quarters(samples: Sequence[Sample], measure: str, subject: str) -> list[list[float]]:

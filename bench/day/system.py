@@ -28,7 +28,7 @@ from sixfold.files import system_file
 BROKERS = (1, 2, 3)
 SPARED = ("supervisor", "gateway", "worker.1", "mysql.storage.shop.a1")
 """These processes are never killed, so that a leak shows in them."""
-COMMAND_TIMEOUT_S = 900.0
+COMMAND_TIMEOUT_S = 600.0
 RESTART_S = 1.0
 DATABASE_PORT = 14306
 _KAFKA_SETTINGS = """\

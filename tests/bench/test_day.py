@@ -51,11 +51,3 @@ def test_only_a_recent_kill_explains_an_error(name: str, error_s: float, has_pas
     entries = create_samples(100, 100, 100, 100)
     entries += [Operation(100, 101, name, "", has_failed=False), LoggedError(error_s, "gateway", "failed")]
     assert report.build(entries).has_passed == has_passed
-
-
-@pytest.mark.parametrize("line", ["failed suppressed=7", '{"event":"failed","suppressed":7}'])
-@pytest.mark.parametrize(("error_s", "has_passed"), [(220, True), (222, False)])
-def test_a_count_of_repeats_belongs_to_the_minute_before_it(line: str, error_s: float, has_passed: bool) -> None:
-    entries = create_samples(100, 100, 100, 100)
-    entries += [Operation(100, 101, "kill", "", has_failed=False), LoggedError(error_s, "gateway", line)]
-    assert report.build(entries).has_passed == has_passed
