@@ -48,14 +48,17 @@ async def retry_during_outage(clock: clocks.Clock, read: Callable[[], Awaitable[
     It is for a command that follows long work. The work continues after the loss of a broker, so the command must too.
     """
     deadline_s = clock.monotonic() + OUTAGE_TIMEOUT_S
-    while True:
-        try:
-            return await read()
-        except BusUnavailableError as error:
-            if clock.monotonic() >= deadline_s:
-                raise
-            with Wait("waiting for the bus", str(error)):
-                await clock.sleep(OUTAGE_RETRY_S)
+    with contextlib.suppress(BusUnavailableError):
+        return await read()
+    with Wait("waiting for the bus") as wait:
+        while True:
+            await clock.sleep(OUTAGE_RETRY_S)
+            try:
+                return await read()
+            except BusUnavailableError as error:
+                if clock.monotonic() >= deadline_s:
+                    raise
+                wait.update(str(error))
 
 
 async def end_offsets(bus: Bus, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:

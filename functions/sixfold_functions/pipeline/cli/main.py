@@ -126,7 +126,7 @@ def _describe_progress(execution: Execution) -> str:
 async def _report_execution(process: Process, execution: Execution, *, follow: bool, as_json: bool) -> Result:
     """Returns the state of `execution` as a result. With `follow`, first shows its progress until it ends."""
     execution = await _reload(process, execution)
-    history = await client.read_history(process)
+    history = await _poll_history(process)
     live = Live(console=output.errors if as_json else output.console, auto_refresh=False, transient=True)
     with live, _build_execution_wait(execution) as wait:
         while follow and execution.phase in model.ACTIVE:
@@ -160,9 +160,11 @@ async def _select_execution(process: Process, selector: str, commit: str, *, wai
                 await process.clock.sleep(POLL_INTERVAL_S)
     elif wait and _find(history, selector) is None:  # the first push may have arrived a moment ago
         with Wait("waiting for the latest pushes to start their pipelines", needs="functions"):
-            while await _has_pending_pushes(process) and _find(await client.read_history(process), selector) is None:
+            while await reader.retry_during_outage(process.clock, lambda: _has_pending_pushes(process)):
+                if _find(await _poll_history(process), selector) is not None:
+                    break
                 await process.clock.sleep(POLL_INTERVAL_S)
-        history = await client.read_history(process)
+        history = await _poll_history(process)
     execution = _require_execution(history, selector, matches_commit, commit and f"for commit {commit}")
     if commit and selector == execution.pipeline:
         origins = (other.origin for other in history.executions(selector) if matches_commit(other))
