@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 SCHEMES = ("file", "s3", "gs", "az", "memory")
 _TEMPORARY = re.compile(r"#\d+$")
 """The end of the name of a file that is being written, or was left by a crash."""
+_LISTING_PASSES_MAX = 5
+"""Ends the listing of a directory that gets new files all the time."""
 
 
 class StoreError(errors.SixfoldError):
@@ -46,7 +48,8 @@ class Store(Protocol):
 
     All methods raise StoreError, but may have succeeded even then. After `create` and `replace` have returned, the
     object survives a power failure. A listing contains all objects that existed at its start and were not deleted
-    meanwhile.
+    meanwhile. If another process creates an object with a later name and then deletes one that existed at the start,
+    the listing contains at least one of the two.
     """
 
     @property
@@ -142,6 +145,20 @@ def _translate_errors(url: str, verb: str, name: str, *library_errors: type[Exce
         ) from error
 
 
+def _iter_entries(directory: Path) -> Iterator[Path]:
+    """Yields the entries of `directory` by name, and then those that were created meanwhile."""
+    visited: set[Path] = set()
+    for _ in range(_LISTING_PASSES_MAX):
+        try:
+            paths = set(directory.iterdir()) - visited
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        if not paths:
+            return
+        yield from sorted(paths, key=str)
+        visited |= paths
+
+
 class DirectoryStore:
     """An object store in a local directory. Writes are synced to disk. The first write creates the directory."""
 
@@ -159,11 +176,7 @@ class DirectoryStore:
             return sorted(self._list_objects(self._locate(prefix)))
 
     def _list_objects(self, directory: Path) -> Iterator[ObjectInfo]:
-        try:
-            paths = list(directory.iterdir())
-        except (FileNotFoundError, NotADirectoryError):
-            return
-        for path in paths:
+        for path in _iter_entries(directory):
             try:
                 status = path.stat()
             except FileNotFoundError:  # it was deleted meanwhile

@@ -10,7 +10,8 @@ import concurrent.futures
 import contextlib
 import itertools
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TypeVar
 
 import msgspec
 import structlog
@@ -20,6 +21,8 @@ from sixfold.files.object_store import ObjectMissingError, PrefixedStore, Store
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import chain, object_format, restore_plan, timeline
 from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject, Chain, IdleMarker, Tail
+
+T = TypeVar("T")
 
 OBJECT_BYTES_MAX = 8 * 1024 * 1024
 """A new object is closed at this size. This limits the memory use, and the data to send again after a failure."""
@@ -141,6 +144,22 @@ class Archive:
         self.unmergeable &= self.backup_objects
         self._rebuild_chain()
 
+    def _retry_after_merge(self, operation: Callable[[], T]) -> T:
+        """Runs `operation`. Repeats it with a new listing if another process has merged an object that it reads.
+
+        Raises ObjectMissingError if the new listing has fewer records, or those of another timeline.
+        """
+        listed_timeline = self.timeline
+        listed_lsn = self.chain.last_lsn
+        for _ in range(READ_ATTEMPTS_MAX - 1):
+            try:
+                return operation()
+            except ObjectMissingError:
+                self.refresh()
+                if self.timeline != listed_timeline or self.chain.last_lsn < listed_lsn:
+                    raise
+        return operation()
+
     def _read_timeline(self, number: int) -> timeline.Timeline:
         with contextlib.suppress(msgspec.DecodeError):
             stored_timeline = msgspec.json.decode(
@@ -224,6 +243,9 @@ class Archive:
 
         Damaged objects at the end are skipped, so their records are backed up again.
         """
+        return self._retry_after_merge(self._read_tail)
+
+    def _read_tail(self) -> Tail:
         while self.chain.objects:
             last = self.chain.objects[-1]
             try:
@@ -330,6 +352,9 @@ class Archive:
 
     def compact(self, *, retention_ms: int) -> int:
         """Merges small backup objects into larger ones, and deletes the small ones. Returns how many were merged."""
+        return self._retry_after_merge(lambda: self._compact(retention_ms))
+
+    def _compact(self, retention_ms: int) -> int:
         count = 0
         # Objects of earlier timelines stay as they are, because other histories use them too.
         own_objects = list(
@@ -489,6 +514,9 @@ class Archive:
 
         The position has the LSN 0 if the backup starts after that time. Raises ObjectDamagedError.
         """
+        return self._retry_after_merge(lambda: self._find_point(at_ms))
+
+    def _find_point(self, at_ms: int) -> restore_plan.RestorePoint:
         for backup_object in reversed(
             [backup_object for backup_object in self.chain.objects if backup_object.first_ms <= at_ms]
         ):

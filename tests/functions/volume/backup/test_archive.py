@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import itertools
 import os
+import shutil
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -21,7 +27,10 @@ from sixfold.files import object_store
 from sixfold.files.lock import FileLock
 from sixfold.files.object_store import ObjectInfo
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.volume.backup import object_format, restore
+from sixfold_functions.volume.backup import archive, chain, object_format, restore
+
+IDLE_MS = START_MS + 600_000
+"""A time at which the first objects of a backup are old enough to be merged."""
 
 
 @pytest.fixture(params=["memory", "obstore", "directory", pytest.param("s3", marks=pytest.mark.slow)])
@@ -217,6 +226,71 @@ def test_a_reader_misses_no_record_of_objects_that_are_merged_while_it_reads() -
     first = next(reading)
     assert backup.compact(retention_ms=DAY_MS) > 0
     assert [batch.first_lsn for batch in (first, *reading)] == list(range(1, 81, 2))
+
+
+def compact_and_read(backup: archive.Archive) -> list[bytes]:
+    backup.compact(retention_ms=DAY_MS)
+    return read_records(backup)
+
+
+@contextlib.contextmanager
+def interrupt_file_access(number: int, action: Callable[[], object]) -> Iterator[threading.Event]:
+    """Runs `action` before the file access with this `number`, counted from 0. Yields an event that is set then."""
+    accesses = itertools.count()
+    interrupted = threading.Event()
+
+    def wrap(method: Callable[..., object]) -> Callable[..., object]:
+        def access(*args: object, **options: object) -> object:
+            if next(accesses) == number:
+                action()
+                interrupted.set()
+            return method(*args, **options)
+
+        return access
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("iterdir", "stat", "open"):
+            patch.setattr(Path, name, wrap(getattr(Path, name)))
+        yield interrupted
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        pytest.param(lambda backup: restore.find_origin(backup, None, volume="new").last_lsn, id="restore"),
+        pytest.param(lambda backup: restore.find_origin(backup, IDLE_MS, volume="new").last_lsn, id="restore-to-time"),
+        archive.Archive.read_tail,
+        read_records,
+        compact_and_read,
+    ],
+)
+def test_the_service_can_merge_objects_and_renew_its_idle_marker_at_any_step_of_a_command(
+    operation: Callable[[archive.Archive], object], tmp_path: Path
+) -> None:
+    def maintain(directory: Path) -> None:
+        backup = open_archive(directory)
+        backup.store_idle_marker(chain.IdleMarker(IDLE_MS + 5_000, 4))
+        backup.compact(retention_ms=DAY_MS)
+        assert len(backup.backup_objects) == 1
+
+    original = tmp_path / "original"
+    backup = build_archive(batches(1), batches(1, first_lsn=3), store=object_store.DirectoryStore(original))
+    backup.store_idle_marker(chain.IdleMarker(IDLE_MS, 4))
+    expected = operation(open_archive(shutil.copytree(original, tmp_path / "undisturbed")))
+    for number in itertools.count():
+        directory = shutil.copytree(original, tmp_path / str(number))
+        with interrupt_file_access(number, functools.partial(maintain, directory)) as interrupted:
+            assert operation(open_archive(directory)) == expected, f"at access {number}"
+        if not interrupted.is_set():
+            break
+    assert number > 5
+
+
+def test_an_object_that_is_lost_after_the_listing_does_not_give_an_earlier_point() -> None:
+    backup = build_archive(batches(1), batches(1, first_lsn=3))
+    backup.store.delete(backup.chain.objects[-1].name)
+    with pytest.raises(object_store.ObjectMissingError):
+        backup.find_point(IDLE_MS)
 
 
 def test_a_restore_that_fails_early_frees_its_locks(tmp_path: Path) -> None:
