@@ -10,6 +10,7 @@ import base64
 import json
 import logging
 import os
+import signal
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -249,6 +250,28 @@ def test_the_command_line_uses_the_settings_file_and_shows_no_secret(
     output = Sixfold(tmp_path).run_failing("--bus", f"kafka://{broker.get_bootstrap('TLS')}", "topics", "list", code=1)
     assert "rejects user 'alice'" in " ".join(output.split())
     assert "not-the-password" not in output
+
+
+def test_a_tls_connection_closes_without_a_response_of_the_broker(
+    broker: secured.SecuredBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise it may still be open when a command closes its event loop."""
+    set_settings(monkeypatch, {**PASSWORD, "CA_FILE": broker.authority.certificate})
+    broker_pid = int((broker.directory / "broker-1" / "pid").read_text())
+
+    async def close_while_paused() -> asyncio.Future[None]:
+        bus: Any
+        async with open_bus(f"kafka://{broker.get_bootstrap('TLS')}", data_dir=tmp_path) as bus:
+            connection = await bus._admin.connector.connect("127.0.0.1", broker.ports["TLS"])
+        os.kill(broker_pid, signal.SIGSTOP)
+        closed: asyncio.Future[None] = connection.close()
+        return closed
+
+    try:
+        closed = asyncio.run(close_while_paused())
+    finally:
+        os.kill(broker_pid, signal.SIGCONT)
+    assert closed.done()
 
 
 class Requested(Event, type="acl.asked", key="name"):

@@ -201,6 +201,28 @@ def abort_network_client(network: AIOKafkaClient) -> None:
         connection.close()
 
 
+class _Connection(AIOKafkaConnection):  # type: ignore[misc]  # aiokafka has no types
+    def close(self, reason: conn.CloseReason | None = None, exc: BaseException | None = None) -> asyncio.Future[None]:
+        writer = self._writer
+        was_open = writer is not None and not writer.is_closing()
+        has_tls = was_open and writer.get_extra_info("sslcontext") is not None
+        closed: asyncio.Future[None] = super().close(reason, exc)
+        if has_tls:
+            writer.transport.abort()
+        return closed
+
+
+async def create_connection(host: str, port: int, **options: Any) -> AIOKafkaConnection:
+    """Like aiokafka's `create_conn`, but the connection closes without waiting for the broker.
+
+    With TLS, asyncio keeps the socket open until the peer's `close_notify` arrives, which RFC 8446, 6.1 does not require.
+    After a failed login, aiokafka offers no way to wait for that, so the socket could outlive its event loop.
+    """
+    connection = _Connection(host, port, **options)
+    await connection.connect()
+    return connection
+
+
 def guard_requests(connection: AIOKafkaConnection) -> None:
     """Patches a connection, so that no request creates a topic by accident or ends the task that sends it.
 

@@ -290,7 +290,7 @@ async def diagnose_rejection(bootstrap: str, settings: KafkaSettings, timeout_s:
             continue  # does not accept connections; try the next broker
         try:
             async with asyncio.timeout(timeout_s):
-                connection = await conn.create_conn(
+                connection = await aiokafka_internals.create_connection(
                     host, port, request_timeout_ms=int(timeout_s * 1000), **build_options(settings.security)
                 )
                 try:

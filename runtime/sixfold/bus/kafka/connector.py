@@ -142,7 +142,8 @@ class Connector:
         address = f"{host}:{port}"
         try:
             with contextlib.ExitStack() as on_failure:
-                kafka_connection = await conn.create_conn(host, port, **options, **self._credentials.read_options())
+                auth_options = self._credentials.read_options()
+                kafka_connection = await aiokafka_internals.create_connection(host, port, **options, **auth_options)
                 on_failure.callback(kafka_connection.close)
                 connection.prepare_connection(kafka_connection)
                 metadata = await kafka_connection.send(MetadataRequest([]))
