@@ -23,6 +23,9 @@ from sixfold.files.lock import FileLock
 from sixfold_events.types.volume import VolumeRedoBatch
 from sixfold_functions.volume.protocol.acceptor import Redo
 
+LOCK_FILE = "lock"
+"""The file in a node's directory that the running node has locked."""
+
 
 class File(Protocol):
     """An open file of a storage node's log. Tests replace it with a file on a simulated disk."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import re
 import shutil
@@ -19,8 +20,10 @@ from tests.support.waiting import eventually_sync
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
+from sixfold_functions.volume import disk
 from sixfold_functions.volume.client import Snapshots
 from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.storage.node import StorageNode
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 UP = "up", "--port", "0", "--without", "gateway", "--without", "deploy.agent"
@@ -266,6 +269,19 @@ def test_a_volume_that_lost_four_directories_is_deleted_and_comes_back_from_its_
         assert sixfold.json("volume", "append", "--data", "after", "--timeout", "60")["first_lsn"] == 2
         eventually_sync(lambda: get_backed_up_lsn(sixfold) == 2, "the backup continues")
         assert "before" in sixfold.run_ok("volume", "read")
+
+
+def test_a_volume_is_not_deleted_under_a_node_that_does_not_respond(tmp_path: Path) -> None:
+    sixfold = Sixfold(tmp_path / "data")
+    directory = disk.get_node_directory(sixfold.data_dir, "other", "a1")
+    node = StorageNode(disk.OsDisk(), directory, volume="other", name="a1", registry=load_catalog().registry)
+    with contextlib.closing(node):
+        node.open(now_ms=0)
+        error = sixfold.run_failing("volume", "delete", "other", "--yes", "--force", code=2)
+        assert "stop that process" in " ".join(error.split())
+        assert directory.exists()
+    sixfold.run_ok("volume", "delete", "other", "--yes", "--force")
+    assert not directory.exists()
 
 
 def test_without_a_running_system_the_commands_say_so(tmp_path: Path) -> None:

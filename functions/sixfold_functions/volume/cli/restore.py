@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -26,7 +27,7 @@ from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.snapshot_client import Backup
 
 REPLY_TIMEOUT_S = 2.0
-"""A storage node that does not reply within this time counts as stopped."""
+"""A storage node on another machine that does not reply within this time counts as stopped."""
 
 
 class CreatedVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,6 +148,7 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
             node_client.set_membership((await discovery.load(bus, process.registry, volume))[0].membership)
             if running := await node_client.request_all(timeout_s=REPLY_TIMEOUT_S):
                 raise errors.UsageError(f"nodes {', '.join(running)} of volume {volume} are running; stop them first")
+        _check_unlocked(data_dir, volume)
         if not force:
             backup = archive.Archive(object_store.open_store(backups.resolve_url(ctx, None)), volume)
             await asyncio.to_thread(backup.refresh)
@@ -155,6 +157,12 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
                     f"{backup.url} has no records of volume {volume}; to lose them all, add --force"
                 )
         await client.delete_volume(bus, data_dir, volume)
+
+
+def _check_unlocked(data_dir: Path, volume: str) -> None:
+    """Raises LockHeldError if a node of `volume` runs in `data_dir`. A busy or starting node does not reply in time."""
+    for path in disk.get_node_directory(data_dir, volume, "").glob(f"*/{disk.LOCK_FILE}"):
+        disk.OsDisk().lock(path).close()
 
 
 @command()

@@ -28,7 +28,7 @@ from sixfold_events.types.volume import (
     VolumeRestored,
 )
 from sixfold_functions.volume import disk, settings
-from sixfold_functions.volume.disk import Disk, File
+from sixfold_functions.volume.disk import LOCK_FILE, Disk, File
 from sixfold_functions.volume.protocol import link, redo_codec, retention
 from sixfold_functions.volume.protocol.acceptor import Acceptor, Redo
 from sixfold_functions.volume.protocol.log import LogEnd
@@ -184,7 +184,7 @@ class StorageNode:
         """
         self._disk.make_directory(self._directory)
         try:
-            self._lock = self._disk.lock(self._directory / "lock")
+            self._lock = self._disk.lock(self._directory / LOCK_FILE)
         except BlockingIOError:
             raise NodeLockedError(
                 f"{self._label}: another process uses {self._directory}; stop it first (sixfold stop volume.storage)"
