@@ -80,12 +80,19 @@ def find_primary(servers: list[DatabaseServerReported]) -> DatabaseServerReporte
     return next((report for report in servers if report.role == election.PRIMARY), None)
 
 
-async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
-    """Returns the state of `database`. The call takes a second if a storage node is down."""
+async def status(
+    process: Process, database: DatabaseDefined, *, timeout_s: float = volumes.SLOW_NODE_TIMEOUT_S
+) -> DatabaseStatus:
+    """Returns the state of `database`.
+
+    The call takes a second if a storage node is down, and `timeout_s` if no write quorum responds.
+    """
     async with volumes.VolumeClient(
         process.require_bus(), registry=process.registry, volume=database.volume, clock=process.clock
     ) as client:
-        volume, servers = await asyncio.gather(client.status(), load_server_reports(process, database))
+        volume, servers = await asyncio.gather(
+            client.poll_status(timeout_s=timeout_s), load_server_reports(process, database)
+        )
     primary = find_primary(servers)
     address = database.external or database
     if not database.external:
@@ -108,10 +115,11 @@ async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
     )
 
 
-async def list_statuses(process: Process) -> list[DatabaseStatus]:
-    """Returns the state of all databases, sorted by name."""
+async def list_statuses(process: Process, *, timeout_s: float = volumes.SLOW_NODE_TIMEOUT_S) -> list[DatabaseStatus]:
+    """Returns the state of all databases, sorted by name. See `status` for `timeout_s`."""
     definitions = await topics.load_definitions(process.require_bus(), process.registry)
-    return list(await asyncio.gather(*(status(process, database) for database in definitions.values())))
+    requests = [status(process, database, timeout_s=timeout_s) for database in definitions.values()]
+    return list(await asyncio.gather(*requests))
 
 
 def is_failing(server: DatabaseServerReported) -> bool:

@@ -23,6 +23,8 @@ from sixfold.errors import unknown_name_error
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
 from sixfold_functions.mysql import checks, client, election, topics
 
+_STATUS_TIMEOUT_S = 1.0
+"""A page does not wait for slow storage nodes, because it asks again with each refresh."""
 _TONES: dict[str, Tone] = {
     election.PRIMARY: "good",
     election.REPLICA: "good",
@@ -86,7 +88,7 @@ async def _show(view: View) -> Page:
                 sum(server.role == election.REPLICA for server in status.servers),
                 f"{status.volume.responding_nodes} of {len(status.volume.nodes)}",
             )
-            for status in await client.list_statuses(process)
+            for status in await client.list_statuses(process, timeout_s=_STATUS_TIMEOUT_S)
         ]
         columns = ("Database", "Status", "Address", "Primary", "Replicas", "Nodes")
         return Page("Databases", [Table("", columns, rows, "No databases. See: sixfold mysql --help")], refresh_s=5.0)
@@ -94,7 +96,7 @@ async def _show(view: View) -> Page:
     if name not in definitions:
         raise unknown_name_error("database", name[:200], definitions, "the panel Databases lists all")
     database = definitions[name]
-    state = await client.status(process, database)
+    state = await client.status(process, database, timeout_s=_STATUS_TIMEOUT_S)
     facts: dict[str, Cell] = {
         "Address": Code(f"{state.host}:{state.port}"),
         "Last durable transaction": Code(state.gtid),

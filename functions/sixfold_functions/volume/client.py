@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import math
 import shutil
 import uuid
@@ -66,8 +67,8 @@ from sixfold_functions.volume.errors import (
     StaleWriterError,
     VolumeLimitError,
 )
-from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError
-from sixfold_functions.volume.protocol import placement, sequencer
+from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError, poll
+from sixfold_functions.volume.protocol import placement, quorum, sequencer
 from sixfold_functions.volume.protocol.membership import Membership, from_event
 from sixfold_functions.volume.protocol.replica import ConsistencyPoint
 from sixfold_functions.volume.replica.replica import (
@@ -86,6 +87,7 @@ from sixfold_functions.volume.topics import TOPIC_PATTERN
 from sixfold_functions.volume.writer.writer import VolumeWriter
 
 __all__ = [
+    "SLOW_NODE_TIMEOUT_S",
     "TOPIC_PATTERN",
     "AppendResult",
     "Backup",
@@ -136,6 +138,8 @@ __all__ = [
 
 REQUEST_BYTES_MAX = 800_000
 """Maximum payload of an append request. It keeps the event below a topic's record limit."""
+SLOW_NODE_TIMEOUT_S = 7.0
+"""How long a command that only reads waits for the nodes that it needs. Users also wait this long during an outage."""
 KEYS_VALID_S = 2.0
 """After this time without an acknowledged append, a client reads the volume's keys again before it appends. The volume
 may have been deleted, and created again with encryption."""
@@ -410,9 +414,19 @@ class VolumeClient:
         state = build_state(self.volume, replies, reports, self._announced, self.membership, now_ms=requested_at_ms)
         return msgspec.structs.replace(state, encrypted=key_topic.is_encrypted(keys) if keys else None)
 
+    async def poll_status(self, *, timeout_s: float = SLOW_NODE_TIMEOUT_S) -> VolumeState:
+        """Repeats `status` until a write quorum responds, for up to `timeout_s`. Returns the last state."""
+
+        def has_quorum(state: VolumeState) -> bool:
+            responding = [node.node for node in state.nodes if node.state != "down"]
+            return quorum.FOUR_OF_SIX.is_write_quorum(responding, self.membership.quorum_sets)
+
+        with Wait(f"waiting for the storage nodes of volume {self.volume}"):
+            return await poll(self.status, has_quorum, timeout_s=timeout_s)
+
     async def fetch_durable_point(self) -> tuple[int, int]:
         """Returns an epoch, and the highest LSN that is known to be durable in it. Raises NodeUnavailableError."""
-        replies = await self._node_client.request_all()
+        replies = await poll(self._node_client.request_all, timeout_s=SLOW_NODE_TIMEOUT_S)
         if not replies:
             raise NodeUnavailableError(
                 f"volume {self.volume}: no node responds; start them: {placement.start_command(self.volume)}"
@@ -426,11 +440,11 @@ class VolumeClient:
         default, this is a node that has all requested records that are durable now. With `node`, it is that node, which
         returns only the records that it knows to be durable. Raises NodeUnavailableError if no available node has all
         records, and UsageError if `node` is not a member. Raises DecryptionError or KeysLostError instead of returning
-        a record that cannot be decrypted.
+        a record that cannot be decrypted. `timeout_s` limits the search for the node, and then each request to it.
         """
         if node is not None and node not in (members := self.membership.members):
             raise UsageError(f"{node!r} is not a node of volume {self.volume}; expected one of {', '.join(members)}")
-        replies = await self._node_client.request_all([node] if node else None, timeout_s=min(timeout_s, 1.0))
+        replies = await self._poll_sources(node, from_lsn + count - 1, timeout_s)
         if not replies:
             raise NodeUnavailableError(
                 f"volume {self.volume}: {f'node {node} does not respond' if node else 'no node responds'}; "
@@ -454,6 +468,20 @@ class VolumeClient:
                 except (NodeUnavailableError, CorruptLogError) as error:
                     failure = error
         raise failure
+
+    async def _poll_sources(self, node: str | None, last_lsn: int, timeout_s: float) -> dict[str, VolumeReadReplied]:
+        """Requests the status of `node`, or of all nodes until one has the durable records up to `last_lsn`."""
+        if node:
+            return await poll(functools.partial(self._node_client.request_all, [node]), timeout_s=timeout_s)
+
+        def has_source(replies: dict[str, VolumeReadReplied]) -> bool:
+            if not replies:
+                return False
+            epoch, durable_lsn = read_point(replies.values(), self._announced, self.membership)
+            readable_lsn = max(compute_readable_lsn(reply, epoch, durable_lsn) for reply in replies.values())
+            return readable_lsn >= min(durable_lsn, last_lsn)
+
+        return await poll(self._node_client.request_all, has_source, timeout_s=timeout_s)
 
     async def _read(
         self, source: VolumeReadReplied, from_lsn: int, last_lsn: int, epoch: int, durable_lsn: int, timeout_s: float

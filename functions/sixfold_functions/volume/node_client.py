@@ -50,13 +50,18 @@ class CompactedError(CorruptLogError):
         self.compacted_lsn = reply.compacted_lsn
 
 
-async def poll(request: Callable[..., Awaitable[State]], is_sufficient: Callable[[State], bool] = bool) -> State:
+async def poll(
+    request: Callable[..., Awaitable[State]],
+    is_sufficient: Callable[[State], bool] = bool,
+    *,
+    timeout_s: float | None = None,
+) -> State:
     """Repeats `request(timeout_s=…)` until its result is sufficient, and returns the last result.
 
     The first timeout is short, because each request waits that long for a node that is down. It then doubles, until
-    the timeouts add up to `COMMAND_TIMEOUT_S`.
+    the timeouts add up to `timeout_s`, by default `COMMAND_TIMEOUT_S`.
     """
-    remaining_s = COMMAND_TIMEOUT_S
+    remaining_s = COMMAND_TIMEOUT_S if timeout_s is None else timeout_s
     attempt_s = _FIRST_TIMEOUT_S
     while True:
         state = await request(timeout_s=min(attempt_s, remaining_s))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -93,6 +93,40 @@ async def test_a_client_that_cannot_open_leaves_no_task(tmp_path: Path, monkeypa
         assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("volume-")]
 
 
+@contextlib.contextmanager
+def delay_replies(client: VolumeClient, nodes: Collection[str], delay_s: float) -> Iterator[None]:
+    """Delays the replies of `nodes` to `client`, as on a busy machine."""
+    on_reply = client.node_client.on_reply
+
+    def on_late_reply(reply: VolumeReadReplied) -> None:
+        asyncio.get_running_loop().call_later(delay_s if reply.node in nodes else 0, on_reply, reply)
+
+    with mock.patch.object(client.node_client, "on_reply", on_late_reply):
+        yield
+
+
+@in_process_cluster.on_virtual_time
+async def test_a_read_waits_for_slow_nodes_until_its_timeout(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume, volume.client() as client:
+        await volume.append_each([b"1"])
+        with delay_replies(client, placement.NODES, 3.0):
+            for node_name in (None, "a1"):
+                assert (await client.read(1, 1, node=node_name, timeout_s=10.0)).payloads == [b"1"]
+                with pytest.raises(NodeUnavailableError):
+                    await client.read(1, 1, node=node_name, timeout_s=2.0)
+            _, durable_lsn = await client.fetch_durable_point()
+            assert durable_lsn == 1
+
+
+@in_process_cluster.on_virtual_time
+async def test_the_status_waits_for_slow_nodes_only_if_a_write_quorum_needs_them(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume, volume.client() as client:
+        await volume.append_each([b"1"])
+        for slow_count, delay_s, responding_count in ((2, 3.0, 4), (3, 3.0, 6), (6, 3.0, 6), (3, 60.0, 3)):
+            with delay_replies(client, placement.NODES[:slow_count], delay_s):
+                assert (await client.poll_status()).responding_nodes == responding_count
+
+
 class FakeNodeClient:
     """Nodes that hold records up to their LSNs; those in `lost` have nothing any more when they are read."""
 
@@ -134,6 +168,15 @@ async def test_all_comes_from_one_node_that_holds_the_read_point(lost: tuple[str
     result = await build_client(nodes).read(1, 100)
     assert result.payloads == [b"%d" % lsn for lsn in range(1, 11)]
     assert set(nodes.read_from) == read_from
+
+
+async def test_a_read_waits_for_a_slow_node_if_the_fast_ones_lack_records() -> None:
+    nodes = FakeNodeClient({"a1": 3, "a2": 10})
+    replies = [await nodes.request_all(["a1"], timeout_s=1.0), await nodes.request_all(timeout_s=1.0)]
+    volume_client = build_client(nodes)
+    volume_client._announced = VolumeDurableAdvanced(volume="default", epoch=E1, durable_lsn=10, append_offset=0)
+    with mock.patch.object(nodes, "request_all", side_effect=replies):
+        assert len((await volume_client.read(1, 100)).payloads) == 10
 
 
 async def test_where_no_node_holds_the_read_point_that_is_an_error_and_what_is_there_can_be_read() -> None:

@@ -139,7 +139,8 @@ async def read(
     Example:  sixfold volume read --from 1 --count 3
     """
     async with _create_client(process, volume) as volume_client:
-        result = await volume_client.read(start, count, node=node)
+        with Wait(f"reading from the storage nodes of volume {volume}"):
+            result = await volume_client.read(start, count, node=node, timeout_s=client.SLOW_NODE_TIMEOUT_S)
     data = {
         "node": result.node,
         "records": [
@@ -168,7 +169,7 @@ async def show_status(process: Process, volume: VolumeOption = placement.DEFAULT
     Example:  sixfold volume status
     """
     async with _create_client(process, volume) as volume_client:
-        state = await volume_client.status()
+        state = await volume_client.poll_status()
     return Result(state, status.render_volume(state))
 
 
