@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import NoReturn
 
 import botocore.session
+import hypothesis
 import pytest
 import structlog
 from tests.ci import areas, repeats
-from tests.support import brokers, buses, naming, programs, scheduling, timeouts, users
+from tests.support import brokers, buses, examples, naming, programs, scheduling, timeouts, users
 
 from sixfold import process
 from sixfold.bus.base import Bus
@@ -46,6 +47,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 # By default, a logged exception shows the local variables of each frame, which takes up to seconds.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
+
+# By default, Hypothesis fails an example that takes 200 ms, and draws other examples unless CI is set.
+hypothesis.settings.register_profile("sixfold", examples.examples(100))
+hypothesis.settings.load_profile("sixfold")
 
 # Each session would read AWS's models again.
 botocore.session.create_loader = functools.cache(botocore.session.create_loader)

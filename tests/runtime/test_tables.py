@@ -7,16 +7,17 @@ import dataclasses
 import datetime
 import enum
 import random
+import re
 import uuid
 from decimal import Decimal
 from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from tests.runtime.sample_events import StoredRows
-from tests.support.examples import seeds
+from tests.support.examples import examples, seeds
 
 from sixfold import Batch, BatchContext, Context, Event, function, publisher
 from sixfold.declaration.functions import FunctionDefinitionError
@@ -65,6 +66,8 @@ class Typed(NamedTuple):
 
 
 INTEGERS = st.integers(-(2**63), 2**64 - 1)
+WHOLE_FLOAT = re.compile(r"\d(\.0|e\+)")
+"""Part of the `repr` of a float without a fraction. From 1e16 on, it has an exponent."""
 DATETIMES = st.datetimes(timezones=st.sampled_from([None, datetime.UTC]))
 LEAVES = [
     Typed(int, INTEGERS),
@@ -117,7 +120,7 @@ def describe(value: Any) -> object:
     return repr(value)
 
 
-@settings(max_examples=200, suppress_health_check=[HealthCheck.too_slow])
+@examples(200)
 @given(TYPES, TYPES, st.data())
 def test_a_value_comes_back_unchanged_or_is_rejected(own: Typed, other: Typed, data: st.DataObject) -> None:
     value = data.draw(own.values)
@@ -128,7 +131,7 @@ def test_a_value_comes_back_unchanged_or_is_rejected(own: Typed, other: Typed, d
             read = codec.decode(codec.encode(value))
         except RowValueError:
             continue
-        is_widened = codec.value_type is not Any and ".0" in repr(read)  # an int as a float
+        is_widened = codec.value_type is not Any and WHOLE_FLOAT.search(repr(read))  # an int as a float
         assert describe(read) == describe(value) or (is_widened and read == value)  # `==` raises for a signaling NaN
 
 

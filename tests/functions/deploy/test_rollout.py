@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from tests.functions.deploy.rollout_driver import AWS, BALANCED, FOUR, GREEN, LIMITS, World, blue_green, released_world
+from tests.support.examples import examples
 
 from sixfold_events.types import deploy as events
 from sixfold_events.types.deploy import DeploymentChanged, TrafficChangeRequested
@@ -377,7 +378,7 @@ def apply(world: World, action: tuple[object, ...]) -> None:
             world.member(instance, joined=joined)
 
 
-@settings(max_examples=200, deadline=None)
+@examples(200)
 @given(st.sampled_from(["strict", "aws", "blue/green"]), st.lists(ACTIONS, max_size=25))
 def test_every_history_ends_and_an_event_that_comes_twice_changes_nothing(
     kind: str, history: list[tuple[object, ...]]

@@ -8,9 +8,10 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from tests.functions.iam.tokens import NOW_S, URL, TestIssuer, b64
+from tests.support.examples import examples
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.sts import oidc
@@ -132,7 +133,7 @@ def test_a_token_of_another_key_is_rejected_though_its_kid_is_right() -> None:
 GOOD = ES256.token(team="risk")
 
 
-@settings(max_examples=100, deadline=None)
+@examples(100)
 @given(place=st.integers(0, len(GOOD) - 1), char=st.sampled_from("ABCXYZabcxyz0189-_.="))
 def test_a_token_with_one_changed_character_is_rejected(place: int, char: str) -> None:
     changed = GOOD[:place] + char + GOOD[place + 1 :]

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.examples import examples
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.sts import sessions
@@ -43,7 +44,7 @@ def test_token_of_another_root_key_is_invalid() -> None:
 TOKEN = sessions.mint(KEYS, SESSION, lambda count: bytes(range(count))).session_token
 
 
-@settings(max_examples=100, deadline=None)
+@examples(100)
 @given(place=st.integers(0, len(TOKEN) - 1), char=st.characters(max_codepoint=0x2FF))
 def test_a_token_with_one_changed_character_is_rejected(place: int, char: str) -> None:
     """The unused bits of the last one included."""

@@ -6,9 +6,10 @@ import io
 import lzma
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from pymysql.converters import escape_string
+from tests.support.examples import examples
 
 from sixfold_functions.mysql.dumps import reader, rewrite
 from sixfold_functions.mysql.dumps.reader import DumpError, DumpReader, Quoting, Statement
@@ -22,7 +23,7 @@ def read(dump: bytes) -> list[Statement]:
     return list(DumpReader(io.BytesIO(dump), 10_000))
 
 
-@settings(max_examples=100, deadline=None)
+@examples(100)
 @given(st.lists(TEXTS, min_size=1, max_size=3), st.sampled_from([";", ";;", "//", "$$"]), st.integers(1, 50))
 def test_no_text_in_a_string_or_a_name_ends_a_statement_or_is_changed(
     texts: list[str], delimiter: str, chunk_bytes: int

@@ -8,8 +8,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.examples import examples
 from tests.support.pages import ROOT
 
 from sixfold_events import Event
@@ -286,7 +287,7 @@ def test_pull_requests_that_fill_their_queue_fail_with_the_reason_and_leave_room
 
 @pytest.mark.slow
 @pytest.mark.integrity
-@settings(max_examples=25, deadline=None)
+@examples(25)
 @given(
     st.sampled_from([PLAIN, APPROVAL_BEFORE, UNDO, TWO_GROUPS]),
     st.lists(st.integers(0, 199), min_size=25, max_size=35),
@@ -484,7 +485,7 @@ STEP = st.tuples(
 
 @pytest.mark.slow
 @pytest.mark.integrity
-@settings(max_examples=60, deadline=None)
+@examples(60)
 @given(st.sampled_from([PLAIN, ORDERED, ENTRY, SKIP, UNDO, BACK_IF, AGAIN]), st.lists(STEP, min_size=20, max_size=30))
 def test_no_order_of_requests_puts_two_executions_into_a_stage_or_leaves_one_stuck(
     text: str, steps: list[tuple[str, int, str, str]]

@@ -14,8 +14,9 @@ from fractions import Fraction
 from typing import Any, NamedTuple
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.examples import examples
 
 from sixfold_functions.shared.policy import conditions, explain, wildcards
 from sixfold_functions.shared.policy import document as policy
@@ -329,7 +330,7 @@ LENGTH = 8_000
 COSTLY = ["*" + "a" * 4_000 + "b*", "*?" + "a" * 4_000 + "b*", "*a?" * 2_000 + "b", "*" * LENGTH + "b", "?" * LENGTH]
 
 
-@settings(max_examples=200)
+@examples(200)
 @given(st.text("ab\n", max_size=10), st.text("ab*?", max_size=9))
 def test_a_pattern_fits_what_the_reference_says(value: str, pattern: str) -> None:
     assert wildcards.matches(value, pattern) == matches_wildcard(pattern, value, 0)
@@ -342,7 +343,7 @@ def test_a_pattern_that_was_written_to_cost_much_does_not(pattern: str) -> None:
         assert wildcards.matches(value, pattern) == (set(pattern) == {"?"} and number == 0)
 
 
-@settings(max_examples=200)
+@examples(200)
 @given(st.text("ab/\n", max_size=10), st.lists(st.sampled_from(["a", "b", "/", "*", "?", "**", "**/"]), max_size=7))
 def test_a_path_fits_what_a_regular_expression_says(path: str, pieces: list[str]) -> None:
     meaning = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}

@@ -13,6 +13,7 @@ from hypothesis import strategies
 from tests.functions.schema_registry import local_server
 from tests.functions.schema_registry.local_server import build_body
 from tests.support import buses
+from tests.support.examples import examples
 
 from sixfold.testing import Harness
 from sixfold_events import Event
@@ -154,7 +155,7 @@ STEP = strategies.tuples(
 
 
 @hypothesis.given(steps=strategies.lists(STEP, max_size=40))
-@hypothesis.settings(max_examples=300, deadline=None)
+@examples(300)
 def test_concurrent_gateways_crashes_and_compaction_lose_nothing(steps: list[tuple[str, int, str, Any]]) -> None:
     log = Log()
     gateways = [Gateway(log), Gateway(log)]

@@ -10,12 +10,13 @@ from unittest import mock
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from tests.functions.volume import in_process_cluster, test_client
 from tests.functions.volume.backup.sample_backups import backing_up, open_archive
 from tests.functions.volume.in_process_cluster import LONG_TIMEOUTS, InProcessVolume
 from tests.functions.volume.sample_events import E1, E2, E3, ack, bump, membership
+from tests.support.examples import examples
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -119,7 +120,7 @@ def quorums(sets: NodeSets, size: int) -> tuple[frozenset[str], ...]:
 
 
 @given(histories())
-@settings(max_examples=20)
+@examples(20)
 def test_quorums_of_memberships_that_may_be_in_use_together_meet(history: list[Membership]) -> None:
     for before, after in itertools.pairwise(history):
         for first, second in ((before, after), (after, before), (after, after)):
@@ -132,7 +133,7 @@ def test_quorums_of_memberships_that_may_be_in_use_together_meet(history: list[M
 
 
 @given(histories(), st.data())
-@settings(max_examples=40)
+@examples(40)
 def test_a_writer_with_an_old_membership_finds_the_newest(history: list[Membership], data: st.DataObject) -> None:
     """A read quorum of it holds a later word, unless it is the newest that is committed."""
     newest = data.draw(st.sampled_from([members for members in history if members.is_committed]))

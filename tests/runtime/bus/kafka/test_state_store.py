@@ -8,7 +8,8 @@ import os
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings, strategies
+from hypothesis import given, strategies
+from tests.support.examples import examples
 
 from sixfold.bus.base import BusUnavailableError
 from sixfold.bus.kafka.state import store as kafka_copies
@@ -92,7 +93,7 @@ ROWS = strategies.lists(strategies.tuples(KEYS, strategies.none() | strategies.b
 
 
 @given(stores=strategies.lists(ROWS, min_size=1, max_size=5))
-@settings(max_examples=30, deadline=None)
+@examples(30)
 def test_keys_of_any_length_are_sorted(
     tmp_path_factory: pytest.TempPathFactory, stores: list[list[tuple[bytes, bytes | None]]]
 ) -> None:
