@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 
 from sixfold import clock as clocks
@@ -21,8 +22,9 @@ async def check_databases(process: Process) -> AsyncIterator[Problem]:
     bus = process.require_bus()
     if topics.DATABASES.name not in await bus.topics([topics.DATABASES.name]):
         return
-    for database in (await topics.load_definitions(bus, process.registry)).values():
-        status = await client.status(process, database)
+    databases = (await topics.load_definitions(bus, process.registry)).values()
+    statuses = await asyncio.gather(*(client.status(process, database) for database in databases))
+    for database, status in zip(databases, statuses, strict=True):
         for problem in (
             *find_commit_problems(status),
             *find_server_problems(status),
