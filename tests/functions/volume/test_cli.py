@@ -278,7 +278,7 @@ def test_a_volume_is_not_deleted_under_a_node_that_does_not_respond(tmp_path: Pa
     with contextlib.closing(node):
         node.open(now_ms=0)
         error = sixfold.run_failing("volume", "delete", "other", "--yes", "--force", code=2)
-        assert "stop that process" in " ".join(error.split())
+        assert "node a1 of volume other is running" in " ".join(error.split())
         assert directory.exists()
     sixfold.run_ok("volume", "delete", "other", "--yes", "--force")
     assert not directory.exists()

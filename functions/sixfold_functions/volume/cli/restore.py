@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -17,6 +19,7 @@ from sixfold.cli.command import Result, command
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store, system_file
+from sixfold.files.lock import FileLock, LockHeldError
 from sixfold_functions.volume import client, discovery, disk, topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
@@ -148,21 +151,34 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
             node_client.set_membership((await discovery.load(bus, process.registry, volume))[0].membership)
             if running := await node_client.request_all(timeout_s=REPLY_TIMEOUT_S):
                 raise errors.UsageError(f"nodes {', '.join(running)} of volume {volume} are running; stop them first")
-        _check_unlocked(data_dir, volume)
-        if not force:
-            backup = archive.Archive(object_store.open_store(backups.resolve_url(ctx, None)), volume)
-            await asyncio.to_thread(backup.refresh)
-            if not backup.chain.last_lsn:
+        with _lock_nodes(data_dir, volume):
+            if not force:
+                await _check_backup(ctx, volume)
+            await client.delete_volume(bus, data_dir, volume)
+
+
+async def _check_backup(ctx: typer.Context, volume: str) -> None:
+    backup = archive.Archive(object_store.open_store(backups.resolve_url(ctx, None)), volume)
+    await asyncio.to_thread(backup.refresh)
+    if not backup.chain.last_lsn:
+        raise errors.UsageError(f"{backup.url} has no records of volume {volume}; to lose them all, add --force")
+
+
+@contextlib.contextmanager
+def _lock_nodes(data_dir: Path, volume: str) -> Iterator[None]:
+    """Keeps the nodes of `volume` in `data_dir` from starting. Raises UsageError if one runs, even if it is busy."""
+    with contextlib.ExitStack() as locks:
+        for path in disk.get_node_directory(data_dir, volume, "").glob(f"*/{disk.LOCK_FILE}"):
+            lock = FileLock(path)
+            try:
+                lock.acquire()
+            except LockHeldError as error:
                 raise errors.UsageError(
-                    f"{backup.url} has no records of volume {volume}; to lose them all, add --force"
-                )
-        await client.delete_volume(bus, data_dir, volume)
-
-
-def _check_unlocked(data_dir: Path, volume: str) -> None:
-    """Raises LockHeldError if a node of `volume` runs in `data_dir`. A busy or starting node does not reply in time."""
-    for path in disk.get_node_directory(data_dir, volume, "").glob(f"*/{disk.LOCK_FILE}"):
-        disk.OsDisk().lock(path).close()
+                    f"node {path.parent.name} of volume {volume} is running as process {error.holder}, but does not "
+                    "respond; stop the command that runs it first, such as `sixfold volume serve`"
+                ) from None
+            locks.callback(lock.release)
+        yield
 
 
 @command()
@@ -279,7 +295,8 @@ async def _serve(ctx: typer.Context, volume: str, *, as_json: bool) -> None:
             f"sixfold volume read --volume {volume}"
         )
         Result({"volume": volume, "processes": pids}, message).print(as_json=as_json)
-        ended = await _wait_for_first_exit(cluster, stopping)
+        with Wait(f"serving volume {volume}; stop with Ctrl-C", is_endless=True):
+            ended = await _wait_for_first_exit(cluster, stopping)
         if ended is not None:
             raise errors.SixfoldError(
                 f"volume {volume}: its process {ended} stopped unexpectedly; last output: "
