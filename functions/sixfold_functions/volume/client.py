@@ -440,7 +440,10 @@ class VolumeClient:
         default, this is a node that has all requested records that are durable now. With `node`, it is that node, which
         returns only the records that it knows to be durable. Raises NodeUnavailableError if no available node has all
         records, and UsageError if `node` is not a member. Raises DecryptionError or KeysLostError instead of returning
-        a record that cannot be decrypted. `timeout_s` limits the search for the node, and then each request to it.
+        a record that cannot be decrypted.
+
+        `timeout_s` limits the search for the node, and then each request to it. The search divides it among several
+        attempts; see `node_client.poll`.
         """
         if node is not None and node not in (members := self.membership.members):
             raise UsageError(f"{node!r} is not a node of volume {self.volume}; expected one of {', '.join(members)}")

@@ -217,6 +217,7 @@ async def create_connection(host: str, port: int, **options: Any) -> AIOKafkaCon
 
     With TLS, asyncio keeps the socket open until the peer's `close_notify` arrives, which RFC 8446, 6.1 does not require.
     After a failed login, aiokafka offers no way to wait for that, so the socket could outlive its event loop.
+    Closing discards unsent requests, which fail in any case.
     """
     connection = _Connection(host, port, **options)
     await connection.connect()
