@@ -145,6 +145,7 @@ def _strip_namespace(name: str) -> str:
 
 
 def _adapt_writer(writer: Any, reader: Any, records: dict[str, Any], path: str) -> Any:
+    """`reader` is None for a field that the reader skips. Such a field may define a record that another one uses."""
     if isinstance(writer, list):
         return [_adapt_writer(branch, reader, records, path) for branch in writer]
     if isinstance(reader, list):  # an Optional field: None or one type
@@ -161,21 +162,17 @@ def _adapt_writer(writer: Any, reader: Any, records: dict[str, Any], path: str) 
             {
                 **field,
                 "type": _adapt_writer(
-                    field["type"], reader_types[field["name"]], records, _join_path(path, field["name"])
+                    field["type"], reader_types.get(field["name"]), records, _join_path(path, field["name"])
                 ),
             }
-            if field["name"] in reader_types
-            else field
             for field in writer["fields"]
         ]
         return {name: value for name, value in writer.items() if not name.startswith("__")} | {"fields": fields}
     for container, part, mark in (("array", "items", "[]"), ("map", "values", "{}")):
         if kind == container:
             inner = reader[part] if isinstance(reader, dict) and part in reader else None
-            return (
-                writer if inner is None else {**writer, part: _adapt_writer(writer[part], inner, records, path + mark)}
-            )
-    return _adapt_value(writer, kind, reader, path)
+            return {**writer, part: _adapt_writer(writer[part], inner, records, path + mark)}
+    return writer if reader is None else _adapt_value(writer, kind, reader, path)
 
 
 def _join_path(path: str, name: str) -> str:

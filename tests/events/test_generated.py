@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import fastavro
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.examples import examples
@@ -318,3 +319,45 @@ def test_a_record_of_any_other_writer_is_read_by_a_class_with_fitting_fields(dat
     registry = TypeRegistry([written.hint])
     registry.add_schema(7, schema)
     assert registry.decode_as(written.hint, value.getvalue()) == event
+
+
+ROW_SCHEMA = {
+    "type": "record",
+    "name": "Row",
+    "fields": [
+        {"name": "at_ms", "type": {"type": "long", "logicalType": "timestamp-millis"}},
+        {"name": "price", "type": {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}},
+    ],
+}
+ROW = {"at_ms": 7, "price": Decimal("12.50")}
+
+
+class Row(msgspec.Struct):
+    at_ms: int
+    price: str
+
+
+class Envelope(Event):
+    after: Row
+
+
+@pytest.mark.parametrize(
+    ("before_type", "before"),
+    [
+        (["null", ROW_SCHEMA], ROW),
+        ({"type": "array", "items": ROW_SCHEMA}, [ROW]),
+        ({"type": "map", "values": ROW_SCHEMA}, {"key": ROW}),
+        ({"type": "record", "name": "Outer", "fields": [{"name": "row", "type": ROW_SCHEMA}]}, {"row": ROW}),
+    ],
+    ids=["union", "array", "map", "record"],
+)
+def test_a_record_type_may_be_defined_in_a_field_that_the_class_lacks(before_type: object, before: object) -> None:
+    """As in the envelope of a changed row. The generated test rarely draws this."""
+    fields = [{"name": "before", "type": before_type}, {"name": "after", "type": "Row"}]
+    schema = {"type": "record", "name": "Envelope", "fields": fields}
+    value = io.BytesIO()
+    value.write(avro.build_id_prefix(7).prefix)
+    fastavro.schemaless_writer(value, schema, {"before": before, "after": ROW})
+    registry = TypeRegistry([Envelope])
+    registry.add_schema(7, schema)
+    assert registry.decode_as(Envelope, value.getvalue()) == Envelope(after=Row(at_ms=7, price="12.50"))
