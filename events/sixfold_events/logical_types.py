@@ -25,9 +25,11 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterator
 from decimal import Decimal
-from typing import Any
+from typing import Any, NamedTuple
 
 import fastavro.read
+
+from sixfold_events import canonical, compatibility
 
 EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 DECIMAL_MAX = 1_000
@@ -58,8 +60,8 @@ def as_read_by(reader: Any, writer: Any) -> Any:
     fastavro converts values by the writer's logical types only. With the copy, it returns the types that the reader
     expects.
     """
-    records = {_strip_namespace(definition["name"]): definition for definition in _iter_records(reader)}
-    return _adapt_writer(writer, reader, records, "")
+    records = _match_records(reader, compatibility.expand_names(writer))
+    return _adapt_writer(writer, reader, records, path="", namespace="")
 
 
 def as_written_by(reader: Any, writer: Any) -> Any:
@@ -102,7 +104,8 @@ def _adapt_reader(reader: Any, writer: Any, named_types: dict[str, Any], used: s
         if name in used:
             return name
         used.add(name)
-        return {**writer, "name": name}
+        # One class may read records of two namespaces. A default would replace the symbols of the other one's enum.
+        return {key: value for key, value in writer.items() if key != "default"} | {"name": name}
     for container, part in (("array", "items"), ("map", "values")):
         if kind == container == target:
             return {**reader, part: _adapt_reader(reader[part], writer[part], named_types, used)}
@@ -144,35 +147,82 @@ def _strip_namespace(name: str) -> str:
     return name.rpartition(".")[2]
 
 
-def _adapt_writer(writer: Any, reader: Any, records: dict[str, Any], path: str) -> Any:
-    """`reader` is None for a field that the reader skips. Such a field may define a record that another one uses."""
+class _RecordMatch(NamedTuple):
+    """How the reader uses a record type of the writer."""
+
+    path: str
+    """The first field in which the reader reads it."""
+    reader_types: dict[str, Any]
+    """The reader's type for each field name and alias."""
+
+
+_CONTAINERS = {"array": ("items", "[]"), "map": ("values", "{}")}
+"""For each container: the attribute with the type of its elements, and its suffix in a path."""
+
+
+def _match_records(reader: Any, writer: Any) -> dict[str, _RecordMatch]:
+    """Returns the record types of `writer` that `reader` reads, by full name. `writer` must have full names.
+
+    Avro matches records by their names without namespaces. A type is defined only once, maybe in a skipped field.
+    """
+    reader_fields = {_strip_namespace(record["name"]): record["fields"] for record in _iter_records(reader)}
+    definitions = {record["name"]: record for record in _iter_records(writer)}
+    matches: dict[str, _RecordMatch] = {}
+
+    def visit(schema: Any, path: str) -> None:
+        if isinstance(schema, list):
+            for branch in schema:
+                visit(branch, path)
+        elif isinstance(schema, str):
+            if schema in definitions:
+                visit_record(definitions[schema], path)
+        elif schema["type"] in _CONTAINERS:
+            part, suffix = _CONTAINERS[schema["type"]]
+            visit(schema[part], path + suffix)
+        elif schema["type"] in ("record", "error"):
+            visit_record(schema, path)
+
+    def visit_record(record: Any, path: str) -> None:
+        if record["name"] in matches:
+            return
+        fields = reader_fields.get(_strip_namespace(record["name"]), ())
+        reader_types = {name: field["type"] for field in fields for name in (field["name"], *field.get("aliases", ()))}
+        matches[record["name"]] = _RecordMatch(path, reader_types)
+        for field in record["fields"]:
+            if field["name"] in reader_types:
+                visit(field["type"], _join_path(path, field["name"]))
+
+    visit(writer, "")
+    return matches
+
+
+def _adapt_writer(writer: Any, reader: Any, records: dict[str, _RecordMatch], path: str, namespace: str) -> Any:
+    """`reader` is None for a field that the reader skips. `namespace` is that of the enclosing record."""
     if isinstance(writer, list):
-        return [_adapt_writer(branch, reader, records, path) for branch in writer]
+        return [_adapt_writer(branch, reader, records, path, namespace) for branch in writer]
     if isinstance(reader, list):  # an Optional field: None or one type
         reader = next(branch for branch in reader if branch != "null")
     kind = writer["type"] if isinstance(writer, dict) else writer
     if kind in ("record", "error"):
-        # Avro matches records by name, and a type that is used twice is defined only once.
-        reader_types = {
-            name: field["type"]
-            for field in records.get(_strip_namespace(writer["name"]), {"fields": ()})["fields"]
-            for name in (field["name"], *field.get("aliases", ()))
-        }
-        fields = [
-            {
-                **field,
-                "type": _adapt_writer(
-                    field["type"], reader_types.get(field["name"]), records, _join_path(path, field["name"])
-                ),
-            }
-            for field in writer["fields"]
-        ]
-        return {name: value for name, value in writer.items() if not name.startswith("__")} | {"fields": fields}
-    for container, part, mark in (("array", "items", "[]"), ("map", "values", "{}")):
+        return _adapt_record(writer, records, namespace)
+    for container, (part, suffix) in _CONTAINERS.items():
         if kind == container:
-            inner = reader[part] if isinstance(reader, dict) and part in reader else None
-            return {**writer, part: _adapt_writer(writer[part], inner, records, path + mark)}
+            inner = reader.get(part) if isinstance(reader, dict) else None
+            return {**writer, part: _adapt_writer(writer[part], inner, records, path + suffix, namespace)}
     return writer if reader is None else _adapt_value(writer, kind, reader, path)
+
+
+def _adapt_record(writer: Any, records: dict[str, _RecordMatch], enclosing_namespace: str) -> Any:
+    full_name = canonical.qualify(writer["name"], writer.get("namespace"), enclosing_namespace)
+    namespace, _, _ = full_name.rpartition(".")
+    match = records.get(full_name, _RecordMatch("", {}))
+    fields = []
+    for field in writer["fields"]:
+        reader_type = match.reader_types.get(field["name"])
+        path = _join_path(match.path, field["name"])
+        field_type = _adapt_writer(field["type"], reader_type, records, path, namespace)
+        fields.append({**field, "type": field_type})
+    return {name: value for name, value in writer.items() if not name.startswith("__")} | {"fields": fields}
 
 
 def _join_path(path: str, name: str) -> str:

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tests.support.examples import examples
 
 from sixfold_events import Event, EventDefinitionError, Field, avro, canonical, cloudevents, compatibility, json_format
-from sixfold_events.errors import EventDataError
+from sixfold_events.errors import DecodeError, EventDataError
 from sixfold_events.type_registry import TypeRegistry
 
 ATTRIBUTES = cloudevents.Attributes(id="1", type="odd", source="/tests", time_ms=0)
@@ -313,22 +313,29 @@ def test_a_record_of_any_other_writer_is_read_by_a_class_with_fitting_fields(dat
     schema = canonical.parse(json.dumps(written.schema | {"name": "Odd", "namespace": "com.example"}))
     assert compatibility.explain_incompatibilities(schema, canonical.parse(canonical.to_text(schema))) == []
     datum, event = data.draw(written.pairs)
+    assert write_and_read(schema, datum, written.hint) == event
+
+
+def write_and_read(schema: Any, datum: object, cls: type[Event]) -> Any:
+    """Encodes `datum` as another producer does, and decodes it as `cls`."""
     value = io.BytesIO()
     value.write(avro.build_id_prefix(7).prefix)
     fastavro.schemaless_writer(value, schema, datum)
-    registry = TypeRegistry([written.hint])
+    registry = TypeRegistry([cls])
     registry.add_schema(7, schema)
-    assert registry.decode_as(written.hint, value.getvalue()) == event
+    return registry.decode_as(cls, value.getvalue())
 
 
-ROW_SCHEMA = {
-    "type": "record",
-    "name": "Row",
-    "fields": [
-        {"name": "at_ms", "type": {"type": "long", "logicalType": "timestamp-millis"}},
-        {"name": "price", "type": {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}},
-    ],
-}
+def build_record_schema(name: str, **field_types: object) -> dict[str, Any]:
+    fields = [{"name": field_name, "type": field_type} for field_name, field_type in field_types.items()]
+    return {"type": "record", "name": name, "fields": fields}
+
+
+ROW_SCHEMA = build_record_schema(
+    "Row",
+    at_ms={"type": "long", "logicalType": "timestamp-millis"},
+    price={"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2},
+)
 ROW = {"at_ms": 7, "price": Decimal("12.50")}
 
 
@@ -347,17 +354,42 @@ class Envelope(Event):
         (["null", ROW_SCHEMA], ROW),
         ({"type": "array", "items": ROW_SCHEMA}, [ROW]),
         ({"type": "map", "values": ROW_SCHEMA}, {"key": ROW}),
-        ({"type": "record", "name": "Outer", "fields": [{"name": "row", "type": ROW_SCHEMA}]}, {"row": ROW}),
+        (build_record_schema("Outer", row=ROW_SCHEMA), {"row": ROW}),
     ],
     ids=["union", "array", "map", "record"],
 )
 def test_a_record_type_may_be_defined_in_a_field_that_the_class_lacks(before_type: object, before: object) -> None:
     """As in the envelope of a changed row. The generated test rarely draws this."""
-    fields = [{"name": "before", "type": before_type}, {"name": "after", "type": "Row"}]
-    schema = {"type": "record", "name": "Envelope", "fields": fields}
-    value = io.BytesIO()
-    value.write(avro.build_id_prefix(7).prefix)
-    fastavro.schemaless_writer(value, schema, {"before": before, "after": ROW})
-    registry = TypeRegistry([Envelope])
-    registry.add_schema(7, schema)
-    assert registry.decode_as(Envelope, value.getvalue()) == Envelope(after=Row(at_ms=7, price="12.50"))
+    schema = build_record_schema("Envelope", before=before_type, after="Row")
+    event = write_and_read(schema, {"before": before, "after": ROW}, Envelope)
+    assert event == Envelope(after=Row(at_ms=7, price="12.50"))
+
+
+def test_a_skipped_record_with_the_name_of_a_class_does_not_change_other_fields() -> None:
+    class Invoice(Event):
+        row: Row
+        total: Annotated[Decimal, Field(precision=9, scale=2)]
+
+    money = {"type": "fixed", "name": "Money", "size": 4, "logicalType": "decimal", "precision": 9, "scale": 2}
+    skipped = build_record_schema("other.Row", price=money)
+    schema = build_record_schema("Invoice", skipped=skipped, row=ROW_SCHEMA, total="other.Money")
+    event = write_and_read(schema, {"skipped": ROW, "row": ROW, "total": Decimal("1.25")}, Invoice)
+    assert event.total == Decimal("1.25")
+
+
+class State(msgspec.Struct):
+    status: str
+
+
+def test_a_symbol_is_not_replaced_by_the_default_of_another_enum_with_the_same_name() -> None:
+    class Order(Event):
+        payment: State
+        shipment: State
+
+    payment_status = {"type": "enum", "name": "Status", "symbols": ["OPEN", "PAID"], "default": "OPEN"}
+    shipment_status = {"type": "enum", "name": "Status", "symbols": ["SENT"]}
+    payment = build_record_schema("payments.State", status=payment_status)
+    shipment = build_record_schema("shipments.State", status=shipment_status)
+    schema = build_record_schema("Order", payment=payment, shipment=shipment)
+    with pytest.raises(DecodeError, match="SENT"):
+        write_and_read(schema, {"payment": {"status": "PAID"}, "shipment": {"status": "SENT"}}, Order)
