@@ -470,8 +470,15 @@ class Codec:
         if self._has_models and isinstance(error, msgspec.ValidationError):
             return to_data_error(error)
         return DecodeError(
-            f"{self.cls.__event__.type}: {len(data)} bytes do not fit its schema: {str(error) or type(error).__name__}"
+            f"{self.cls.__event__.type}: {len(data)} bytes do not fit its schema: {describe_read_error(error)}"
         )
+
+
+def describe_read_error(error: Exception) -> str:
+    """Says why fastavro could not read a value. Its own text for truncated data may contain a memory address."""
+    if isinstance(error, EOFError):
+        return "expected more bytes, found the end of the data"
+    return str(error) or type(error).__name__
 
 
 def _check_time_zones(datum: Any, path: str) -> None:

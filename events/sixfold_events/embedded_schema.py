@@ -51,7 +51,8 @@ def decode(cls: type[Event], value: bytes, headers: Iterable[tuple[str, bytes | 
         foreign = _resolve(cls, identifier, bytes(header))
         fastavro.schemaless_reader(io.BytesIO(value[start:]), foreign.writer, None)  # checks the unknown fields too
     except Exception as error:  # fastavro raises many types for an invalid schema or value
-        raise DecodeError(f"{cls.__event__.type}: cannot read the record with its {HEADER}: {error}") from error
+        reason = avro.describe_read_error(error)
+        raise DecodeError(f"{cls.__event__.type}: cannot read the record with its {HEADER}: {reason}") from error
     return avro.codec(cls).decode(value, foreign, start)
 
 

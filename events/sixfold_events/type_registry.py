@@ -211,7 +211,8 @@ class TypeRegistry:
             try:
                 return fastavro.schemaless_reader(io.BytesIO(value[start:]), self._schemas[source], None)
             except Exception as error:  # fastavro raises many types for invalid data
-                raise DecodeError(f"the value does not fit its schema {identifier}: {error}") from error
+                reason = avro.describe_read_error(error)
+                raise DecodeError(f"the value does not fit its schema {identifier}: {reason}") from error
         try:
             return json_format.parse(value)
         except json_format.JsonError:

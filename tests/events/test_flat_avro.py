@@ -25,7 +25,9 @@ def get_outcome(call: Callable[..., Any], argument: Any) -> str:
     try:
         return repr(call(argument))
     except Exception as error:
-        return f"{type(error).__name__}: {error}"
+        message = f"{type(error).__name__}: {error}"
+    assert " object at 0x" not in message, "a memory address tells users nothing, and differs between calls"
+    return message
 
 
 @pytest.mark.parametrize("seed", range(20))
