@@ -15,6 +15,7 @@ from typing import Any
 
 PRIMITIVES = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
 NAMED_TYPES = frozenset({"record", "error", "enum", "fixed"})
+LOGICAL_ATTRIBUTES = ("logicalType", "precision", "scale")
 SYMBOLS = "sixfold.symbols"
 """Attribute of a string type with the allowed values of an Enum or a Literal."""
 UNKNOWN = "sixfold.unknown"
@@ -188,6 +189,33 @@ def qualify(name: str, namespace: Any, enclosing: str) -> str:
         return name.removeprefix(".")
     space = enclosing if namespace is None else str(namespace)
     return f"{space}.{name}" if space else name
+
+
+def expand_names(schema: Any, enclosing: str = "") -> Any:
+    """Returns a copy of an Avro schema in which every type name includes its namespace."""
+    if isinstance(schema, str):
+        return schema if schema in PRIMITIVES else qualify(schema, None, enclosing)
+    if isinstance(schema, list):
+        return [expand_names(branch, enclosing) for branch in schema]
+    kind = schema["type"]
+    if not isinstance(kind, str):
+        inner = expand_names(kind, enclosing)
+        logical = {name: schema[name] for name in LOGICAL_ATTRIBUTES if name in schema}
+        attributes = inner if isinstance(inner, dict) else {"type": inner}
+        return {**attributes, **logical} if logical else inner
+    expanded = dict(schema)
+    inside = enclosing
+    if kind in NAMED_TYPES:
+        name = qualify(schema["name"], schema.get("namespace"), enclosing)
+        inside = name.rpartition(".")[0]
+        expanded |= {"name": name, "aliases": [qualify(alias, None, inside) for alias in schema.get("aliases", ())]}
+        expanded.pop("namespace", None)
+    if "fields" in schema:
+        expanded["fields"] = [{**field, "type": expand_names(field["type"], inside)} for field in schema["fields"]]
+    for part in ("items", "values"):
+        if part in schema:
+            expanded[part] = expand_names(schema[part], inside)
+    return expanded
 
 
 def _normalize(schema: Any, enclosing: str) -> Any:

@@ -17,15 +17,20 @@ from typing import Any, NamedTuple
 
 from sixfold_events import avro
 from sixfold_events.avro import Schema
-from sixfold_events.canonical import ENCRYPTED, NAMED_TYPES, PRIMITIVES, SYMBOLS, UNKNOWN, qualify
+from sixfold_events.canonical import (
+    ENCRYPTED,
+    LOGICAL_ATTRIBUTES,
+    NAMED_TYPES,
+    SYMBOLS,
+    UNKNOWN,
+    expand_names,
+)
 from sixfold_events.event import Event
 
 # Checks whether data of one Avro schema can be read with another; if not, names the position and reason.
 # The library `avro` by Apache implements the rules. But it reports no position inside optional fields, and does not
 # support Enums encoded as strings, encrypted fields, and the meaning of logical types. These are checked here.
 # Source: Apache Avro 1.12 specification, Schema Resolution.
-
-_LOGICAL = ("logicalType", "precision", "scale")
 
 
 class Incompatibility(NamedTuple):
@@ -68,33 +73,6 @@ def find_incompatibilities(
         return _Comparison(logical=logical, as_json=as_json).compare(*parsed)
     except AvroException as error:
         return [Incompatibility("", f"cannot be compared: {error}")]
-
-
-def expand_names(schema: Any, enclosing: str = "") -> Any:
-    """Returns a copy of an Avro schema in which every type name includes its namespace."""
-    if isinstance(schema, str):
-        return schema if schema in PRIMITIVES else qualify(schema, None, enclosing)
-    if isinstance(schema, list):
-        return [expand_names(branch, enclosing) for branch in schema]
-    kind = schema["type"]
-    if not isinstance(kind, str):
-        inner = expand_names(kind, enclosing)
-        logical = {name: schema[name] for name in _LOGICAL if name in schema}
-        attributes = inner if isinstance(inner, dict) else {"type": inner}
-        return {**attributes, **logical} if logical else inner
-    expanded = dict(schema)
-    inside = enclosing
-    if kind in NAMED_TYPES:
-        name = qualify(schema["name"], schema.get("namespace"), enclosing)
-        inside = name.rpartition(".")[0]
-        expanded |= {"name": name, "aliases": [qualify(alias, None, inside) for alias in schema.get("aliases", ())]}
-        expanded.pop("namespace", None)
-    if "fields" in schema:
-        expanded["fields"] = [{**field, "type": expand_names(field["type"], inside)} for field in schema["fields"]]
-    for part in ("items", "values"):
-        if part in schema:
-            expanded[part] = expand_names(schema[part], inside)
-    return expanded
 
 
 class _Comparison:
@@ -143,7 +121,7 @@ class _Comparison:
                     )
                 ]
             return [_describe_mismatch(reader, writer)]
-        if self._logical and any(reader.props.get(name) != writer.props.get(name) for name in _LOGICAL):
+        if self._logical and any(reader.props.get(name) != writer.props.get(name) for name in LOGICAL_ATTRIBUTES):
             return [_describe_mismatch(reader, writer)]
         return _compare_symbols(reader.props, writer.props) if self._logical else []
 
@@ -499,4 +477,8 @@ def _unwrap_optional(schema: Any) -> Any:
 
 
 def _get_logical_attributes(schema: Any) -> Any:
-    return [schema.get(name) for name in _LOGICAL] if isinstance(schema, dict) else [None] * len(_LOGICAL)
+    return (
+        [schema.get(name) for name in LOGICAL_ATTRIBUTES]
+        if isinstance(schema, dict)
+        else [None] * len(LOGICAL_ATTRIBUTES)
+    )

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 
 import fastavro.read
 
-from sixfold_events import canonical, compatibility
+from sixfold_events import canonical
 
 EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 DECIMAL_MAX = 1_000
@@ -60,7 +60,7 @@ def as_read_by(reader: Any, writer: Any) -> Any:
     fastavro converts values by the writer's logical types only. With the copy, it returns the types that the reader
     expects.
     """
-    records = _match_records(reader, compatibility.expand_names(writer))
+    records = _match_records(reader, canonical.expand_names(writer))
     return _adapt_writer(writer, reader, records, path="", namespace="")
 
 
