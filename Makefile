@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 # Tests wait more than they compute. A file's tests stay in one process, in their order; the longest files come first.
 PROCESSES ?= 3
 # After a crash of a process, xdist would run its test again, and CI may not repeat a test of data.
-PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(if $(TIMES),--times="$(TIMES)")
 SEEDS ?= 500
 STEPS ?= 60
 ROUNDS ?=
@@ -27,6 +27,7 @@ SLOW := slow or long
 AREA :=
 NAME :=
 FAILURES :=
+TIMES :=
 SIDES :=
 CHECKOUT :=
 IMAGE := yes

@@ -20,7 +20,7 @@ import botocore.session
 import hypothesis
 import pytest
 import structlog
-from tests.ci import areas, repeats
+from tests.ci import areas, repeats, times
 from tests.support import brokers, buses, examples, naming, programs, scheduling, timeouts, users
 
 from sixfold import process
@@ -64,12 +64,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="DIRECTORY",
         help="Run each failed slow test once more, alone, and keep the logs of its failure in DIRECTORY.",
     )
+    parser.addoption("--times", type=Path, metavar="FILE", help="Store the wall time and CPU time of each test file.")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(repeats.InternalErrorGuard())
     if directory := config.getoption("repeat_failed"):
         config.pluginmanager.register(repeats.Repeater(directory.resolve()))
+    if path := config.getoption("times"):
+        config.pluginmanager.register(times.Recorder(path.resolve()))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -73,7 +73,9 @@ def test_all_stages_but_the_long_one_run_by_default(tmp_path: Path) -> None:
     run = run_ci(tmp_path, PYTHON="/usr/bin/python3")
     assert (run.code, run.table) == (0, PASSED)
     assert re.search(r"^long +not run", run.output, re.MULTILINE)
-    assert {"make demo (fetched programs)", "make test (fetched programs)"} <= set(run.calls)
+    assert {"make demo (fetched programs)", "make test TIMES=build/ci/test/times.tsv (fetched programs)"} <= set(
+        run.calls
+    )
     simulations = [call.partition(" SEEDS=")[0] for call in run.calls if call.startswith("make simulate")]
     models = ("worker", "event_time", "failover", "workflows")
     assert simulations == [*(f"make simulate-worker MODEL={model}" for model in models), "make simulate"]
@@ -84,7 +86,7 @@ def test_all_stages_but_the_long_one_run_by_default(tmp_path: Path) -> None:
     [
         ("make demo", "demo"),
         ("uv audit*", "audit"),
-        ("make test", "test"),
+        ("make test *", "test"),
         ("micromamba*", "core"),
         ("make test-slow*/slow", "slow"),
         ("containers image", "containers"),
