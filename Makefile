@@ -111,8 +111,6 @@ imports: $(TEST_STAMP) ## Check the import layers
 bench. = bench
 bench.runtime = bench.runtime
 bench.runtime-soak = bench.runtime soak
-bench.quota = bench.quota
-bench.rate = bench.rate --bus $(BUS)
 bench.soak = bench.soak --minutes $(MINUTES) --seed $(SEED)
 bench.day = bench.day --minutes $(MINUTES) --seed $(SEED)
 bench.event-time = bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$(ONLY)
@@ -125,10 +123,7 @@ bench.kms = bench.kms
 bench.volume = bench.volume
 bench.deploy = bench.deploy
 bench.git = bench.git
-bench.retention = bench.git.retention
 bench.mysql = bench.mysql --bus $(BUS) --only='$(ONLY)' $(if $(ROUNDS),--rounds $(ROUNDS))
-bench.foreign-topics = bench.foreign_topics
-bench.dashboard = bench.dashboard
 BENCH_NAMES = $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
 bench: $(STAMP) ## Measure the log and the volume, or one subject (NAME=mysql, runtime, git, …; see docs/benchmarks.md)

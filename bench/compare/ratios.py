@@ -21,7 +21,7 @@ FLOORS = {"noop_vs_quix": 1.0}
 """Lowest values of results, whatever the old revision measures."""
 OTHERS_MAX = 0.05
 """Share of the processors that other programs may use. Above it, they alone could push a rate below its limit."""
-PEERS = ("bare", "etcd", "faststream", "faust", "mariadb", "moto", "quix")
+PEERS = ("bare", "etcd", "faststream", "mariadb", "moto", "quix")
 SAME_ANYWHERE = re.compile(r"^flat_(?!.*elapsed)|fsyncs|_cpu_us|_mb$|_mb_max|growth_mb|duplicates|right_seconds")
 """Counts, memory and CPU time, which other programs change little."""
 

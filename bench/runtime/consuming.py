@@ -28,13 +28,11 @@ NOOP = {
     "noop_vs_bare": Peer("bare", "noop", 600_000),
     "noop_vs_quix": Peer("quix.quix_app", "noop", 360_000),
     "noop_vs_faststream": Peer("faststream.faststream_app", "noop", 120_000),
-    "noop_vs_faust": Peer("faust.faust_app", "noop", 60_000),
     "noop_vs_faststream_ack": Peer("faststream.faststream_app", "noop_ack", 12_000),
 }
 BATCH = Peer("bare", "batch", 600_000)
 KEYED = {
     "faststream": Peer("faststream.faststream_app", "keyed", 9_600),
-    "faust": Peer("faust.faust_app", "keyed", 9_600),
     "bare_by_hand": Peer("bare", "keyed", 120_000),
 }
 BY_HAND = "bare_by_hand"

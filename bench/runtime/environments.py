@@ -17,7 +17,6 @@ SHARED = tuple(f"{name}=={importlib.metadata.version(name)}" for name in ("fasta
 PINNED: dict[str, tuple[str, ...]] = {
     "bare": ("aiokafka==0.15.0", *SHARED),
     "faststream": ("faststream[kafka]==0.7.8", "aiokafka==0.14.0", *SHARED),
-    "faust": ("faust-streaming==0.15.3", "aiokafka==0.14.0", *SHARED),
     "quix": ("quixstreams==3.28.1", *SHARED),
 }
 """What each peer's environment is made of."""

@@ -74,7 +74,7 @@ class SideProcess:
             async with asyncio.timeout(timeout_s):
                 async for line in self.process.stdout:
                     with contextlib.suppress(ValueError):
-                        report = json.loads(line[max(0, line.find(b"{")) :])  # Faust's spinner writes before it
+                        report = json.loads(line)
                         if isinstance(report, dict):
                             return report
         last = self.read_errors()
