@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-GUARANTEES = ROOT / "SECURITY.md"
+GUARANTEES = ROOT / "docs" / "security-guarantees.md"
 PERMISSIONS = ROOT / "docs" / "security.md"
 LINK = re.compile(r"\[[^\]]+\]\(([^)]+)\)")
 TEST = re.compile(r"`(test_\w+)`")
