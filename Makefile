@@ -166,8 +166,9 @@ fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all togethe
 faults: $(STAMP) ## Inject faults into a volume and a MySQL database, and check what their clients saw (MINUTES=10 SEED=1 BUS=kafka)
 	$(BIN)/python -m tests.faults --bus $(BUS) --minutes $(MINUTES) --seed $(SEED)
 
-docs: $(TEST_STAMP) ## Write docs/reference and functions/README.md from the code
+docs: $(TEST_STAMP) ## Write docs/reference, functions/README.md and the record of the public API from the code
 	$(BIN)/python -m docs.reference
+	$(BIN)/python -m tests.release.public_api
 
 site: $(STAMP) ## Build the documentation site into build/site; a broken link fails it
 	$(BIN)/python -m docs.site

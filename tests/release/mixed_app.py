@@ -1,5 +1,6 @@
-"""The application that two releases run together. It must use only what Sixfold 0.1.0 has.
+"""The application that two releases run together. Each runs this file as its own commit has it.
 
+So it may follow the API, but must keep its names, topics and results.
 Each result names the installation of Sixfold that has computed it.
 """
 

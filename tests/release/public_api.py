@@ -1,6 +1,7 @@
-"""Describes the public API, and compares it with that of a release. docs/stability.md says what is public.
+"""Describes the public API. docs/stability.md says what is public.
 
-`python -m tests.release.public_api` records the API of a new version in api/. It never replaces a record.
+`make docs` writes it to api.json, so that each change is a diff to review. It prints the
+changes that can break a caller; each needs a line in the changelog.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import inspect
 import json
 import pkgutil
 import re
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,7 +20,7 @@ import griffe
 from docs.reference import __main__ as reference
 from tests.support import commandline, releases
 
-RECORDS = Path(__file__).with_name("api")
+RECORD = Path(__file__).with_name("api.json")
 MODULES = (
     "sixfold",
     "sixfold.aws_lambda",
@@ -225,7 +227,14 @@ def _format_value(value: Any) -> str:
     return "computed" if callable(value) else str(getattr(value, "value", value))
 
 
+def update_record(path: Path, current: Api) -> list[str]:
+    """Writes `current` with one line for each name. Returns the breaking changes against the file's earlier content."""
+    changes = find_breaking_changes(json.loads(path.read_bytes()), current)
+    lines = [f"{json.dumps(name)}: {json.dumps(facts)}" for name, facts in sorted(current.items())]
+    path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    return changes
+
+
 if __name__ == "__main__":
-    lines = [f"{json.dumps(name)}: {json.dumps(facts)}" for name, facts in sorted(describe().items())]
-    with (RECORDS / f"{releases.PROJECT['version']}.json").open("x") as record:
-        record.write("{\n" + ",\n".join(lines) + "\n}\n")
+    for change in update_record(RECORD, describe()):
+        sys.stdout.write(f"Needs a line in CHANGELOG.md: {change}\n")

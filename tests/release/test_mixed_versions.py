@@ -22,6 +22,7 @@ from sixfold_events.type_registry import TypeRegistry
 
 E = TypeVar("E", bound=Event)
 PAGES = [f"page-{number}" for number in range(18)]
+APP = "tests/release/mixed_app.py"
 ROUND_S = 0.25
 WAIT_S = 180
 
@@ -83,10 +84,10 @@ class Traffic:
 
 
 @contextlib.asynccontextmanager
-async def run_workers(sixfold: Path, directory: Path, bus_url: str) -> AsyncIterator[None]:
-    """Runs the application with the command `sixfold` and a data directory of its own, as on another machine."""
+async def run_workers(sixfold: Path, source: Path, directory: Path, bus_url: str) -> AsyncIterator[None]:
+    """Runs the application of the tree `source` with `sixfold` and its own data directory, as on another machine."""
     await asyncio.to_thread(directory.mkdir)
-    app = shutil.copy(mixed_app.__file__, directory)
+    app = shutil.copy(source / APP, directory)
     process = await asyncio.create_subprocess_exec(
         *(sixfold, "--bus", bus_url, "run", "--member-prefix", directory.name, app),
         cwd=directory,
@@ -110,9 +111,13 @@ async def bus(kafka_bootstrap: str, tmp_path: Path) -> AsyncIterator[Bus]:
 
 
 @pytest.fixture
-def previous_sixfold(tmp_path: Path) -> Path:
-    source = releases.unpack_previous(tmp_path / "source", *releases.WHEEL_SOURCES)
-    return releases.install(releases.build_wheel(source, tmp_path / "wheel"), tmp_path / "venv")
+def previous_source(tmp_path: Path) -> Path:
+    return releases.unpack_previous(tmp_path / "source", *releases.WHEEL_SOURCES, APP)
+
+
+@pytest.fixture
+def previous_sixfold(previous_source: Path, tmp_path: Path) -> Path:
+    return releases.install(releases.build_wheel(previous_source, tmp_path / "wheel"), tmp_path / "venv")
 
 
 @pytest.mark.kafka
@@ -120,15 +125,15 @@ def previous_sixfold(tmp_path: Path) -> Path:
 @pytest.mark.integrity
 @pytest.mark.timeout(600)
 async def test_two_releases_share_the_work_and_the_older_one_continues_alone(
-    previous_sixfold: Path, bus: Bus, tmp_path: Path
+    previous_sixfold: Path, previous_source: Path, bus: Bus, tmp_path: Path
 ) -> None:
     [old] = map(str, previous_sixfold.parents[1].glob("lib/*/site-packages/sixfold/__init__.py"))
     new = mixed_app.INSTALLATION
     traffic = Traffic(bus)
-    async with run_workers(previous_sixfold, tmp_path / "old", bus.url):
+    async with run_workers(previous_sixfold, previous_source, tmp_path / "old", bus.url):
         async with traffic.running():
             await traffic.wait_until_handled_by(old)
-            async with run_workers(Path(sys.executable).with_name("sixfold"), tmp_path / "new", bus.url):
+            async with run_workers(Path(sys.executable).with_name("sixfold"), releases.ROOT, tmp_path / "new", bus.url):
                 for _ in range(3):  # a handover of all partitions, and one back, would pass twice
                     await traffic.wait_until_handled_by(old, new)
             windows = traffic.rounds // mixed_app.WINDOW_ROUNDS + 1  # up to the last that the new one can have used

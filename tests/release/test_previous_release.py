@@ -19,6 +19,8 @@ from tests.support import brokers, counting_app, releases, waiting
 from sixfold.catalog import SCHEMAS, load_catalog
 from sixfold_events import avro, compatibility
 
+APP = "tests/support/counting_app.py"
+"""Each release runs this file as its own commit has it."""
 WAIT_S = 180
 
 
@@ -50,6 +52,15 @@ def test_no_new_event_type_changes_a_permission_or_a_key(tmp_path: Path) -> None
     assert {name for name, cls in classes.items() if cls.__event__.topic in ("iam.directory", "kms.keys")} <= previous
 
 
+@pytest.mark.slow
+def test_the_checksums_of_released_data_and_schemas_are_those_of_the_release(tmp_path: Path) -> None:
+    """Otherwise a file could change together with its checksum."""
+    names = ("tests/release/stored/0.1.0/SHA256SUMS", "tests/release/schemas-0.1.0.sha256")
+    previous = releases.unpack_previous(tmp_path / "previous", *names)
+    for name in names:
+        assert (releases.ROOT / name).read_text() == (previous / name).read_text()
+
+
 def _newest(directory: Path) -> Any:
     path = max(directory.glob("v*.avsc"), key=lambda schema_path: int(schema_path.stem[1:]), default=None)
     return path and json.loads(path.read_bytes())
@@ -61,7 +72,7 @@ class Machine:
     def __init__(self, source: Path, directory: Path, bus: str, without: tuple[str, ...]) -> None:
         self.directory = directory
         self._sixfold = releases.install(releases.build_wheel(source, directory / "wheel"), directory / "venv")
-        self._options = ("--bus", bus, "--app", shutil.copy(counting_app.__file__, directory))
+        self._options = ("--bus", bus, "--app", shutil.copy(source / APP, directory))
         self._without = [word for name in (*without, "volume.backup") for word in ("--without", name)]
         self._url = ""
 
@@ -99,7 +110,7 @@ class Machine:
 @pytest.fixture
 def machines(java: None, tmp_path: Path) -> Iterator[tuple[Machine, Machine]]:
     """The previous release and this one, on a broker of their own. A write quorum needs nodes of both."""
-    source = releases.unpack_previous(tmp_path / "source", *releases.WHEEL_SOURCES)
+    source = releases.unpack_previous(tmp_path / "source", *releases.WHEEL_SOURCES, APP)
     with brokers.local() as bootstrap, contextlib.ExitStack() as stack:
         bus = f"kafka://{bootstrap}"
         old = Machine(source, tmp_path / "old", bus, ("volume.storage.b2", "volume.storage.c1", "volume.storage.c2"))

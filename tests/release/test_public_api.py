@@ -1,10 +1,11 @@
-"""Programs and scripts that were written for a release work with this commit."""
+"""The public API does not change by accident."""
 
 from __future__ import annotations
 
 import json
 import shutil
 import sys
+from pathlib import Path
 
 import griffe
 import pytest
@@ -23,12 +24,9 @@ async def start(event, key=None, *, attempts=LIMIT) -> _Handle: ...
 
 
 @pytest.mark.slow
-def test_the_api_of_each_release_still_exists() -> None:
-    current = public_api.describe()
-    records = {path.stem: json.loads(path.read_bytes()) for path in public_api.RECORDS.glob("*.json")}
-    assert "0.1.0" in records
-    for version, recorded in records.items():
-        assert public_api.find_breaking_changes(recorded, current) == [], f"programs for {version} need these"
+def test_the_api_equals_its_record() -> None:
+    recorded = json.loads(public_api.RECORD.read_bytes())
+    assert public_api.describe() == recorded, "run `make docs`, review the diff, and add what it prints to CHANGELOG.md"
 
 
 def describe(source: str) -> public_api.Api:
@@ -57,9 +55,12 @@ def describe(source: str) -> public_api.Api:
         ("def cancel", "def signal(self, event): ...\n    def cancel", False),
     ],
 )
-def test_only_a_change_that_breaks_a_caller_is_reported(old: str, new: str, is_breaking: bool) -> None:
-    changes = public_api.find_breaking_changes(describe(MODULE), describe(MODULE.replace(old, new)))
-    assert bool(changes) == is_breaking
+def test_only_a_change_that_breaks_a_caller_is_reported(tmp_path: Path, old: str, new: str, is_breaking: bool) -> None:
+    record = tmp_path / "api.json"
+    record.write_text(json.dumps(describe(MODULE)))
+    current = describe(MODULE.replace(old, new))
+    assert bool(public_api.update_record(record, current)) == is_breaking
+    assert json.loads(record.read_bytes()) == current
 
 
 @pytest.mark.slow
