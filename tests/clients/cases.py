@@ -2,8 +2,11 @@
 
 The files in `aws_cases` have the calls of each case in order, with AWS's responses and errors. They are condensed from
 the checks of AWS's emulator evaluation suite (CC0), which AWS verified on real accounts, and from recorded responses;
-`source` names them. `differs` says why a response differs here on purpose. Where AWS's message is empty, ours may say
-more. The files `SERVICE-rules.json` also have rules that only AWS's documentation gives; their codes are not recorded.
+`source` names them. Where AWS's message is empty, ours may say more. The files `SERVICE-rules.json` also have rules that
+only AWS's documentation gives; their codes are not recorded.
+
+`differs` says why a case differs here on purpose. The member `sixfold` of a step then has Sixfold's own response. It is
+null for a step that is left out, because it needs the result of a rejected call, or a service that the test lacks.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import functools
 import json
 import re
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +42,9 @@ def cases(name: str) -> list[Any]:
     for case in json.loads((Path(__file__).parent / "aws_cases" / f"{name}.json").read_text()):
         if "steps" not in case:
             continue
-        marks = [pytest.mark.xfail(strict=True, reason=case["differs"])] if "differs" in case else []
+        has_own_response = any(step.get("sixfold") for step in case["steps"])
+        assert has_own_response == ("differs" in case), f"{case['name']}: expected both `differs` and `sixfold`"
+        marks = []
         if any(step.get("within_s", 0) > 10 * SLOW_S for step in case["steps"]):
             marks += [pytest.mark.slow, pytest.mark.timeout(300)]
         parameters.append(pytest.param(case, id=case["name"], marks=marks))
@@ -156,9 +161,19 @@ class Account:
 def run(case: dict[str, Any], account: Account) -> None:
     """Runs a case step by step. A step that takes effect later on AWS is repeated until it holds."""
     variables: dict[str, Any] = {"unique": uuid.uuid4().hex[:12], "region": REGION, "account": "000000000000"}
-    for step in case["steps"]:
-        within_s = 0 if "differs" in case else min(step.get("within_s", 0), 2 * SLOW_S)
+    for step in _iter_steps(case):
+        within_s = min(step.get("within_s", 0), 2 * SLOW_S)
         _repeat(functools.partial(account.check, case, step, variables), within_s)
+
+
+def _iter_steps(case: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yields the steps with the responses that Sixfold must give."""
+    for step in case["steps"]:
+        if "sixfold" not in step:
+            yield step
+        elif step["sixfold"] is not None:
+            call = {name: value for name, value in step.items() if name not in ("expect", "error")}
+            yield call | step["sixfold"]
 
 
 def _repeat(check: Callable[[], None], within_s: float) -> None:

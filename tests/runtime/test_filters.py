@@ -57,10 +57,7 @@ def test_a_pattern_matches_what_eventbridge_says(pattern: dict[str, Any], right:
     assert matches == [True] * len(right) + [False] * len(wrong)
 
 
-AWS = [
-    pytest.param(case, marks=pytest.mark.xfail(strict=True, reason=case["differs"]) if "differs" in case else ())
-    for case in json.loads(Path(__file__).with_name("event_patterns.json").read_text())
-]
+AWS = json.loads(Path(__file__).with_name("event_patterns.json").read_text())
 """What AWS's own library (event-ruler 2.1.0) makes of patterns and events."""
 
 
@@ -71,7 +68,7 @@ def test_a_pattern_does_what_it_does_on_aws(case: dict[str, Any]) -> None:
         with pytest.raises(PatternError):
             compile_pattern(case["pattern"])
     else:
-        assert compile_pattern(case["pattern"])(case.get("event", {})) is case["expected"]
+        assert compile_pattern(case["pattern"])(case.get("event", {})) is case.get("sixfold", case["expected"])
 
 
 @pytest.mark.parametrize(
