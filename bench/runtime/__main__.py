@@ -39,7 +39,7 @@ MEASUREMENTS: tuple[tuple[tuple[str, ...], Measurement], ...] = (
     (("pydantic_vs_faststream",), consuming.pydantic),
     (("two_topics_vs_one",), consuming.two_topics),
     (("batch_vs_bare",), consuming.batch),
-    (("keyed_io_vs_best_peer",), consuming.keyed),
+    (("keyed_io_vs_faststream",), consuming.keyed),
     ((keyed_state.RESULT,), keyed_state.keyed_state),
     (("workers2_vs_1",), workers.workers),
     (("publish_vs_bare",), publishing.publishing),

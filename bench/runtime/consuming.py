@@ -35,8 +35,6 @@ KEYED = {
     "faststream": Peer("faststream.faststream_app", "keyed", 9_600),
     "bare_by_hand": Peer("bare", "keyed", 120_000),
 }
-BY_HAND = "bare_by_hand"
-"""Per-key queues written by hand are no setting of a peer; its figure is shown beside the others and is not one of them."""
 
 
 async def noop(lab: Lab) -> Outcome:
@@ -124,7 +122,7 @@ async def _compare_with_peer(lab: Lab, name: str, peer: Peer, *, mode: str) -> O
 
 
 async def keyed(lab: Lab) -> Outcome:
-    """10 ms awaited per event, the order of each key kept, against the best of the peers' settings that keep it."""
+    """10 ms awaited per event, the order of each key kept, against FastStream and queues written by hand."""
     topic, count = await lab.readings(OURS_KEYED)
     sides = {
         "ours": functools.partial(
@@ -137,9 +135,7 @@ async def keyed(lab: Lab) -> Outcome:
             consuming_rate, lab, peer.side, their_topic, their_count, mode="keyed", concurrency=load.PARTITIONS
         )
     rates = await rounds.interleaved(sides, lab.scale.rounds)
-    best = max((name for name in KEYED if name != BY_HAND), key=lambda name: rounds.figure(rates[name]).value)
     outcome = Outcome()
-    outcome.add_ratio("keyed_io_vs_best_peer", rates["ours"], rates[best])
-    outcome.details["keyed_io_best_peer"] = best
+    outcome.add_ratio("keyed_io_vs_faststream", rates["ours"], rates["faststream"])
     outcome.details["keyed_io_per_s"] = {name: round(rounds.figure(values).value) for name, values in rates.items()}
     return outcome

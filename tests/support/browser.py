@@ -49,8 +49,7 @@ def program() -> str | None:
 class Browser:
     """One tab."""
 
-    def __init__(self, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.pid = pid
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.events: list[dict[str, Any]] = []
         self._writer = writer
         self._numbers = itertools.count(1)
@@ -165,7 +164,7 @@ async def open_browser(directory: Path) -> AsyncIterator[Browser]:
             start_new_session=True,
         )
     reader, writer = await asyncio.open_unix_connection(sock=parent_socket, limit=64 << 20)
-    browser = Browser(child.pid, reader, writer)
+    browser = Browser(reader, writer)
     try:
         await browser.attach()
         yield browser
