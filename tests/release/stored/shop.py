@@ -1,4 +1,4 @@
-"""The application whose state is in the stored data. Its names, events and steps must stay as they are."""
+"""The application whose state is in the stored data. It may follow the API, but keeps its names, events and steps."""
 
 from __future__ import annotations
 
