@@ -209,6 +209,32 @@ async def test_a_partition_without_replicas_is_away_with_its_zone_and_comes_back
     assert (values[0], values[-1]) == (b"before", b"after")
 
 
+async def test_a_consumer_continues_when_the_broker_of_its_zone_returns(
+    cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader then refers it to a replica that its metadata lacks, and returns no records itself."""
+    url = f"kafka://{cluster3.bootstrap.partition(',')[0]}"
+
+    async def count_replicas_in_sync() -> int:
+        async with brokers.administrator(url) as admin:
+            [description] = await admin.describe_topics([topic])
+        return len(description["partitions"][0]["isr"])
+
+    monkeypatch.setenv("SIXFOLD_ZONE", "b")
+    async with open_bus(url, data_dir=tmp_path) as bus:
+        topic = await create_topic(bus, naming.Names()("t"), replication=3, replica_zones=("a",))
+    await asyncio.to_thread(brokers.stop_local, cluster3.directory, 2)
+
+    async with open_bus(url, data_dir=tmp_path) as bus, bus.assign([TopicPartition(topic, 0)]) as consumer:
+        await publish_numbers(bus, topic, 0, 1)
+        await waiting.collect(consumer, 1)
+        await asyncio.to_thread(brokers.start_local, cluster3.directory, 3)
+        await waiting.wait_until_equal(count_replicas_in_sync, 3, MOVED_S)
+        for offset in range(1, 4):  # the leader may still respond to a fetch that was waiting
+            await publish_numbers(bus, topic, offset, 1)
+            assert [record.offset for record in await waiting.collect(consumer, 1)] == [offset]
+
+
 class Counted(Event, type="cluster.counted", key="name"):
     """What goes in."""
 

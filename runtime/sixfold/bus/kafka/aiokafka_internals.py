@@ -794,6 +794,23 @@ def fetch_with_leader_epochs(
     _tolerate_late_errors(consumer)
 
 
+def look_up_unknown_replicas(consumer: AIOKafkaConsumer) -> None:
+    """Makes a started consumer update its metadata if a leader refers it to a broker that it does not know (KIP-392).
+
+    That happens when the broker of the consumer's zone returns. aiokafka 0.15 then fetches from the leader again, which
+    immediately repeats its referral and returns no records. Only the next periodic update ends that, after up to five minutes.
+    """
+    network = consumer._client
+    set_replica = consumer._fetcher._update_preferred_read_replica
+
+    def set_and_look_up(partition: TopicPartition, node_id: int) -> None:
+        set_replica(partition, node_id)
+        if node_id >= 0 and network.cluster.broker_metadata(node_id) is None:
+            network.force_metadata_update()
+
+    consumer._fetcher._update_preferred_read_replica = set_and_look_up
+
+
 SendFetch = Callable[[], Awaitable[Any]]
 """Sends one fetch request and returns its response."""
 

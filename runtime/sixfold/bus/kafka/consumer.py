@@ -150,6 +150,7 @@ class KafkaConsumer:
                 aiokafka_internals.fetch_with_leader_epochs(
                     self._client, self._epochs.get_epoch, self._epochs.check_response
                 )
+                aiokafka_internals.look_up_unknown_replicas(self._client)
                 aiokafka_internals.wrap_fetches(self._client, self._fetch_pacer.fetch)
                 self._context.fetch_tuner.add(self._client)
                 if self._group is not None:
