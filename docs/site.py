@@ -48,6 +48,7 @@ def list_pages(root: Path) -> list[Path]:
         *root.glob("*.md"),
         *root.glob("docs/**/*.md"),
         *root.glob("examples/*/README.md"),
+        *root.glob("bench/README.md"),
         *root.glob("functions/README.md"),
     )
     return sorted(path.relative_to(root) for path in paths)
@@ -67,7 +68,7 @@ def navigation(root: Path) -> list[dict[str, Any]]:
         heading = re.search(r"^# (.+)$", (root / page).read_text(), re.MULTILINE)
         label = labels.get(page) or (heading[1].replace("`", "") if heading else page.stem)
         directory = "examples" if page.parts[0] == "examples" else str(page.parent)
-        directory = "docs/reference" if directory == "functions" else directory
+        directory = "docs/reference" if directory in ("bench", "functions") else directory
         sections.setdefault(directory, []).append({label: str(page)})
     titled = [
         {SECTIONS.get(name, Path(name).name.capitalize()): entries} for name, entries in sections.items() if entries

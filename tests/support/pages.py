@@ -74,6 +74,7 @@ def pages() -> list[Page]:
             *sorted(ROOT.glob("*.md")),
             *sorted((ROOT / "docs").rglob("*.md")),
             *examples,
+            ROOT / "bench" / "README.md",
             ROOT / "functions" / "README.md",
         )
     ]
