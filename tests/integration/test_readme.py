@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from tests.conftest import missing
 from tests.runtime.cli.commands import read_until
+from tests.support import forked
 from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
@@ -90,12 +91,7 @@ class Reader:
         system = self.clone / ".sixfold" / "system.json"
         if GATEWAY in block:  # the tests' gateway has another port
             block = block.replace(GATEWAY, json.loads(system.read_bytes())["gateway_url"])
-        command = ["bash", "-euo", "pipefail", "-c", block]
-        result = subprocess.run(
-            command, cwd=self.clone, env=self.environment, capture_output=True, text=True, check=False
-        )
-        assert result.returncode == 0, f"{block}\n{result.stdout}\n{result.stderr}"
-        return result.stdout
+        return forked.run_script(f"set -uo pipefail\n{block}", self.environment, self.clone)
 
     def wait_for_backup(self) -> None:
         """Waits for the first records in the volume's backup, as the text says."""

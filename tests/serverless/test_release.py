@@ -205,7 +205,10 @@ def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_
         declared = systems.format_app("ann", "one").replace("ann.counted", "iam.counted")
         assert "kafka-cluster:WriteData on resource: arn:aws:kafka:" in release(declared)["reason"]
         project.release()  # the operator may
-        assert release(systems.format_app("ann", "two", FORGE))["state"] == "released"
+        forging = systems.format_app("ann", "two", FORGE).replace(
+            "delivery=", "retry=Retry(backoff_max_s=0.2), delivery="
+        )
+        assert release(f"from sixfold import Retry{forging}")["state"] == "released"
         assert http.post("/ann/rollback", json={"force": True}).status_code == 403
     project.add("key")
     denial = "not authorized for Describe on the topic 'iam.directory'"

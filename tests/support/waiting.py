@@ -23,6 +23,7 @@ POLL_S = 0.02
 SYNC_DEADLINE_S = 100.0
 SYNC_POLL_S = 0.1
 """Plain tests wait for other processes, and each check is a command or a request."""
+SYNC_POLL_MAX_S = 0.5
 CLOCK = clocks.SystemClock()
 
 
@@ -57,15 +58,16 @@ async def eventually(
 
 
 def eventually_sync(
-    check: Callable[[], T], description: str, deadline_s: float = SYNC_DEADLINE_S, *, every_s: float = SYNC_POLL_S
+    check: Callable[[], T], description: str, deadline_s: float = SYNC_DEADLINE_S, *, every_s: float | None = None
 ) -> T:
-    """Like `eventually`, but blocks the thread."""
+    """Like `eventually`, but blocks the thread. Without `every_s`, a long wait checks less often, to save CPU time."""
     deadline_s *= TIMEOUT_FACTOR
-    deadline = CLOCK.monotonic() + deadline_s
+    started_s = CLOCK.monotonic()
     while not (result := check()):
-        if CLOCK.monotonic() >= deadline:
+        waited_s = CLOCK.monotonic() - started_s
+        if waited_s >= deadline_s:
             raise _deadline_error(description, deadline_s, result)
-        time.sleep(every_s)
+        time.sleep(every_s or min(SYNC_POLL_S * (1 + waited_s), SYNC_POLL_MAX_S))
     return result
 
 

@@ -8,9 +8,7 @@ import contextlib
 import itertools
 import os
 import secrets
-import shlex
 import signal
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,6 +16,7 @@ from typing import Any
 
 import pymysql
 from tests.runtime.cli import commands
+from tests.support import forked
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
@@ -144,6 +143,12 @@ class Database:
             os.kill(pid, signal_number)
 
 
+def query(connection: pymysql.Connection[Any], statement: str) -> list[tuple[Any, ...]]:
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return list(cursor.fetchall())
+
+
 def up(sixfold: commands.Sixfold, name: str, *args: str) -> Database:
     """Makes a database. It is patient with its primary, because the machine may be overloaded."""
     small = ("--buffer-pool-mb", "32", "--failover-ms", "5000", "--port", free_port())
@@ -159,8 +164,7 @@ def system(directory: Path, *args: str) -> Iterator[commands.Sixfold]:
 
 def shell(sixfold: commands.Sixfold, script: str, directory: Path | None = None) -> str:
     """What a script of the documentation prints."""
-    command = ["bash", "-ec", f'sixfold() {{ {shlex.join(sixfold.command)} "$@"; }}\n{script}']
-    return subprocess.check_output(command, text=True, env=sixfold.environment, cwd=directory)
+    return forked.run_script(script, sixfold.environment, directory, ["--data-dir", str(sixfold.data_dir)])
 
 
 def files_with(secret: bytes, directory: Path) -> Iterator[str]:

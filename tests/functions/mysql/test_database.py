@@ -9,6 +9,7 @@ import contextlib
 import itertools
 import os
 import signal
+import socket
 import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,10 +18,11 @@ from typing import Any
 import pymysql
 import pytest
 from tests.functions.mysql import databases
-from tests.functions.mysql.databases import WAITING, Database
+from tests.functions.mysql.databases import WAITING, Database, query
 from tests.runtime.cli.commands import Sixfold
 from tests.support import brokers
 from tests.support.pages import ROOT, Page
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import start_detached
 from tests.support.waiting import eventually_sync
 
@@ -29,7 +31,7 @@ from sixfold.bus.base import TopicPartition
 from sixfold.bus.reader import read_to_end
 from sixfold.catalog import load_catalog
 from sixfold_events.types.mysql import DatabaseServerReported
-from sixfold_functions.mysql import endpoint, topics
+from sixfold_functions.mysql import endpoint, proxy_protocol, topics
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.shared import debian
@@ -117,6 +119,22 @@ def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_
             assert read.execute(f"SELECT * FROM {table}") == number + 1
         with pytest.raises(pymysql.MySQLError, match="read-only"):
             read.execute(f"DELETE FROM {table}")
+
+
+def test_the_server_sees_the_address_of_the_client(shop: Database) -> None:
+    primary = shop.primary()
+    tls = {"ssl_ca": shop.access["ca_file"]}
+    for port in (shop.access["port"], shop.access["port"] + 1, primary["port"]):
+        for options in ({"ssl_disabled": True}, tls):
+            with shop.connect(port=port, bind_address="127.0.0.9", **options) as connection:
+                assert query(connection, "SELECT USER()") == [("admin@127.0.0.9",)]
+                assert query(connection, f"SELECT LENGTH('{'x' * 300_000}')") == [(300_000,)]
+    with socket.create_connection(("127.0.0.1", primary["port"]), timeout=HANG_TIMEOUT_S) as direct:
+        direct.sendall(proxy_protocol.build_header(("10.1.2.3", 4000), ("10.1.2.4", 3306)))
+        received = b""
+        while b"Proxy header is not accepted" not in received:
+            received += (data := direct.recv(1000))
+            assert data
 
 
 def test_kill_on_another_server_reaches_no_client(shop: Database) -> None:

@@ -6,7 +6,6 @@ import concurrent.futures
 import contextlib
 import os
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,21 +15,14 @@ import pymysql
 import pytest
 from tests.conftest import missing
 from tests.functions.mysql import databases
-from tests.functions.mysql.databases import Database
+from tests.functions.mysql.databases import Database, query
 from tests.runtime.cli.commands import Sixfold
 from tests.support import disks
-from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold_functions.mysql import proxy_protocol
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
-
-
-def query(connection: pymysql.Connection[Any], statement: str) -> list[tuple[Any, ...]]:
-    with connection.cursor() as cursor:
-        cursor.execute(statement)
-        return list(cursor.fetchall())
 
 
 def is_closed(connection: pymysql.Connection[Any]) -> bool:
@@ -44,22 +36,6 @@ def is_closed(connection: pymysql.Connection[Any]) -> bool:
 def diagnose(database: Database) -> str:
     """What `sixfold doctor` says about databases."""
     return "".join(database.sixfold.run("doctor", "--json").stdout.partition('"databases"')[1:])
-
-
-def test_the_server_sees_the_address_of_the_client(shop: Database) -> None:
-    primary = shop.primary()
-    tls = {"ssl_ca": shop.access["ca_file"]}
-    for port in (shop.access["port"], shop.access["port"] + 1, primary["port"]):
-        for options in ({"ssl_disabled": True}, tls):
-            with shop.connect(port=port, bind_address="127.0.0.9", **options) as connection:
-                assert query(connection, "SELECT USER()") == [("admin@127.0.0.9",)]
-                assert query(connection, f"SELECT LENGTH('{'x' * 300_000}')") == [(300_000,)]
-    with socket.create_connection(("127.0.0.1", primary["port"]), timeout=HANG_TIMEOUT_S) as direct:
-        direct.sendall(proxy_protocol.build_header(("10.1.2.3", 4000), ("10.1.2.4", 3306)))
-        received = b""
-        while b"Proxy header is not accepted" not in received:
-            received += (data := direct.recv(1000))
-            assert data
 
 
 @pytest.mark.long

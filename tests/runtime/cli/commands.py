@@ -17,6 +17,7 @@ from typing import Any
 from unittest import mock
 
 import structlog
+from tests.support import forked
 from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
 from sixfold import bus
@@ -56,6 +57,9 @@ async def accept(order: OrderPlaced, ctx: Context) -> str:
 
 
 class Sixfold:
+    may_fork = True
+    """False in tests of the start itself: `spawn` and `start` then execute the real entry point."""
+
     def __init__(self, data_dir: Path) -> None:
         self.data_dir = data_dir
         self.app = data_dir.parent / "orders.py"
@@ -70,14 +74,14 @@ class Sixfold:
 
     @property
     def command(self) -> list[str]:
-        return [sys.executable, "-m", "sixfold", "--data-dir", str(self.data_dir)]
+        return [*forked.ENTRY_POINT, "--data-dir", str(self.data_dir)]
 
     @property
     def environment(self) -> dict[str, str]:
         return {name: value for name, value in os.environ.items() if not name.startswith("SIXFOLD_")}
 
     def run(self, *args: str, text: str = "") -> subprocess.CompletedProcess[str]:
-        """Run a command in this process, because a new process costs a second."""
+        """Run a command in this process."""
         _log_to_standard_error()
         out = io.StringIO()
         err = io.StringIO()
@@ -95,15 +99,16 @@ class Sixfold:
         return subprocess.CompletedProcess(args, code, out.getvalue(), err.getvalue())
 
     def spawn(self, *args: str, timeout_s: float = 60) -> subprocess.CompletedProcess[str]:
-        command = [*self.command, *args]
-        return subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            timeout=timeout_s * TIMEOUT_FACTOR,
-            check=False,
-            env=self.environment,
-        )
+        """Run a command in its own process, which is forked after the imports."""
+        with self._start_process(args, errors=subprocess.PIPE) as process:
+            try:
+                output, errors = process.communicate(timeout=timeout_s * TIMEOUT_FACTOR)
+            finally:
+                process.kill()
+        return subprocess.CompletedProcess(process.args, process.returncode, output, errors)
+
+    def _start_process(self, args: Sequence[str], *, errors: int) -> subprocess.Popen[str]:
+        return forked.start([*self.command, *args], self.environment, errors=errors, may_fork=self.may_fork)
 
     def run_ok(self, *args: str, text: str = "") -> str:
         """Output of a command that must succeed."""
@@ -134,14 +139,7 @@ class Sixfold:
         asyncio.run(work())
 
     def start(self, *args: str, errors: int = subprocess.STDOUT) -> subprocess.Popen[str]:
-        process = subprocess.Popen(
-            [*self.command, *args],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=errors,
-            text=True,
-            env=self.environment,
-        )
+        process = self._start_process(args, errors=errors)
         self.started.append(process)
         return process
 

@@ -287,6 +287,7 @@ def test_the_traceback_of_an_internal_error_is_in_a_file(sixfold: Sixfold, monke
 
 
 def test_an_interrupt_has_exit_code_130(sixfold: Sixfold) -> None:
+    sixfold.may_fork = False
     sixfold.run_ok("publish", "git.pushed", "--data", sixfold.run_ok("events", "sample", "git.pushed"))
     with sixfold.start("tail", "git.pushed", "--follow") as tail:
         read_until(tail, "git.pushed")

@@ -13,9 +13,15 @@ from sixfold.bus.partitioner import select_partition
 
 SHOP = """
 import operator
+import sys
 from decimal import Decimal
 
 from sixfold import App, Context, Event, Sliding, Tumbling, function
+from sixfold.worker import runner
+from sixfold.worker.event_time import coordinator
+
+if "pytest" not in sys.modules:  # only in the processes of `sixfold run`, which then report their status sooner
+    runner.INTERVAL_S = coordinator.WAITING_REPORT_S = 1.0
 
 
 class Sale(Event, topic="sales", key="shop"):

@@ -39,6 +39,7 @@ ZONE_A = ["volume.storage.a1", "volume.storage.a2"]
 def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sixfold]:
     """A detached system with an application, which outlives its command. The last test that shares it stops it."""
     cli = Sixfold(tmp_path_factory.mktemp("up") / "data")
+    cli.may_fork = False
     cli.data_dir.mkdir(mode=0o755)
     cli.create_topics(bus.TopicSpec(name="order.placed", partitions=1, record_bytes_max=2_000_000))
     started = cli.spawn("--app", str(cli.app), "up", "--port", "0", "--detach", "--json", timeout_s=100)
