@@ -2,10 +2,12 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-# Tests wait more than they compute. A file's tests stay in one process, in their order; the longest files come first.
+# Tests also wait, so three processes keep two cores busy. tests/ci/scheduling.py says which one runs what.
 PROCESSES ?= 3
+# More than two long tests at a time starve each other.
+SLOW_PROCESSES ?= 2
 # After a crash of a process, xdist would run its test again, and CI may not repeat a test of data.
-PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(if $(TIMES),--times="$(TIMES)")
+PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 $(if $(TIMES),--times="$(TIMES)")
 SEEDS ?= 500
 STEPS ?= 60
 ROUNDS ?=
@@ -75,13 +77,11 @@ test: lint imports ## Check style and layers, then check types while the quick t
 test-quick: $(TEST_STAMP) ## Only the quick tests
 	$(PYTEST) -m "not containers and not slow"
 
-# Most slow tests run whole systems or brokers. More than two at a time starve each other.
 test-slow: $(STAMP) ## Run the slow and long tests of one area (AREA=mysql; see CONTRIBUTING.md), or of all
-	$(PYTEST) --numprocesses 2 -m "$(SLOW)" $(if $(AREA),--area=$(AREA)) $(if $(FAILURES),--repeat-failed="$(FAILURES)")
+	$(PYTEST) --numprocesses $(SLOW_PROCESSES) -m "$(SLOW)" $(if $(AREA),--area=$(AREA)) $(if $(FAILURES),--repeat-failed="$(FAILURES)")
 
-test-core: $(TEST_STAMP) ## Only the framework's quick tests on the embedded log, the bare wheel and the tutorial
-	$(PYTEST) -m "not containers and not slow and not kafka" tests/events tests/runtime
-	$(PYTEST) tests/release/test_core.py tests/integration/test_tutorial.py
+test-core: $(TEST_STAMP) ## Only what depends most on Python's version: events, workflows, the bare wheel and the tutorial
+	$(PYTEST) -m "(slow and core) or not (slow or core or kafka)" tests/release/test_core.py tests/integration/test_tutorial.py tests/events tests/runtime/workflows
 
 test-workflows: $(TEST_STAMP) ## Only the quick tests of workflows, and their generated test (SEEDS=500)
 	$(PYTEST) -m "not slow and not kafka" tests/runtime/workflows
@@ -107,7 +107,7 @@ types: $(TEST_STAMP) ## Check types
 imports: $(TEST_STAMP) ## Check the import layers
 	$(BIN)/lint-imports
 
-# The benchmarks by NAME: a module with its options. docs/benchmarks.md says what each measures, and how long it takes.
+# The benchmarks by NAME: a module with its options. bench/README.md says what each measures, and how long it takes.
 bench. = bench
 bench.runtime = bench.runtime
 bench.runtime-soak = bench.runtime soak
@@ -126,7 +126,7 @@ bench.git = bench.git
 bench.mysql = bench.mysql --bus $(BUS) --only='$(ONLY)' $(if $(ROUNDS),--rounds $(ROUNDS))
 BENCH_NAMES = $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
-bench: $(STAMP) ## Measure the log and the volume, or one subject (NAME=mysql, runtime, git, …; see docs/benchmarks.md)
+bench: $(STAMP) ## Measure the log and the volume, or one subject (NAME=mysql, runtime, git, …; see bench/README.md)
 	$(BIN)/python -m $(or $(bench.$(NAME)),$(error NAME=$(NAME): expected one of $(BENCH_NAMES)))
 
 screenshots: $(STAMP) ## Regenerate the pictures of the dashboard in docs/images, by running its tests in Chromium

@@ -17,11 +17,9 @@ from pathlib import Path
 from typing import NoReturn
 
 import botocore.session
-import hypothesis
 import pytest
 import structlog
-from tests.ci import areas, repeats, times
-from tests.support import brokers, buses, examples, naming, programs, scheduling, timeouts, users
+from tests.support import brokers, buses, examples, naming, programs, timeouts, users
 
 from sixfold import process
 from sixfold.bus.base import Bus
@@ -48,51 +46,19 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # By default, a logged exception shows the local variables of each frame, which takes up to seconds.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 
-# By default, Hypothesis fails an example that takes 200 ms, and draws other examples unless CI is set.
-hypothesis.settings.register_profile("sixfold", examples.examples(100))
-hypothesis.settings.load_profile("sixfold")
+examples.configure_hypothesis()
 
 # Each session would read AWS's models again.
 botocore.session.create_loader = functools.cache(botocore.session.create_loader)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--area", choices=areas.NAMES, help="Run only the tests of this area.")
-    parser.addoption(
-        "--repeat-failed",
-        type=Path,
-        metavar="DIRECTORY",
-        help="Run each failed slow test once more, alone, and keep the logs of its failure in DIRECTORY.",
-    )
-    parser.addoption("--times", type=Path, metavar="FILE", help="Store the wall time and CPU time of each test file.")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(repeats.InternalErrorGuard())
-    if directory := config.getoption("repeat_failed"):
-        config.pluginmanager.register(repeats.Repeater(directory.resolve()))
-    if path := config.getoption("times"):
-        config.pluginmanager.register(times.Recorder(path.resolve()))
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    area = config.getoption("area")
-    if area and collection_path.is_file() and areas.find_area(collection_path) != area:
-        return True
-    return None
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Files are given out in this order where several processes share them: none is left with a long one at the end."""
-    may_take_s: collections.Counter[Path] = collections.Counter()
+    if timeouts.TIMEOUT_FACTOR == 1:
+        return
     for item in items:
         timeout = item.get_closest_marker("timeout")
         timeout_s = (timeout.kwargs.get("timeout") or timeout.args[0]) if timeout else TIMEOUT_S
-        if item.get_closest_marker("slow"):
-            may_take_s[item.path] += timeout_s
-        if timeouts.TIMEOUT_FACTOR != 1:
-            item.add_marker(pytest.mark.timeout(timeout_s * timeouts.TIMEOUT_FACTOR), append=False)
-    items.sort(key=lambda item: -may_take_s[item.path])  # stable: the tests of a file stay in their order
+        item.add_marker(pytest.mark.timeout(timeout_s * timeouts.TIMEOUT_FACTOR), append=False)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -116,16 +82,7 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, p
         return (yield)
     with collector.path.open() as source:
         fcntl.flock(source, fcntl.LOCK_EX)
-        report = yield
-    _fail_skip_in_ci(report)
-    return report
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> scheduling.OneBrokerScheduling | None:
-    """One broker is enough for the quick tests. The slow ones would wait too long for it."""
-    is_quick = "not slow" in config.getoption("markexpr")
-    return scheduling.OneBrokerScheduling(config, log) if is_quick else None
+        return (yield)
 
 
 def missing(reason: str) -> NoReturn:
@@ -148,20 +105,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for marker in item.iter_markers("needs"):
         for program in marker.args:
             require(program)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    report = yield
-    _fail_skip_in_ci(report)
-    return report
-
-
-def _fail_skip_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None:
-    """Where CI=true, a skipped test or module is a failure, also if a library has skipped it."""
-    if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
-        report.outcome = "failed"
-        report.longrepr = f"expected no skipped test where CI=true, found: {report.longrepr}"
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.delivery import history
+from tests.support.examples import seeds
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("bwrap"), pytest.mark.integrity]
 
@@ -77,6 +78,6 @@ async def test_the_system_follows_the_model_through_every_kind_of_step(tmp_path:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 async def test_the_system_follows_the_model_through_a_generated_history(tmp_path: Path, seed: int) -> None:
     await history.run(history.generate(seed, 60), tmp_path)

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import msgspec
 import pytest
+from tests.support.examples import seeds
 
 from sixfold_events import Event, avro, flat_avro
 from sixfold_events.event import EventMeta
@@ -30,7 +31,7 @@ def get_outcome(call: Callable[..., Any], argument: Any) -> str:
     return message
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_flat_events_have_the_bytes_values_and_errors_of_fastavro(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """One value in twenty has a wrong type, and each encoded event is also cut and changed."""
     rng = random.Random(seed)

@@ -20,7 +20,7 @@ import httpx
 import pytest
 from examples.demo import context, data_directory, steps, system
 from tests.conftest import missing
-from tests.support import leftovers
+from tests.support import leftovers, releases
 from tests.support.checkout import ROOT, Checkout
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
@@ -67,6 +67,14 @@ class Machine:
         unwanted = ("SIXFOLD_", "DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith(unwanted)}
         self.environment["CI"] = ""
+
+    def add_package(self) -> None:
+        """Adds what `make demo` installs. Without it, the demo uses the Sixfold of the tests."""
+        for name in (*releases.WHEEL_SOURCES, "packaging", "Makefile", "requirements.lock", "requirements-test.lock"):
+            if (ROOT / name).is_dir():
+                shutil.copytree(ROOT / name, self.source / name)
+            else:
+                shutil.copy(ROOT / name, self.source)
 
     def remove_programs(self, *names: str) -> None:
         """Takes programs off the PATH, and empties the cache of fetched ones."""
@@ -150,7 +158,10 @@ def git() -> None:
 
 @pytest.mark.slow
 async def test_every_step_passes_and_the_last_line_opens_the_dashboard(machine: Machine) -> None:
-    run = await machine.run()
+    """A first run: with the default Python, only the demo's packages, and fetched programs."""
+    machine.add_package()
+    machine.environment["SIXFOLD_FETCH_PROGRAMS"] = "always"
+    run = await machine.run("env", "--unset=PYTHON", "--unset=MAKELEVEL", "make", "demo")
     assert run.exit_code == 0, run.output
     await machine.assert_no_process_is_left()
     if run.skipped:

@@ -35,6 +35,7 @@ GATEWAY = """"$(python -c "import json; print(json.load(open('.sixfold/gateway.j
 
 
 @pytest.mark.slow
+@pytest.mark.core
 @pytest.mark.needs("curl")
 @pytest.mark.timeout(600)
 def test_a_reader_with_the_wheel_ends_the_tutorial_with_a_working_application(tmp_path: Path) -> None:

@@ -48,6 +48,8 @@ def main() -> int:
         failures = _simulate(arguments.model, seeds, arguments.mutation)
     for seed in sorted(failures)[:FAILURES_SHOWN]:
         traceback.print_exception(failures[seed], limit=-3, file=sys.stdout)
+    for seed in sorted(failures):
+        sys.stdout.write(f"{failures[seed].__notes__[-1]}\n")  # the command that repeats it
     seconds = clock.monotonic() - started_s
     sys.stdout.write(f"{len(seeds):,} seeds in {seconds:.0f} s, {len(failures):,} failed: {sorted(failures)[:20]}\n")
     return 1 if failures else 0

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 from tests.models import runner
-from tests.support.examples import seeds
 
 
 @pytest.mark.integrity
-@pytest.mark.parametrize("seed", seeds(45, quick_count=8))
+@pytest.mark.parametrize("seed", range(8))
 def test_time_order_gives_the_results_of_one_outside_event_at_a_time(seed: int) -> None:
     runner.simulate("event_time", seed)
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import pytest
 from tests.models import runner, worker
-from tests.support.examples import seeds
 
 RARE_CASES = (242, 347, 510, 1029)
 """Batches with the rows of a dead letter, a rebalance or a crash. The seeds lose their meaning if the generator changes."""
 
 
 @pytest.mark.integrity
-@pytest.mark.parametrize("seed", [*seeds(60, quick_count=15), *RARE_CASES])
+@pytest.mark.parametrize("seed", [*range(15), *RARE_CASES])
 def test_a_worker_gives_the_results_of_a_sequential_loop(seed: int) -> None:
     runner.simulate("worker", seed)
 

@@ -20,6 +20,7 @@ from tests.functions.backup import test_backup
 from tests.functions.deploy.rollout_driver import LIMITS, World
 from tests.functions.kms.local_system import CAPABILITIES
 from tests.functions.kms.test_import_material import wrap_material
+from tests.support.examples import seeds
 
 from sixfold import Context, function
 from sixfold import clock as clocks
@@ -379,7 +380,7 @@ SCENARIOS: list[Scenario] = [
 ]
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
+@pytest.mark.parametrize("seed", seeds(6, quick_count=2))
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.integrity
 def test_a_wrong_clock_destroys_nothing_and_keeps_the_order(

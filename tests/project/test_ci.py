@@ -13,16 +13,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from tests.ci import areas
+from tests.ci import areas, simulations
 from tests.conftest import missing
+from tests.project.test_support import read_sources
 
 ROOT = Path(__file__).parents[2]
 CONTRIBUTING = (ROOT / "CONTRIBUTING.md").read_text()
-PASSED = dict.fromkeys(("demo", "audit", "test", "core", "slow", "containers", "simulations", "total"), "passed")
+PASSED = dict.fromkeys(("test", "core", "slow", "simulations", "audit", "total"), "passed")
 
 # A tool that notes its call, and answers what .ci/run reads.
 TOOL = """#!/bin/sh
-echo "$(basename "$0") $*${SIXFOLD_FETCH_PROGRAMS:+ (fetched programs)}${PYTHON:+ (another Python)}" >>"$CALLS"
+echo "$(basename "$0") $*${SIXFOLD_FETCH_PROGRAMS:+ (fetched programs)}${PYTHON:+ (another Python)}$SIXFOLD_TEST_SEED" >>"$CALLS"
 case "$(basename "$0") $*" in
   ${FAILS:-nothing}) printf %s "$SAYS"; exit 7 ;;
   "containers engine") echo "export DOCKER_HOST=unix:///nowhere" ;;
@@ -39,8 +40,8 @@ class Run(NamedTuple):
 
     @property
     def table(self) -> dict[str, str]:
-        """The result of each stage that ran."""
-        return dict(re.findall(r"^(\w+) +(passed|FAILED) +\d+:\d\d", self.output, re.MULTILINE))
+        """The result of each requested stage."""
+        return dict(re.findall(r"^(\w+) +(passed|FAILED|not run) +\d+:\d\d", self.output, re.MULTILINE))
 
 
 def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
@@ -49,7 +50,8 @@ def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
     clone = directory / "clone"
     for path in (
         *(tools / name for name in ("make", "apt-get", "git", "micromamba", "setpriv")),
-        *(clone / name for name in ("tests/kafka/containers", "tests/kafka/local", "build/debian/venv/bin/uv")),
+        *(clone / name for name in ("tests/kafka/containers", "tests/kafka/local")),
+        *(clone / "build/debian/venv/bin" / name for name in ("uv", "python")),
     ):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(TOOL)
@@ -69,30 +71,37 @@ def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
     return Run(result.returncode, calls.read_text().splitlines(), result.stdout + result.stderr)
 
 
-def test_all_stages_but_the_long_one_run_by_default(tmp_path: Path) -> None:
-    run = run_ci(tmp_path, PYTHON="/usr/bin/python3")
+def test_all_stages_but_two_run_by_default(tmp_path: Path) -> None:
+    run = run_ci(tmp_path, PYTHON="/usr/bin/python3", SIXFOLD_TEST_SEED="7")
     assert (run.code, run.table) == (0, PASSED)
-    assert re.search(r"^long +not run", run.output, re.MULTILINE)
-    assert {"make demo (fetched programs)", "make test TIMES=build/ci/test/times.tsv (fetched programs)"} <= set(
-        run.calls
-    )
-    simulations = [call.partition(" SEEDS=")[0] for call in run.calls if call.startswith("make simulate")]
-    models = ("worker", "event_time", "failover", "workflows")
-    assert simulations == [*(f"make simulate-worker MODEL={model}" for model in models), "make simulate"]
+    assert re.findall(r"^(\w+) +not run", run.output, re.MULTILINE) == ["explore", "long"]
+    [make_test] = [call for call in run.calls if call.startswith("make test ")]
+    assert make_test.endswith(" TIMES=build/ci/test/times.tsv (fetched programs)")
+
+
+def test_each_model_is_explored() -> None:
+    paths = [*ROOT.glob("tests/models/*.py"), *ROOT.glob("tests/models/*/__init__.py")]
+    models = [path for path in paths if re.search(r"^async def check\(seed", path.read_text(), re.MULTILINE)]
+    names = {path.parent.name if path.stem == "__init__" else path.stem for path in models}
+    assert {simulation.name for simulation in simulations.SIMULATIONS} == {*names, "volume"}
+
+
+def test_the_stage_core_has_each_file_that_the_stage_slow_leaves_to_it() -> None:
+    recipe = (ROOT / "Makefile").read_text().partition("\ntest-core:")[2].partition("\n\n")[0]
+    marked = {f"tests/{name}" for name, text in read_sources().items() if re.search(r"mark\.core\b", text)}
+    assert marked == set(re.findall(r"tests/\S+\.py", recipe))
 
 
 @pytest.mark.parametrize(
     ("fails", "stage"),
     [
-        ("make demo", "demo"),
         ("uv audit*", "audit"),
         ("make test *", "test"),
         ("micromamba*", "core"),
+        ("*test-core*", "core"),
         ("make test-slow*/slow", "slow"),
-        ("containers image", "containers"),
-        ("make test-slow*/containers", "containers"),
-        ("*MODEL=event_time*", "simulations"),
-        ("make simulate SEEDS*", "simulations"),
+        ("containers image", "slow"),
+        ("python -m tests.ci.simulations", "simulations"),
     ],
 )
 def test_a_failed_stage_fails_the_run_and_all_others_still_run(tmp_path: Path, fails: str, stage: str) -> None:
@@ -101,9 +110,17 @@ def test_a_failed_stage_fails_the_run_and_all_others_still_run(tmp_path: Path, f
     assert run.calls[-1] == "containers stop"
 
 
-def test_an_audit_without_a_network_says_so_in_the_table(tmp_path: Path) -> None:
+def test_an_audit_without_its_database_is_not_run(tmp_path: Path) -> None:
     run = run_ci(tmp_path, "audit", FAILS="uv audit*")
-    assert re.search(r"^audit +passed .* NOT AUDITED", run.output, re.MULTILINE)
+    assert (run.code, run.table) == (0, {"audit": "not run", "total": "not run"})
+    assert re.search(r"^audit +not run .* did not respond", run.output, re.MULTILINE)
+    assert run_ci(tmp_path, FAILS="uv audit*").table == PASSED | {"audit": "not run"}
+
+
+def test_a_failed_exploration_ends_with_the_commands_that_repeat_it(tmp_path: Path) -> None:
+    run = run_ci(tmp_path, "explore", FAILS="python -m tests.ci.explore*", SAYS="Repeat it with: make it\nmore\n")
+    assert (run.code, run.table) == (1, {"explore": "FAILED", "total": "FAILED"})
+    assert "Repeat it with: make it\n\nstage " in run.output
 
 
 def test_an_unstable_test_is_in_the_table_of_its_run_only(tmp_path: Path) -> None:
@@ -116,7 +133,7 @@ def test_an_unstable_test_is_in_the_table_of_its_run_only(tmp_path: Path) -> Non
 def test_an_unknown_stage_is_rejected_before_anything_runs(tmp_path: Path) -> None:
     run = run_ci(tmp_path, "test", "mysql")
     assert (run.code, run.calls) == (2, [])
-    assert "Expected one of the stages demo audit" in run.output
+    assert "Expected one of the stages test core" in run.output
 
 
 def test_a_missing_service_is_a_failure_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:

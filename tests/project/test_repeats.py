@@ -13,9 +13,6 @@ from tests.support.checkout import ROOT
 
 pytestmark = pytest.mark.slow
 
-CONFTEST = """
-from tests.conftest import pytest_addoption, pytest_configure, pytest_make_collect_report, pytest_runtest_makereport
-"""
 SAMPLE = """
 import os, pathlib, pytest
 
@@ -66,6 +63,10 @@ def test_exit():
     assert count_runs("exit") > 1
     pytest.exit("stop", returncode=0)
 
+@pytest.mark.xfail
+def test_expected():
+    assert not count_runs("expected")
+
 def test_skipped():
     count_runs("skipped")
     raise __import__("unittest").SkipTest
@@ -74,10 +75,9 @@ def test_skipped():
 
 def run_sample(directory: Path, *options: str) -> int:
     (directory / "pytest.ini").write_text("[pytest]\nmarkers =\n slow\n integrity\n")
-    (directory / "conftest.py").write_text(CONFTEST)
     (directory / "test_sample.py").write_text(SAMPLE)
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "CI": "true"}
-    environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}
+    environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin,tests.ci.plugin"}
     command = [sys.executable, "-m", "pytest", "--repeat-failed=failures", *options]
     return subprocess.run(command, cwd=directory, env=environment, check=False).returncode
 
@@ -90,7 +90,9 @@ def test_an_unstable_test_passes_and_is_listed_with_its_logs(tmp_path: Path) -> 
     assert [path.read_text() for path in Path(logs).rglob("system.log")] == ["what the system logged"]
 
 
-@pytest.mark.parametrize("name", ["broken", "data", "quick", "crash", "teardown", "excused", "exit", "skipped"])
+@pytest.mark.parametrize(
+    "name", ["broken", "data", "quick", "crash", "teardown", "excused", "exit", "expected", "skipped"]
+)
 def test_any_other_failure_fails_the_session(tmp_path: Path, name: str) -> None:
     options = ["--numprocesses=1", "--max-worker-restart=0"] if name == "crash" else []
     assert run_sample(tmp_path, *options, "-k", f"test_unstable or test_{name}") == 1

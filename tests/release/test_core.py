@@ -16,6 +16,7 @@ from sixfold import capability, extras
 
 PACKAGES_MAX = 30
 BYTES_MAX = 80_000_000
+pytestmark = pytest.mark.core
 FILES = {block.file: block.text for block in Page(ROOT / "README.md").blocks if block.file}
 ORDER = '{"customer": "ada", "amount_cents": 40000}'
 

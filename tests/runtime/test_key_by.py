@@ -10,6 +10,7 @@ from typing import Annotated, Any
 
 import pytest
 from tests.support.buses import BusLocation
+from tests.support.examples import seeds
 from tests.support.naming import Names
 from tests.support.pages import ROOT, Page
 
@@ -91,7 +92,7 @@ async def test_a_join_on_two_keys_finds_every_row() -> None:
 
 @pytest.mark.slow
 @pytest.mark.integrity
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 async def test_the_documented_join_uses_the_rows_of_each_orders_moment(tmp_path: Path, seed: int) -> None:
     path = tmp_path / f"billing_{seed}.py"
     path.write_text(Page(ROOT / "docs" / "guides" / "co-partitioning.md").blocks[1].text)

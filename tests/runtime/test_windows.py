@@ -15,6 +15,7 @@ from unittest import mock
 import msgspec
 import pytest
 from tests.runtime.sample_events import Bill, Order, StoredRows
+from tests.support.examples import seeds
 
 from sixfold import ClosedWindow, Context, Event, Hopping, LateEventError, Session, Sliding, Tumbling, function
 from sixfold.bus import TopicSpec
@@ -236,7 +237,7 @@ def to_usage(window: ClosedWindow) -> Usage:
 
 
 @each_kind
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(2))
 async def test_a_worker_agrees_with_a_sequential_computation(spec: Spec, seed: int) -> None:
     if not isinstance(spec, Sliding):
         spec = dataclasses.replace(spec, result=to_usage)

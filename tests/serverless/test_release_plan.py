@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from tests.runtime.cli.commands import Sixfold
+from tests.support.examples import seeds
 
 from sixfold.errors import UsageError
 from sixfold_functions.pipeline import definition
@@ -45,7 +46,7 @@ def apply(catalog: Catalog, *updates: Change) -> None:
         catalog.apply(STORE.to_event(change))
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_rollbacks_go_back_like_a_stack_and_the_history_stays_bounded(seed: int) -> None:
     generator = random.Random(seed)
     catalog = Catalog()

@@ -118,7 +118,7 @@ def _show(outcome: Outcome) -> None:
     happened = [f"{step} {name}" for step, name in enumerate(shorter.steps, 1) if step not in shorter.plan.left_out]
     _print(f"shortened to {len(happened)} of {len(outcome.steps)} steps, {shorter.violation}")
     _print("  " + ", ".join(happened))
-    _print(f"  again: make simulate SEEDS=1 FIRST={outcome.plan.seed} MUTATION={outcome.plan.mutation}")
+    _print(f"Repeat it with: make simulate SEEDS=1 FIRST={outcome.plan.seed} MUTATION={outcome.plan.mutation}")
 
 
 if __name__ == "__main__":

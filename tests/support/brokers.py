@@ -1,4 +1,4 @@
-"""Kafka for tests: from the environment, in a container, or started from its jars."""
+"""Kafka for tests: from the environment, started from its jars, or in a container."""
 
 from __future__ import annotations
 
@@ -47,20 +47,14 @@ def find_or_start() -> Iterator[str]:
     if configured := os.environ.get("SIXFOLD_TEST_KAFKA"):
         yield configured
         return
-    try:
-        check_engine()
-    except NoEngineError as error:
-        reason = str(error)
-    else:
-        with start_in_container() as bootstrap:
-            yield bootstrap
-        return
-    missing = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
-    if missing:
-        raise NoBrokerError(
-            f"install Java 17 and Maven (packages default-jre-headless and maven), or set SIXFOLD_TEST_KAFKA ({reason})"
-        )
-    with local() as bootstrap:
+    has_java = shutil.which("java") and shutil.which("mvn")
+    if not has_java:
+        try:
+            check_engine()
+        except NoEngineError as error:
+            advice = "install Java 17 and Maven (packages default-jre-headless and maven), or set SIXFOLD_TEST_KAFKA"
+            raise NoBrokerError(f"{advice} ({error})") from None
+    with local() if has_java else start_in_container() as bootstrap:
         yield bootstrap
 
 

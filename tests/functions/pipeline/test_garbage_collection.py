@@ -17,6 +17,7 @@ import pytest
 from starlette.applications import Starlette
 from tests.functions.deploy.local_system import build_request, hooks, write_files
 from tests.functions.pipeline.local_system import FUNCTIONS, World
+from tests.support.examples import seeds
 from tests.support.waiting import eventually
 
 from sixfold.bus import NewRecord
@@ -248,7 +249,7 @@ async def open_scenario(directory: Path, seed: int) -> AsyncIterator[Scenario]:
         yield Scenario(world, seed)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+@pytest.mark.parametrize("seed", seeds(4, quick_count=1))
 @pytest.mark.integrity
 async def test_what_is_referenced_stays_with_its_owners_and_all_else_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

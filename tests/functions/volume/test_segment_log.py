@@ -22,6 +22,7 @@ from tests.simulation.lossy import LossyDisk, LossyFile, StillClock
 from tests.simulation.outcomes import Plan
 from tests.simulation.world import World
 from tests.simulation.writer import Writer, stabilize
+from tests.support.examples import seeds
 
 from sixfold.bus.base import Record
 from sixfold_functions.volume.disk import (
@@ -272,7 +273,7 @@ def frame_boundaries(world: World, number: int) -> tuple[Path, list[int]]:
     return path, boundaries(world.disks["a1"].open(path).read_at(0, 1 << 30))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_a_start_reads_the_newest_segment_only_even_after_a_loss_of_power(seed: int) -> None:
     world = build_world(150 + seed)
     disk = world.disks["a1"]
@@ -286,7 +287,7 @@ def test_a_start_reads_the_newest_segment_only_even_after_a_loss_of_power(seed: 
     assert len(payloads(world)) == 150 + seed
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_a_node_from_its_checkpoint_is_the_same_as_one_from_its_whole_log(seed: int) -> None:
     """Whatever happened to it."""
     simulation = Simulation(Plan(seed, steps=400))
@@ -391,7 +392,7 @@ def test_an_intact_log_has_nothing_to_repair() -> None:
     assert load_position(repair) == ScrubPosition()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_damage_anywhere_in_a_full_segment_is_found_and_repaired_in_place(seed: int) -> None:
     """A flipped bit, or several frames in a row, up to the segment's end."""
     rng = random.Random(seed)

@@ -14,6 +14,7 @@ from unittest import mock
 import pytest
 from structlog.testing import capture_logs
 from tests.runtime.sample_events import StoredRows
+from tests.support.examples import seeds
 
 from sixfold import Context, Publisher, Tumbling, errors, function, origin
 from sixfold.bus.base import Record, TopicPartition, TopicSpec
@@ -229,7 +230,7 @@ def test_options_that_contradict_time_order_are_rejected(options: dict[str, obje
         function(on=Paid, **options)(track.handler)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_the_buffer_sorts_in_memory_and_in_its_file(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr("sixfold.worker.event_time.buffer.PAGE_BYTES", rng.choice([1, 4_000, 64_000]))

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.runtime.sample_events import ONE, Bill, Order, batched, orders, read_billed_numbers
+from tests.support.examples import seeds
 from tests.support.waiting import deliver, wait_until_equal
 
 from sixfold import Context, Event, PermanentError, Retry, SyncContext, TemporaryError, function
@@ -27,7 +28,7 @@ COUNT = 300
 DIGESTS_BYTES = 16
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12))
 async def test_each_commit_has_the_rows_outputs_and_digests_of_exactly_its_offsets(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.runtime.sample_events import StoredRows
+from tests.support.examples import seeds
 
 from sixfold.bus import Record, offset_metadata
 from sixfold.bus.base import TopicPartition
@@ -21,7 +22,7 @@ TABLE_PARTITION = ("t", 0)
 
 
 @pytest.mark.parametrize("now", [False, True])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 async def test_cached_rows_equal_the_last_written_ones(seed: int, *, now: bool) -> None:
     rng = random.Random(seed)
     stored = StoredRows(now=now)
@@ -125,7 +126,7 @@ async def test_a_scan_contains_rows_that_are_committed_during_it() -> None:
     assert await tables.scan_rows("t", 0) == [(b"k", b"new")]
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10))
 async def test_handled_events_are_recognized_for_keep_s_by_every_owner(seed: int) -> None:
     rng = random.Random(seed)
     rows = StoredRows()

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 from tests.models import runner
-from tests.support.examples import seeds
+
+REGRESSIONS = (1944,)
+"""Seeds that have found a fault. They lose their meaning if the generator changes."""
 
 
 @pytest.mark.integrity
-@pytest.mark.parametrize("seed", seeds(8, quick_count=3))
+@pytest.mark.parametrize("seed", [*range(3), *REGRESSIONS])
 def test_a_run_with_faults_gives_the_results_of_plain_asyncio(seed: int) -> None:
     runner.simulate("workflows", seed)

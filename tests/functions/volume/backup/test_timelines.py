@@ -23,6 +23,7 @@ from tests.functions.volume.backup.sample_backups import (
 from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.functions.volume.sample_events import E1
 from tests.support import waiting
+from tests.support.examples import seeds
 from tests.support.object_store import MemoryStore
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
@@ -88,7 +89,7 @@ async def test_a_lost_volume_is_restored_to_an_earlier_time_and_its_survivors_ar
     assert [report.findings for report in await client.verify_volumes(str(store))] == [[]]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_each_time_gives_the_records_that_the_volume_had_then(seed: int) -> None:
     """Through returns to random times, while survivors add and merge objects. Appends may continue in the next batch."""
     rng = random.Random(seed)
