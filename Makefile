@@ -81,7 +81,8 @@ test-slow: $(STAMP) ## Run the slow and long tests of one area (AREA=mysql; see 
 	$(PYTEST) --numprocesses $(SLOW_PROCESSES) -m "$(SLOW)" $(if $(AREA),--area=$(AREA)) $(if $(FAILURES),--repeat-failed="$(FAILURES)")
 
 test-core: $(TEST_STAMP) ## Only what depends most on Python's version: events, workflows, the bare wheel and the tutorial
-	$(PYTEST) -m "(slow and core) or not (slow or core or kafka)" tests/release/test_core.py tests/integration/test_tutorial.py tests/events tests/runtime/workflows
+	$(PYTEST) -m "(slow and core) or not (slow or core or kafka)" tests/release/test_core.py tests/integration/test_tutorial.py \
+	  tests/events tests/runtime/workflows tests/runtime/test_handler_types.py tests/runtime/test_platform.py
 
 test-workflows: $(TEST_STAMP) ## Only the quick tests of workflows, and their generated test (SEEDS=500)
 	$(PYTEST) -m "not slow and not kafka" tests/runtime/workflows

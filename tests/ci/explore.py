@@ -34,11 +34,16 @@ LONG_TESTS_S = 480
 TESTS_PER_FILE = 2
 SIMULATION_TIMEOUT_S = 1800
 PYTEST = (sys.executable, "-m", "pytest")
+CI_VARIABLES = ("CI", "SIXFOLD_TEST_TIMEOUT_FACTOR")
+IMAGE_VARIABLES = ("SIXFOLD_KAFKA_IMAGE", "SIXFOLD_PYTHON_IMAGE")
+CONTAINER_TESTS = "tests/integration/test_containers.py"
 
 
 class Job(NamedTuple):
     name: str
     command: Sequence[str]
+    has_independent_cases: bool = True
+    """Otherwise only the whole command repeats a failure."""
 
 
 def iter_generated_jobs(seed: int) -> Iterator[Job]:
@@ -59,7 +64,7 @@ def iter_long_jobs(rng: random.Random) -> Iterator[Job]:
     files = {path: list(group) for path, group in itertools.groupby(nodeids, lambda nodeid: nodeid.partition("::")[0])}
     for path in rng.sample(sorted(files), len(files)):
         sample = rng.sample(files[path], min(TESTS_PER_FILE, len(files[path])))
-        yield Job(path, [*PYTEST, "--verbose", *sorted(sample, key=nodeids.index)])
+        yield Job(path, [*PYTEST, "--verbose", *sorted(sample, key=nodeids.index)], has_independent_cases=False)
 
 
 class Explorer:
@@ -95,8 +100,19 @@ class Explorer:
 
         text = log.read_text(errors="replace")
         _print(f"{text[-3000:]}\nFAILED  {seconds:4.0f} s  {job.name}; see {log}")
-        commands = re.findall(f"^{REPEAT_PREFIX}(.+)", text, re.MULTILINE)
-        return list(dict.fromkeys(commands)) or [f"{SEED_VARIABLE}={self._seed} {shlex.join(job.command)}"]
+        commands = re.findall(f"^{REPEAT_PREFIX}(.+)", text, re.MULTILINE) if job.has_independent_cases else []
+        has_finished = code == 1
+        if not (commands and has_finished):
+            commands.append(self._format_command(job))
+        return list(dict.fromkeys(commands))
+
+    def _format_command(self, job: Job) -> str:
+        """Returns the command of `job` for a shell that lacks what `.ci/run` has set up."""
+        needs_engine = job.name == CONTAINER_TESTS
+        names = CI_VARIABLES + IMAGE_VARIABLES if needs_engine else CI_VARIABLES
+        variables = [f"{name}={os.environ[name]}" for name in names if name in os.environ]
+        command = shlex.join([*variables, f"{SEED_VARIABLE}={self._seed}", *job.command])
+        return f'eval "$(tests/kafka/containers engine)" && {command}' if needs_engine else command
 
 
 def _print(line: str) -> None:

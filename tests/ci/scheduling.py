@@ -1,6 +1,6 @@
 """A plugin for pytest that puts the tests into one queue, from which xdist's processes take one group after the other.
 
-A group is a file, with three exceptions. They apply only without the `long` tests, which would make these groups too long.
+A group is a file, with three exceptions. The first two do not apply with `long` tests, which would make them too long.
 
 - The files with a cluster or a database are one group, because two of them at a time starve each other.
 - The tests that share a broker are one group. Each process would start its own, which also takes CPU time while idle.
@@ -44,7 +44,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     group_times_s: dict[str, float] = collections.defaultdict(float)
     for item in items:
         path = item.nodeid.partition("::")[0]
-        group = path if has_long_tests else _find_group(item, path)
+        group = _find_group(item, path)
+        if has_long_tests and group != COMPOSE:
+            group = path
         item.stash[_GROUP] = group
         item.add_marker(pytest.mark.xdist_group(group))
         group_times_s[group] += _estimate_s(item, stored_times.get(path))

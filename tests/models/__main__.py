@@ -48,8 +48,6 @@ def main() -> int:
         failures = _simulate(arguments.model, seeds, arguments.mutation)
     for seed in sorted(failures)[:FAILURES_SHOWN]:
         traceback.print_exception(failures[seed], limit=-3, file=sys.stdout)
-    for seed in sorted(failures):
-        sys.stdout.write(f"{failures[seed].__notes__[-1]}\n")  # the command that repeats it
     seconds = clock.monotonic() - started_s
     sys.stdout.write(f"{len(seeds):,} seeds in {seconds:.0f} s, {len(failures):,} failed: {sorted(failures)[:20]}\n")
     return 1 if failures else 0
@@ -63,6 +61,8 @@ def _simulate(model: str, seeds: range, mutation: str) -> dict[int, Exception]:
             digest.update(repr(runner.simulate(model, seed, mutation)).encode())
         except Exception as error:
             failures[seed] = error
+            sys.stdout.write(f"{error.__notes__[-1]}\n")  # its command; immediately, because a later seed may hang
+            sys.stdout.flush()
     sys.stdout.write(f"digest of the histories: {digest.hexdigest()[:16]}\n")
     return failures
 

@@ -89,7 +89,7 @@ def test_each_model_is_explored() -> None:
 def test_the_stage_core_has_each_file_that_the_stage_slow_leaves_to_it() -> None:
     recipe = (ROOT / "Makefile").read_text().partition("\ntest-core:")[2].partition("\n\n")[0]
     marked = {f"tests/{name}" for name, text in read_sources().items() if re.search(r"mark\.core\b", text)}
-    assert marked == set(re.findall(r"tests/\S+\.py", recipe))
+    assert set() < marked <= set(re.findall(r"tests/\S+\.py", recipe))
 
 
 @pytest.mark.parametrize(

@@ -72,8 +72,26 @@ def test_each_failed_seed_of_a_simulation_has_its_command(tmp_path: Path) -> Non
     assert commands == ["make simulate-worker MODEL=changes FIRST=0 SEEDS=1 MUTATION=key-by-unchecked"]
 
 
-def test_a_job_that_names_no_failure_is_repeated_as_a_whole_and_none_starts_after_the_limit(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("script", "has_independent_cases", "case_commands"),
+    [
+        ("exit 1", True, []),
+        ("echo Repeat it with: case; exit 124", True, ["case"]),
+        ("echo Repeat it with: case; exit 1", False, []),
+    ],
+    ids=["no named failure", "timeout", "shared fixtures"],
+)
+def test_a_job_is_repeated_as_a_whole_if_its_cases_are_not_enough(
+    tmp_path: Path, script: str, has_independent_cases: bool, case_commands: list[str]
+) -> None:
+    job = explore.Job("job", ["sh", "-c", script], has_independent_cases)
+    *commands, last = explore.Explorer(7, tmp_path, CLOCK).run_jobs([job])
+    assert commands == case_commands
+    assert last.endswith(f"{plugin.SEED_VARIABLE}=7 sh -c '{script}'")
+
+
+def test_no_job_starts_after_the_limit(tmp_path: Path) -> None:
     explorer = explore.Explorer(7, tmp_path, CLOCK)
-    jobs = [explore.Job("passes", ["true"]), explore.Job("crashes", ["sh", "-c", "exit 3"])]
-    assert explorer.run_jobs(jobs) == [f"{plugin.SEED_VARIABLE}=7 sh -c 'exit 3'"]
+    jobs = [explore.Job("passes", ["true"]), explore.Job("fails", ["false"])]
     assert explorer.run_jobs(jobs, limit_s=0) == []
+    assert len(explorer.run_jobs(jobs)) == 1

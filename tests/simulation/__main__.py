@@ -8,6 +8,7 @@ The last line is one JSON object.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import multiprocessing
 import os
@@ -102,8 +103,13 @@ def _build_parser() -> argparse.ArgumentParser:
 def _run_all(plans: list[Plan], processes: int, clock: clocks.Clock) -> Iterator[Outcome]:
     started_s = reported_s = clock.monotonic()
     finished = 0
-    with multiprocessing.get_context("spawn").Pool(processes, life.silence_logs) as pool:
-        for outcome in pool.imap(life.simulate, plans, chunksize=CHUNK):
+    with contextlib.ExitStack() as stack:
+        life.silence_logs()
+        outcomes: Iterator[Outcome] = map(life.simulate, plans)
+        if processes > 1:
+            pool = stack.enter_context(multiprocessing.get_context("spawn").Pool(processes, life.silence_logs))
+            outcomes = pool.imap(life.simulate, plans, chunksize=CHUNK)
+        for outcome in outcomes:
             yield outcome
             finished += 1
             if clock.monotonic() - reported_s > PROGRESS_INTERVAL_S:
