@@ -249,12 +249,9 @@ class _Runner:
 
     async def _download(self) -> None:
         path = self._revision / f"{to_safe_name(self._command.artifact)}.tar.gz"
-        cached_path = await asyncio.to_thread(self._directory.find_cached_artifact, self._command.artifact)
-        if cached_path is None:
+        is_cached = await asyncio.to_thread(self._directory.link_cached_artifact, self._command.artifact, path)
+        if not is_cached:
             await self._run_until_stopped(lambda: self._fetch(path))
-        elif cached_path != path:
-            path.unlink(missing_ok=True)
-            path.hardlink_to(cached_path)
         await asyncio.to_thread(self._unpack, path)
 
     async def _fetch(self, target: Path) -> None:

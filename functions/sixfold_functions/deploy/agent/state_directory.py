@@ -99,13 +99,19 @@ class StateDirectory:
         """
         return self._revisions / group_id / to_safe_name(deployment_id)
 
-    def find_cached_artifact(self, digest: str) -> Path | None:
-        """Returns an artifact that an earlier deployment has downloaded, if it is still there and undamaged."""
-        for path in self._revisions.glob(f"*/*/{to_safe_name(digest)}.tar.gz"):
-            with path.open("rb") as file:
-                if hashlib.file_digest(file, "sha256").hexdigest() == digest:
-                    return path
-        return None
+    def link_cached_artifact(self, digest: str, target: Path) -> bool:
+        """Makes `target` a hard link to an undamaged artifact of an earlier deployment. Returns whether there is one."""
+        # The revisions of other groups can be deleted meanwhile.
+        with contextlib.suppress(FileNotFoundError):
+            for path in self._revisions.glob(f"*/*/{to_safe_name(digest)}.tar.gz"):
+                with path.open("rb") as file:
+                    if hashlib.file_digest(file, "sha256").hexdigest() != digest:
+                        continue
+                if path != target:
+                    target.unlink(missing_ok=True)
+                    target.hardlink_to(path)
+                return True
+        return False
 
     def cleanup_manifest(self, group_id: str) -> Path:
         """Returns the path of the cleanup manifest: the list of files that the last Install created."""
