@@ -275,7 +275,8 @@ def frame_boundaries(world: World, number: int) -> tuple[Path, list[int]]:
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_a_start_reads_the_newest_segment_only_even_after_a_loss_of_power(seed: int) -> None:
-    world = build_world(150 + seed)
+    record_count = 150 + seed % 50
+    world = build_world(record_count)
     disk = world.disks["a1"]
     assert len(disk.segments()) > 10
     world.nodes["a1"].close()
@@ -284,7 +285,7 @@ def test_a_start_reads_the_newest_segment_only_even_after_a_loss_of_power(seed: 
     world.start("a1")
     assert disk.read_bytes - before < 4 * SEGMENT_BYTES
     assert payloads(world) == payloads(world, "b1")
-    assert len(payloads(world)) == 150 + seed
+    assert len(payloads(world)) == record_count
 
 
 @pytest.mark.parametrize("seed", seeds(5))
