@@ -125,8 +125,10 @@ class Scenario:
             await self.harness.until_idle()
 
     async def report(self, command: AgentCommandIssued) -> None:
-        owner = await self.process.objects.find_owner(command.artifact, [owners.APPLICATION])
-        assert await self.process.objects.is_intact(owner, command.artifact)
+        latest = {state.deployment_id: state async for state in deploy.read(self.process, DeploymentChanged)}
+        if latest[command.deployment_id].status not in model.ENDED:  # it can end before this agent reads its command
+            owner = await self.process.objects.find_owner(command.artifact, [owners.APPLICATION])
+            assert await self.process.objects.is_intact(owner, command.artifact)
         status = model.FAILED if self.rng.random() < self.failure_rate else model.SUCCEEDED
         reports = [
             DeploymentStepReported(
@@ -249,7 +251,7 @@ async def open_scenario(directory: Path, seed: int) -> AsyncIterator[Scenario]:
         yield Scenario(world, seed)
 
 
-@pytest.mark.parametrize("seed", seeds(4, quick_count=1))
+@pytest.mark.parametrize("seed", [*seeds(4, quick_count=1), pytest.param(1036855839, marks=pytest.mark.slow)])
 @pytest.mark.integrity
 async def test_what_is_referenced_stays_with_its_owners_and_all_else_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
