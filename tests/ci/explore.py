@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.ci import simulations
-from tests.ci.plugin import REPEAT_PREFIX, SEED_VARIABLE
+from tests.ci.plugin import REPEAT_PREFIX, SEED_VARIABLE, format_variables
 
 from sixfold import clock as clocks
 
@@ -34,7 +34,6 @@ LONG_TESTS_S = 480
 TESTS_PER_FILE = 2
 SIMULATION_TIMEOUT_S = 1800
 PYTEST = (sys.executable, "-m", "pytest")
-CI_VARIABLES = ("CI", "SIXFOLD_TEST_TIMEOUT_FACTOR")
 IMAGE_VARIABLES = ("SIXFOLD_KAFKA_IMAGE", "SIXFOLD_PYTHON_IMAGE")
 CONTAINER_TESTS = "tests/integration/test_containers.py"
 
@@ -109,9 +108,8 @@ class Explorer:
     def _format_command(self, job: Job) -> str:
         """Returns the command of `job` for a shell that lacks what `.ci/run` has set up."""
         needs_engine = job.name == CONTAINER_TESTS
-        names = CI_VARIABLES + IMAGE_VARIABLES if needs_engine else CI_VARIABLES
-        variables = [f"{name}={os.environ[name]}" for name in names if name in os.environ]
-        command = shlex.join([*variables, f"{SEED_VARIABLE}={self._seed}", *job.command])
+        names = IMAGE_VARIABLES if needs_engine else ()
+        command = f"{format_variables(self._seed, *names)} {shlex.join(job.command)}"
         return f'eval "$(tests/kafka/containers engine)" && {command}' if needs_engine else command
 
 

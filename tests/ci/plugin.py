@@ -24,6 +24,13 @@ def read_seed() -> int | None:
     return int(text) if text else None
 
 
+def format_variables(seed: int, *extra_names: str) -> str:
+    """Returns the assignments with which a command repeats the cases of this run."""
+    names = ("CI", "SIXFOLD_TEST_TIMEOUT_FACTOR", "SIXFOLD_TEST_EXAMPLES_FACTOR", *extra_names)
+    assignments = [f"{name}={shlex.quote(os.environ[name])}" for name in names if name in os.environ]
+    return " ".join([*assignments, f"{SEED_VARIABLE}={seed}"])
+
+
 def pytest_load_initial_conftests() -> None:
     read_seed()  # an error in the import of conftest.py would have a traceback
 
@@ -45,6 +52,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if directory := config.getoption("repeat_failed"):
         config.pluginmanager.register(repeats.Repeater(directory.resolve()))
     if path := config.getoption("times"):
+        if path.is_dir():
+            raise pytest.UsageError(f"--times={path}: expected a file, found a directory; try {path}/times.tsv")
         config.pluginmanager.register(times.Recorder(path.resolve(), is_worker=hasattr(config, "workerinput")))
     if (seed := read_seed()) is not None:
         config.option.hypothesis_seed = str(seed)
@@ -86,4 +95,4 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for outcome in ("failed", "error"):
         for report in terminalreporter.stats.get(outcome, []):
             command = shlex.join([os.path.relpath(sys.executable), "-m", "pytest", report.nodeid])
-            terminalreporter.write_line(f"{REPEAT_PREFIX}{SEED_VARIABLE}={seed} {command}")
+            terminalreporter.write_line(f"{REPEAT_PREFIX}{format_variables(seed)} {command}")
