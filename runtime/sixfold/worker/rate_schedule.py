@@ -108,6 +108,8 @@ class Schedule:
         self._observed_s = max(self._observed_s, now_s + end_s - claim.sent_s - SKEW_S - self.round_trip_s)
         if start_s is None or start_s - self._offset_s < earliest_s - DISPLACEMENT_MAX_S:
             return None
+        # After a jump of log time, these permits may be later than their log time says. The next ones must follow them.
+        self._observed_s = max(self._observed_s, earliest_s + (claim.count - 1) * claim.interval_s)
         return max(start_s - self._offset_s, earliest_s)
 
     def _place(self, claim: Claim) -> float | None:
