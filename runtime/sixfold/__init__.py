@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from sixfold.app import App
     from sixfold.client.async_client import Client, FunctionStoppedError
     from sixfold.client.sync_client import SyncClient
-    from sixfold.declaration.functions import ALL, Batch, Breaker, Function, Retry, function
+    from sixfold.declaration.functions import ALL, PER_PARTITION, Batch, Breaker, Function, Retry, function
     from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Tumbling
     from sixfold.errors import PermanentError, SixfoldError, TemporaryError
     from sixfold.invocation.context import BatchContext, Context
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ALL",
+    "PER_PARTITION",
     "AnyEvent",
     "App",
     "Batch",
@@ -95,7 +96,7 @@ _EXPORTS = {
     "sixfold.app": ("App",),
     "sixfold.invocation.context": ("BatchContext", "Context"),
     "sixfold.errors": ("PermanentError", "SixfoldError", "TemporaryError"),
-    "sixfold.declaration.functions": ("ALL", "Batch", "Breaker", "Function", "Retry", "function"),
+    "sixfold.declaration.functions": ("ALL", "PER_PARTITION", "Batch", "Breaker", "Function", "Retry", "function"),
     "sixfold.publisher": ("Publisher",),
     "sixfold.client.async_client": ("Client", "FunctionStoppedError"),
     "sixfold.client.sync_client": ("SyncClient",),

@@ -17,6 +17,7 @@ from sixfold import errors
 from sixfold import origin as origins
 from sixfold.bus import binding
 from sixfold.bus.base import Bus, NewRecord, Position, TopicSpec
+from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.schema_registry import announcements
 from sixfold.telemetry import tracing
 from sixfold_events import AnyEvent, Event, Tombstone, avro, cloudevents, embedded_schema
@@ -107,6 +108,8 @@ def to_record(
     record_headers.append(binding.create_header(topic, message.key, message.value, attributes.id.encode()))
     if headers:
         record_headers += encode_headers(headers)
+    if message.key is None and partition is None and event.__event__.key:
+        partition = NULL_KEY_PARTITION
     return NewRecord(topic, message.value, message.key, record_headers, partition, message.timestamp_ms)
 
 

@@ -20,12 +20,14 @@ from tests.runtime.sample_events import StoredRows
 from tests.support.examples import examples, seeds
 
 from sixfold import Batch, BatchContext, Context, Event, function, publisher
+from sixfold.bus.base import Record
 from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.errors import DeclarationError
 from sixfold.row_codec import RowTypeError, RowValueError, get_codec
 from sixfold.state import expiry, rows
+from sixfold.state.ownership import Owner, Ownership, RowKeyError
 from sixfold.state.row_cache import Tables
-from sixfold.state.table import RowKeyError, Table
+from sixfold.state.table import Table
 from sixfold.testing import Harness, ManualClock
 from sixfold_events import cloudevents
 
@@ -355,7 +357,7 @@ async def test_an_event_gets_only_the_rows_of_its_key() -> None:
     shared: Table[int] = Table("t", 0, StoredRows(), int)
     for key in KEYS:
         shared.put(key, 1)
-    table = shared.reopen(int, b"a")
+    table = shared.reopen(int, Owner(Record("sales", 0, 0, 0, b"a", b"", []), None, Ownership()))
     assert [key for key, _ in await table.scan("a")] == ["a", "a/", "a/1", "a/2", "a/é"]
     assert [key for key, _ in await table.scan("a", after="a", limit=2)] == ["a/", "a/1"]
     for key in ("", "ab", "b", "b/a"):

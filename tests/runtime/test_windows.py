@@ -24,7 +24,8 @@ from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.declaration.window_specs import WindowError
 from sixfold.row_codec import RowValueError
 from sixfold.state import window_store, windows
-from sixfold.state.table import RowKeyError, RowTooLargeError, Table
+from sixfold.state.ownership import Owner, Ownership, RowKeyError
+from sixfold.state.table import RowTooLargeError, Table
 from sixfold.state.window_store import WindowBudget, WindowChanges, WindowedTables, WindowStore, open_store
 from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window
 from sixfold.testing import Harness, ManualClock
@@ -460,7 +461,11 @@ async def test_the_cache_changes_no_result_and_no_stored_row(spec: Spec, monkeyp
 
 
 async def test_a_window_key_follows_the_rule_for_row_keys() -> None:
-    window = Window(WindowChanges(open_store(SPECS["tumbling"], 0, StoredRows())), NOW_MS, event_key=b"ada")
+    window = Window(
+        WindowChanges(open_store(SPECS["tumbling"], 0, StoredRows())),
+        NOW_MS,
+        Owner(Record("sales", 0, 0, 0, b"ada", b"", []), None, Ownership()),
+    )
     await window.add("ada/books", NOW_MS, Decimal(1))
     assert await window.get("ada/books") == [OpenWindow("ada/books", NOW_MS, NOW_MS + 10, Decimal(1))]
     with pytest.raises(RowKeyError, match="key_by"):

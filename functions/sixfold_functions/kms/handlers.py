@@ -126,7 +126,7 @@ async def record_calls(call: IamCallRecorded, ctx: Context) -> None:
     name="kms.record-uses",
     on=KmsCallsRecorded,
     emits=(AuditRecordsAppended,),
-    batch=Batch(size=USES_MAX, window_s=USES_WINDOW_S),
+    batch=Batch(size=USES_MAX, window_s=USES_WINDOW_S, bisect=False),
 )
 async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
     """Adds the KMS calls that the gateway handled to the audit trail, in the order of their partition."""
@@ -143,7 +143,7 @@ async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
     name=archiver.CHECKPOINT_GROUP,
     on=(AuditRecordAppended, AuditRecordsAppended),
     emits=(AuditCheckpointed, KeyUsed),
-    batch=Batch(size=1000, window_s=60.0),
+    batch=Batch(size=1000, window_s=60.0, bisect=False),
     # Shared, so that a record with a wrong key cannot fail the batch of audit entries around it.
     shared_tables={trees.TREES: trees.TreeRow},
     # If the topic contains an entry twice with the same id, the tree has two leaves, because readers of the topic also

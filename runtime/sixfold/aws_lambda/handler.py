@@ -179,8 +179,8 @@ def _truncate_repr(value: Any) -> str:
 
 Code = Callable[[Any, Any], Any]
 """A handler with AWS's signature."""
-BATCH = Batch(bytes_max=4_400_000)
-"""The default batch. Base64 makes keys and values a third larger, so this size stays within Lambda's limit of 6 MB."""
+BATCH = Batch(bytes_max=4_400_000, bisect=False)
+"""Lambda's default. Base64 makes keys and values a third larger, so this size stays within Lambda's limit of 6 MB."""
 MEMORY_MB = 128
 """Lambda's default. The value is only shown in the context; it is not enforced."""
 

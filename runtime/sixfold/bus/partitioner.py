@@ -7,6 +7,8 @@ import struct
 _M = 0x5BD1E995
 _MASK = 0xFFFFFFFF
 
+NULL_KEY_PARTITION = 0
+"""The partition of all events whose key field is None, so that their state is not split."""
 KEYS_CACHED = 40_000
 """Number of cached hashes in a process, about 5 MB. In Python, murmur2 takes as long as the rest of a small publish."""
 _hashes: dict[bytes, int] = {}

@@ -19,7 +19,6 @@ outside `$or` match. If decoding fails, the record goes to the dead-letter topic
 from __future__ import annotations
 
 import contextlib
-import difflib
 import ipaddress
 import math
 import re
@@ -459,7 +458,7 @@ class Filter:
         self._tests = []
         for pattern in patterns:
             if isinstance(pattern, Mapping):
-                unknown = sorted({name for name, _ in _items(pattern)} - set(FIELDS))
+                unknown = sorted({name for name, _ in list_items(pattern)} - set(FIELDS))
                 if unknown:
                     raise PatternError(
                         f"{unknown[0]}: not a field of a record; expected one of {', '.join(FIELDS)}. "
@@ -483,34 +482,12 @@ def collect_event_fields(patterns: Sequence[Pattern]) -> set[str]:
     return {name for name, _ in _list_value_items(patterns)}
 
 
-def check_event_fields(patterns: Sequence[Pattern], classes: Sequence[Any]) -> None:
-    """Raises PatternError if a valid pattern needs a top-level field that none of the event classes `classes` has."""
-    if not patterns or not classes or any(models.get_config(cls).get("extra") == "allow" for cls in classes):
-        return
-    try:
-        fields = [field for cls in classes for field in models.list_fields(cls)]
-    except models.UnresolvedTypeError:
-        return  # the names are not known before a later class is defined
-    tag_fields = [cls.__struct_config__.tag_field for cls in classes if issubclass(cls, msgspec.Struct)]
-    names = sorted({field.encode_name for field in fields}.union(filter(None, tag_fields)))
-    renamed = {other: field.encode_name for field in fields for other in (field.name, *field.other_names)}
-    for name, inner in _list_value_items(patterns):
-        if name in names:
-            continue
-        if name in renamed:
-            raise PatternError(f"value.{name}: a filter uses the names in records; write {renamed[name]!r}")
-        if not compile_pattern({name: inner})({}):  # `exists: false` needs no field
-            similar = difflib.get_close_matches(str(name), names, n=1)
-            guess = f"did you mean {similar[0]!r}? " if similar else ""
-            raise PatternError(f"value.{name}: no consumed event has this field; {guess}expected one of {names}")
-
-
 def _list_value_items(patterns: Sequence[Pattern]) -> list[tuple[str, Any]]:
-    values = (inner for pattern in patterns for name, inner in _items(pattern) if name == "value")
-    return [item for inner in values if isinstance(inner, Mapping) for item in _items(inner)]
+    values = (inner for pattern in patterns for name, inner in list_items(pattern) if name == "value")
+    return [item for inner in values if isinstance(inner, Mapping) for item in list_items(inner)]
 
 
-def _items(pattern: Pattern) -> Iterator[tuple[str, Any]]:
+def list_items(pattern: Pattern) -> Iterator[tuple[str, Any]]:
     """Yields the fields of `pattern` with their patterns, also those in the choices of `$or`."""
     for name, inner in pattern.items():
         if name != "$or":
@@ -518,7 +495,7 @@ def _items(pattern: Pattern) -> Iterator[tuple[str, Any]]:
         elif isinstance(inner, (list, tuple)):
             for choice in inner:
                 if isinstance(choice, Mapping):
-                    yield from _items(choice)
+                    yield from list_items(choice)
 
 
 def _estimate_cost(name: str) -> int:

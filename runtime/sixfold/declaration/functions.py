@@ -12,6 +12,7 @@ import contextlib
 import datetime
 import enum
 import fnmatch
+import functools
 import inspect
 import itertools
 import re
@@ -22,7 +23,7 @@ from typing import Any, Final, Generic, Literal, NamedTuple, Never, ParamSpec, T
 
 from sixfold import errors, row_codec
 from sixfold.bus.base import EARLIEST, LATEST, Start
-from sixfold.declaration import filters, handler_types, rates, schedule
+from sixfold.declaration import filter_types, filters, handler_types, rates, schedule
 from sixfold.declaration.window_specs import Spec
 from sixfold_events import AnyEvent, Event, Tombstone, is_event_class, models
 from sixfold_events.event import EVENT_CLASS_HINT, get_encrypted_fields
@@ -44,9 +45,9 @@ class Batch:
     bytes_max: int = 6_000_000
     """Total size of the values, plus 200 bytes for each record; the default is Lambda's payload limit. A single record
     may be larger."""
-    bisect: bool = False
+    bisect: bool = True
     """Split a failed batch in two halves and retry each, which isolates a bad record. Lambda's
-    BisectBatchOnFunctionError."""
+    BisectBatchOnFunctionError. Without it, all records of the batch become dead letters."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -198,13 +199,17 @@ TableDeclaration = str | Sequence[str] | Mapping[str, Any]
 
 
 class Broadcast(enum.Enum):
-    """The type of `ALL`."""
+    """The type of `ALL` and `PER_PARTITION`."""
 
     ALL = "all"
+    PER_PARTITION = "per-partition"
 
 
 ALL: Final = Broadcast.ALL
-"""In `key_by=`, in place of a field: each partition of the function gets every event of this type."""
+"""In `key_by=`, in place of a field: each partition of the function gets every event of this type. For such an event,
+the handler may only write tables."""
+PER_PARTITION: Final = Broadcast.PER_PARTITION
+"""Like `ALL`, but the handler may have outputs. Each partition has its own, for example one event for each of its rows."""
 KeyBy = Mapping[type[Any], str | Broadcast]
 
 
@@ -245,6 +250,8 @@ class Function(Generic[P, R]):
     The function `NAME.key-by` copies them to the topic `NAME.by-key`."""
     ordering: Ordering = "partition"
     """What is handled in order: the records of a partition, the records of a key, or nothing."""
+    has_default_ordering: bool = False
+    """Whether `ordering=` was left out. `Topology` rejects that if the state would depend on another function's lag."""
     delay_s: float = 1.0
     """With `ordering="time"`: how long an event waits for earlier events that have not reached the log yet."""
     concurrency: int = 1
@@ -289,10 +296,10 @@ class Function(Generic[P, R]):
 
     - `at-least-once`: a record may be handled again. It then emits events with the same ids.
     - `effectively-once`: an event is skipped if one with the same source and id was handled within `dedupe_s`.
-    - `exactly-once`: emitted events, table rows and the offset are committed in one transaction, also on Kafka.
-      Consumers must read committed records only."""
+    - `exactly-once`: in addition, emitted events, table rows and the offset are committed in one transaction, also on
+      Kafka. Consumers must read committed records only."""
     dedupe_s: float = DEDUPE_S
-    """How long `effectively-once` remembers an event, in seconds. Older ids are dropped earlier if more than 2 million
+    """How long the id of a handled event is remembered, in seconds. Older ids are dropped earlier if more than 2 million
     newer events arrived in partitions of the same number. Each id takes eight bytes of memory."""
     on_decrypt_error: DecryptErrorPolicy = "error"
     """What happens to an event with an encrypted field that this process may not decrypt. `error`: it goes to the
@@ -434,7 +441,22 @@ class Function(Generic[P, R]):
 
         Named timers do not count, because a function does not declare them.
         """
-        return bool(self.tables) or self.delivery == "effectively-once"
+        return bool(self.tables) or self.skips_duplicates
+
+    @property
+    def is_join(self) -> bool:
+        """Whether events of several types share its state by key."""
+        return len(self.filtered_classes) > 1 and len(self.tables) > len(self.shared_tables)
+
+    @property
+    def skips_duplicates(self) -> bool:
+        """Whether the function remembers the ids of handled events for `dedupe_s`."""
+        return self.delivery != "at-least-once"
+
+    @functools.cached_property
+    def broadcast_types(self) -> frozenset[bytes]:
+        """The event types of which each partition gets a copy, as in the header `ce_type`."""
+        return frozenset(cls.__event__.type.encode() for cls, key in self.key_by.items() if isinstance(key, Broadcast))
 
     @property
     def dead_letter_topic(self) -> str:
@@ -453,7 +475,7 @@ def function(
     name: str | None = None,
     key_by: KeyBy | None = None,
     ordering: Ordering | None = None,
-    delay_s: float = 1.0,
+    delay_s: float | None = None,
     concurrency: int = 1,
     workers: WorkerCount | None = None,
     retry: Retry | None = None,
@@ -472,7 +494,7 @@ def function(
     on_failure: str | None = None,
     cpu_bound: bool = False,
     delivery: Delivery | None = None,
-    dedupe_s: float = DEDUPE_S,
+    dedupe_s: float | None = None,
     on_decrypt_error: DecryptErrorPolicy = "error",
     tombstones: bool = False,
     every: str | datetime.timedelta | schedule.Schedule | None = None,
@@ -490,9 +512,11 @@ def function(
     - `emits`: the event types of the return annotation are added. A returned event or list of events is emitted.
     - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
       created later.
-    - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others.
-    - `workers`: `(min, max)`, or one number for both. By default `(1, 6)`, but 1 with `tables`, `windows` or
-      `delivery="effectively-once"`. See docs/guides/scaling.md.
+    - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others. A function
+      with state must set it if the order of its input depends on another function; see docs/guides/order-and-time.md.
+    - `delay_s`, `dedupe_s`: by default 1 and 300 seconds.
+    - `workers`: `(min, max)`, or one number for both. By default `(1, 6)`, but 1 with `tables`, `windows` or a
+      `delivery` that skips duplicates. See docs/guides/scaling.md.
     - `key_by`: for example `{Order: "customer", Rate: ALL}`; see docs/guides/co-partitioning.md.
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
     - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
@@ -528,7 +552,8 @@ def function(
             topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
             ordering=ordering or ("time" if specs or key_by else "partition"),
             key_by=_to_key_by(key_by),
-            delay_s=delay_s,
+            has_default_ordering=ordering is None,
+            delay_s=Function.delay_s if delay_s is None else delay_s,
             concurrency=concurrency,
             retry=retry or Retry(),
             timeout_s=timeout_s,
@@ -550,7 +575,7 @@ def function(
             on_failure=on_failure,
             cpu_bound=cpu_bound,
             delivery=delivery or ("effectively-once" if tables or shared_tables or specs else "at-least-once"),
-            dedupe_s=dedupe_s,
+            dedupe_s=DEDUPE_S if dedupe_s is None else dedupe_s,
             on_decrypt_error=on_decrypt_error,
             tombstones=tombstones,
             every=_parse_schedule(every),
@@ -564,10 +589,25 @@ def function(
                 "load what it needs in its module, or in a function with @functools.cache"
             )
         check(declared)
+        _check_times_have_effect(declared, delay_s=delay_s, dedupe_s=dedupe_s)
         _check_annotations(declared, event, result)
         return declared
 
     return declare
+
+
+def _check_times_have_effect(function: AnyFunction, *, delay_s: float | None, dedupe_s: float | None) -> None:
+    """Raises FunctionDefinitionError for an option that was set in vain, even to the value of its default."""
+    if delay_s is not None and function.ordering != "time":
+        raise FunctionDefinitionError(
+            f'{function.name}: delay_s needs ordering="time", found {function.ordering!r}; to publish an event later, '
+            "use ctx.schedule"
+        )
+    if dedupe_s is not None and not function.skips_duplicates:
+        raise FunctionDefinitionError(
+            f'{function.name}: dedupe_s has no effect with "at-least-once" delivery; set delivery="effectively-once", or '
+            "remove dedupe_s="
+        )
 
 
 def extend(function: AnyFunction, resources: tuple[Opener, ...], around: tuple[Hook, ...]) -> AnyFunction:
@@ -740,8 +780,16 @@ _RULES = (
     ),
     _Rule(lambda f: not 0 <= f.delay_s <= 3600, "delay_s is {f.delay_s:g}, expected 0 to 3600 seconds"),
     _Rule(
-        lambda f: f.delay_s != Function.delay_s and f.ordering != "time",
-        'delay_s needs ordering="time", found {f.ordering!r}; to publish an event later, use ctx.schedule',
+        lambda f: f.every is not None and not f.filtered_classes and bool(f.filter or f.topic_patterns or f.tombstones),
+        "filter=, topics= and tombstones= have no effect on a schedule; add event types with on=, or remove them",
+    ),
+    _Rule(
+        lambda f: f.on_decrypt_error == "keep" and not any(map(get_encrypted_fields, f.on)),
+        'on_decrypt_error="keep" has no effect, because no consumed type has an encrypted field; remove it',
+    ),
+    _Rule(
+        lambda f: f.breaker is not None and not f.breaker.on,
+        "breaker: on= is empty, so it would never open; name exceptions, or remove breaker=",
     ),
     _Rule(
         lambda f: f.ordering == "time" and f.batch is not None,
@@ -789,7 +837,7 @@ _RULES = (
         "at once",
     ),
     _Rule(
-        lambda f: f.standby and not f.tables and f.delivery != "effectively-once",
+        lambda f: f.standby and not f.has_keyed_state,
         'standby=True needs tables=[…] or delivery="effectively-once"; without stored rows there is nothing to '
         "replicate",
     ),
@@ -832,10 +880,10 @@ def check(function: Function[Any, Any]) -> None:
 
 
 def check_filter(name: str, patterns: Sequence[filters.Pattern], classes: Sequence[type[Event]]) -> None:
-    """Raises FunctionDefinitionError for an invalid pattern, or one with a field that none of `classes` has."""
+    """Raises FunctionDefinitionError for an invalid pattern, or one that does not fit the fields of `classes`."""
     try:
         filters.Filter(patterns)
-        filters.check_event_fields(patterns, classes)
+        filter_types.check(patterns, classes)
     except filters.PatternError as error:
         raise FunctionDefinitionError(f"{name}: filter: {error}") from error
 
@@ -911,7 +959,7 @@ def _check_key_by(function: Function[Any, Any]) -> None:
             raise FunctionDefinitionError(
                 f"{function.name}: key_by= contains {getattr(cls, '__name__', repr(cls))}, expected a type of on=: {names}"
             )
-        if key_field is ALL:
+        if isinstance(key_field, Broadcast):
             continue
         if key_field not in models.list_field_names(cls):
             raise FunctionDefinitionError(

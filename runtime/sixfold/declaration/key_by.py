@@ -15,8 +15,8 @@ from typing import Any
 from sixfold import errors, origin
 from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record
-from sixfold.bus.partitioner import select_partition
-from sixfold.declaration.functions import ALL, AnyFunction, Function, FunctionDefinitionError, Retry
+from sixfold.bus.partitioner import NULL_KEY_PARTITION, select_partition
+from sixfold.declaration.functions import AnyFunction, Broadcast, Function, FunctionDefinitionError, Retry
 from sixfold_events import Event, Tombstone, cloudevents
 from sixfold_events.event import get_key
 
@@ -33,6 +33,11 @@ class KeyByFunction(Function[Any, Any]):
     @property
     def output_topics(self) -> tuple[str, ...]:
         return (self.target.by_key_topic,)
+
+    @property
+    def skips_duplicates(self) -> bool:
+        """A copy keeps its id, so the target skips them."""
+        return False
 
 
 def expand(functions: Iterable[AnyFunction]) -> tuple[AnyFunction, ...]:
@@ -87,7 +92,7 @@ def copy_record(
     """
     cls = event.type if isinstance(event, Tombstone) else type(event)
     field = target.key_by[cls]
-    if field is ALL:
+    if isinstance(field, Broadcast):
         key = record.key
         numbers = list(range(partitions))
     else:
@@ -97,8 +102,7 @@ def copy_record(
                 "which has no fields; publish deletions as events, or remove tombstones=True"
             )
         key = get_key(event, field)
-        # Copies without a key meet in one partition, so that their rows and windows are not split.
-        numbers = [0 if key is None else select_partition(key, partitions)]
+        numbers = [NULL_KEY_PARTITION if key is None else select_partition(key, partitions)]
     headers = _copy_headers(record, cls)
     return [NewRecord(target.by_key_topic, record.value, key, headers, number, now_ms) for number in numbers]
 
@@ -118,8 +122,8 @@ def _copy_headers(record: Record, cls: type[Event]) -> list[Header]:
 
 
 def is_broadcast(function: AnyFunction, record: Record) -> bool:
-    """Whether `record` is one of the copies that each partition of `function` gets, because its type has `ALL`."""
-    if record.topic != function.by_key_topic:
+    """Whether `record` is one of the copies that each partition of `function` gets."""
+    if not function.broadcast_types or record.topic != function.by_key_topic:
         return False
     event_type = dict(record.headers).get("ce_type")
-    return any(field is ALL and cls.__event__.type.encode() == event_type for cls, field in function.key_by.items())
+    return event_type in function.broadcast_types

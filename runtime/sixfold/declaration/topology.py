@@ -16,12 +16,19 @@ import graphlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
+from sixfold import errors
+from sixfold.bus import own_events
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
+from sixfold_events import Event, models
 from sixfold_events.types.system import ScheduleFired
 
 _Writers = dict[str, frozenset[str]]
 """Names of the functions that write one function's input, by topic."""
+
+
+class MissingOrderingError(FunctionDefinitionError, errors.DeclarationError):
+    """The state of a function would depend on another function's lag, and it does not say whether that is intended."""
 
 
 class Topology:
@@ -45,6 +52,63 @@ class Topology:
         self._awaited = {function.name for upstream in self._upstream.values() for function in upstream}
         for name, upstream in self._upstream.items():
             _check_upstream(name, upstream)
+        self._races: dict[str, str] = {}
+        """By function: why the events of a key can arrive in another order than their causes; else empty."""
+        self.same_key_readers: dict[str, dict[str, str]] = {}
+        """By writer and event type: a function with state whose order holds only if the event has the key of its cause."""
+        for name in order:
+            function = self.functions[name]
+            self._races[name] = self._find_race(function)
+            if function.tables and function.has_default_ordering:
+                self.check_ordering(name)
+                self._add_same_key_reader(name, function)
+
+    def check_ordering(self, name: str) -> None:
+        """Raises MissingOrderingError if a function with state needs `ordering=`, and has left it out."""
+        if self._races.get(name) and self.functions[name].has_default_ordering:
+            raise self.missing_ordering_error(name, self._races[name])
+
+    def missing_ordering_error(self, name: str, reason: str) -> MissingOrderingError:
+        cure = 'Set ordering="time"' if self.functions[name].batch is None else 'Replace batch= by ordering="time"'
+        return MissingOrderingError(
+            f"{name} has state and no ordering=, but {reason}. After a backlog, {name} would get its events in another "
+            f"order than in live traffic. {cure} to get them in the order of their causes, which delays them by a "
+            'second. Set ordering="partition" if the order of arrival gives the right result'
+        )
+
+    def _list_unawaited_writers(self, function: AnyFunction) -> list[AnyFunction]:
+        """The events of Sixfold's services count as outside events, because an application runs with or without them."""
+        if function.ordering == "time":
+            return []
+        service_topics = own_events.list_topics(function.on)
+        writers = (names for topic, names in self._writers[function.name].items() if topic not in service_topics)
+        return [self.functions[name] for name in sorted(set().union(*writers))]
+
+    def _find_race(self, function: AnyFunction) -> str:
+        """Returns the value of `_races` for `function`. Those of its writers must be known."""
+        writers = self._list_unawaited_writers(function)
+        if not writers:
+            return ""
+        writer, *other_writers = writers
+        inputs = [cls.__event__ for cls in function.on if cls is not ScheduleFired]
+        other_types = {item.type for item in inputs} - {cls.__event__.type for cls in writer.emits}
+        if other_writers or other_types or len({item.topic for item in inputs}) > 1:
+            return f"{function.name} merges events that {writer.name} emits with other events"
+        if writer.extension is not None:
+            return ""
+        if all(_is_other_field(writer, cls, item.key) for cls in writer.on for item in inputs) and writer.on and inputs:
+            return describe_new_key(writer.name)
+        return "" if writer.tables else self._races[writer.name]  # with tables, it is checked itself
+
+    def _add_same_key_reader(self, name: str, function: AnyFunction) -> None:
+        """Notes that the state of the function `name` relies on the order of the input of `function`."""
+        for writer in self._list_unawaited_writers(function):
+            if writer.extension is not None:
+                continue  # the events of a workflow follow its own waits, not the order of its input
+            readers = self.same_key_readers.setdefault(writer.name, {})
+            readers.update((cls.__event__.type, name) for cls in function.on)
+            if not writer.tables:
+                self._add_same_key_reader(name, writer)
 
     def get_upstream(self, name: str) -> tuple[AnyFunction, ...]:
         """Returns the functions that a time-ordered function must await, each after those that write its input.
@@ -70,6 +134,17 @@ class Topology:
 
     def _is_time_ordered(self, name: str) -> bool:
         return self.functions[name].ordering == "time"
+
+
+def describe_new_key(writer: str) -> str:
+    """Returns a reason for `Topology.missing_ordering_error`."""
+    return f"{writer} emits its events under another key than it reads them"
+
+
+def _is_other_field(function: AnyFunction, cls: type[Event], field: str | None) -> bool:
+    """Whether `cls` has `field`, and `function` is known to read it by another key."""
+    key = function.key_by.get(cls, cls.__event__.key)
+    return key not in (None, field) and field in models.list_field_names(cls)
 
 
 def _check_upstream(name: str, upstream: Iterable[AnyFunction]) -> None:

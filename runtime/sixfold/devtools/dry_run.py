@@ -23,6 +23,7 @@ from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
 from sixfold.invocation.resources import FunctionResources
@@ -32,6 +33,7 @@ from sixfold.state import rows as state_rows
 from sixfold.state import timers
 from sixfold.state.deduplication import compute_digest
 from sixfold.state.overlay import Overlay
+from sixfold.state.ownership import Owner, Ownership
 from sixfold.state.table import TableReader
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry, settings
@@ -117,6 +119,7 @@ class DryRun:
         self._process = process
         self._decoder = create_decoder(function, process.registry)
         self._handled_digests: set[int | None] = set()
+        self._ownerships: dict[int, Ownership] = {}
 
     async def call(self, records: Sequence[Record], *, events: Sequence[Any] | None = None) -> list[DryRunResult]:
         """Calls the function with `records`, and returns one result for each. A batch function is called only once.
@@ -139,13 +142,13 @@ class DryRun:
     def commit(self, results: Iterable[DryRunResult]) -> None:
         """Treats the successful `results` as committed, in memory only.
 
-        Later handler calls see the table writes of these results. A function with "effectively-once" delivery skips the
+        Later handler calls see the table writes of these results. Unless its delivery is "at-least-once", it skips the
         handled events if they come again.
         """
         for result in results:
             if result.error is None:
                 self.rows.apply_writes(result.rows)
-                if self.function.delivery == "effectively-once":
+                if self.function.skips_duplicates:
                     self._handled_digests.add(compute_digest(result.record))
 
     async def _call_single(self, record: Record, event: Any) -> DryRunResult:
@@ -164,6 +167,7 @@ class DryRun:
                 event = await self._decode(retried.record)
             if event is None:
                 return DryRunResult(record=retried.record, event_id=ctx.event_id, skipped=True)
+            effects.owner = await self._create_owner(retried.record, event)
             result = await self._call_handler(event, effects)
             await self._encrypt_outputs(effects)
             return self._build_result(effects, effects.reply if result is None else result, self._now() - started_s)
@@ -208,7 +212,8 @@ class DryRun:
         }
         records = [record for _, record, _ in deliverable]
         record_partitions = [partitions[record.topic, record.partition] for record in records]
-        effects = BatchEffects(self.function, records, record_partitions, self._process, attempts)
+        owners = [await self._create_owner(record, event) for _, record, event in deliverable]
+        effects = BatchEffects(self.function, records, record_partitions, self._process, attempts, owners.__getitem__)
         ctx = BatchContext(effects)
         result: Any = None
         error: BaseException | None = None
@@ -236,9 +241,19 @@ class DryRun:
             )
         return results
 
+    async def _create_owner(self, record: Record, event: Any) -> Owner:
+        number = record.partition
+        if number not in self._ownerships:
+            ownership = Ownership()
+            for table in self.function.tables:
+                if row := await self.rows.get_row(table, number, state_rows.USAGE_KEY):
+                    ownership.load(table, row)
+            self._ownerships[number] = ownership
+        return Owner(record, event, self._ownerships[number], is_broadcast(self.function, record))
+
     async def _decode(self, record: Record) -> Any:
         """Decodes `record`; None if it must be skipped. Raises DecodeError."""
-        if self.function.delivery == "effectively-once":
+        if self.function.skips_duplicates:
             digest = compute_digest(record)
             if digest is not None and digest in self._handled_digests:
                 return None

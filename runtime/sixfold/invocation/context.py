@@ -24,7 +24,7 @@ from sixfold.invocation.effects import BatchEffects, Effects, EmittedEvent, Sche
 from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
 from sixfold.state import windows
-from sixfold.state.table import Table, check_timer_name
+from sixfold.state.table import Table
 from sixfold_events import AnyEvent, Tombstone, cloudevents, models
 
 T = TypeVar("T")
@@ -129,8 +129,6 @@ class BaseContext(msgspec.Struct, eq=False):
         `/`. Raises UndeclaredEmitError, as `emit` does.
         """
         self._check_declared(event)
-        if name:
-            check_timer_name(name, self.record.key)
         if self.function.ordering == "time" and type(event) in self.function.key_by:
             raise errors.DeclarationError(
                 f"{self.function.name} scheduled {type(event).__name__}, which is in its own key_by=, so it would "
@@ -150,7 +148,6 @@ class BaseContext(msgspec.Struct, eq=False):
 
     def unschedule(self, name: str) -> None:
         """Cancels the timer `name`. Without effect if it does not exist or has fired."""
-        check_timer_name(name, self.record.key)
         self._effects.set_timer(name, None)
 
     def _open_table(self, name: str, value_type: object) -> Table[Any]:
@@ -168,8 +165,8 @@ class BaseContext(msgspec.Struct, eq=False):
                 f"{function.name} opened table {name!r} with the type {row_codec.format_type(value_type)}, but declares "
                 f"{row_codec.format_type(declared_type)}; use the same type in both places"
             )
-        event_key = None if name in function.shared_tables else self._effects.record.key
-        table = self._effects.open_table(name, declared_type, event_key)
+        owner = None if name in function.shared_tables else self._effects.owner
+        table = self._effects.open_table(name, declared_type, owner)
         table.checks_fields = value_type is not Any and name not in function.table_types
         return table
 
@@ -181,7 +178,7 @@ class BaseContext(msgspec.Struct, eq=False):
                 "windows="
             )
         effects = self._effects
-        return windows.Window(effects.open_windows(spec), effects.time_ms, effects.record.key)
+        return windows.Window(effects.open_windows(spec), effects.time_ms, effects.owner)
 
     def reply(self, event: AnyEvent) -> None:
         """Sends `event` as the reply to a request (see `Client.request`). It is sent when the handler returns.

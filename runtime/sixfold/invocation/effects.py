@@ -7,7 +7,7 @@ raises an exception, the worker drops them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -17,16 +17,19 @@ from sixfold import encryption, errors, origin, publisher, topics
 from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record, Rows, State, TopicPartition
 from sixfold.declaration import key_by
-from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.functions import ALL, NAMED_TIMERS_TABLE, AnyFunction
+from sixfold.declaration.topology import describe_new_key
 from sixfold.declaration.window_specs import Spec
 from sixfold.invocation import outputs, request_reply
 from sixfold.process import Process
 from sixfold.state import timers as state_timers
 from sixfold.state.overlay import Overlay
+from sixfold.state.ownership import Owner
 from sixfold.state.table import Table, TableReader
 from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.telemetry import tracing
 from sixfold_events import Event, Tombstone, cloudevents
+from sixfold_events.event import get_key
 
 _REPLY_INDEX = -1_000_000
 """Index for the event id of a reply. It is far from the indexes of emitted and scheduled events, so that ids stay
@@ -62,6 +65,8 @@ class Effects(msgspec.Struct, eq=False):
     """What emitted events take from `record`. It is built at first use, unless the caller has read it."""
     timer_partition: int | None = None
     """The partition that stores the timers, if it is not that of `record`, which came back through the retry topic."""
+    owner: Owner | None = None
+    """Limits rows, windows and named timers to those of the event's key. None for the framework's own state."""
     emitted: list[EmittedEvent] = []
     timers: dict[str, ScheduledEvent | None] = {}
     """Timers by name. None cancels a timer."""
@@ -118,22 +123,22 @@ class Effects(msgspec.Struct, eq=False):
         """Whether the handler changed a row of a table."""
         return any(table.writes() for table in self._tables.values())
 
-    def open_table(self, name: str, value_type: Any = Any, event_key: bytes | None = None) -> Table[Any]:
+    def open_table(self, name: str, value_type: Any = Any, owner: Owner | None = None) -> Table[Any]:
         """Returns the table `name` of the record's partition. Its writes become part of these effects.
 
-        If `event_key` is given, the table accepts only the rows of this key (`check_row_key`).
+        If `owner` is given, the table accepts only its rows.
         """
         if self.is_closed:
             raise errors.AttemptEndedError
         if name in self._tables:
-            return self._tables[name].reopen(value_type, event_key)
+            return self._tables[name].reopen(value_type, owner)
         table = self._tables[name] = Table(
             name,
             self.record.partition,
             self.table_reader,
             value_type,
             time_ms=self.time_ms,
-            event_key=event_key,
+            owner=owner,
             batch_writes=self._get_batch_writes(name),
         )
         return table
@@ -205,8 +210,20 @@ class Effects(msgspec.Struct, eq=False):
             drafts.append(binding.rebind(reply))
         return drafts
 
+    def list_timer_names(self) -> list[str]:
+        """Returns the names that the handler passed to `ctx.schedule` and `ctx.unschedule`."""
+        prefix = state_timers.NAMED_PREFIX
+        return [key.removeprefix(prefix) for key in self.timers if key.startswith(prefix)]
+
     def encode_writes(self) -> State:
-        """Returns the changes to tables and timers, as rows."""
+        """Returns the changes to tables and timers, as rows.
+
+        Raises DeclarationError for effects that would depend on the number of partitions, or on another function's lag.
+        """
+        if self.owner is not None and self.owner.is_broadcast:
+            self._check_broadcast(self.owner.event)
+        if self.function.name in self.process.topology.same_key_readers:
+            self._check_output_keys()
         state: dict[tuple[str, int], Rows] = {}
         for name, table in self._tables.items():
             if rows := table.writes():
@@ -215,6 +232,30 @@ class Effects(msgspec.Struct, eq=False):
             state.update(self._encode_timers())
         return state
 
+    def _check_output_keys(self) -> None:
+        """Events that get a new key come from several partitions, so they have no order. Only their values show that."""
+        owner = self.owner
+        record = self.record
+        if owner is None or owner.ownership.partitions == 1 or record.topic == topics.TICKS.name:
+            return
+        topology = self.process.topology
+        for emitted in self.emitted:
+            reader = topology.same_key_readers[self.function.name].get(emitted.event.__event__.type)
+            if reader is not None and get_key(emitted.event) != record.key:
+                raise topology.missing_ordering_error(reader, describe_new_key(self.function.name))
+
+    def _check_broadcast(self, event: Event | Tombstone) -> None:
+        cls = event.type if isinstance(event, Tombstone) else type(event)
+        has_results = any(changes.rows and changes.store.spec.has_result for changes in self.windows)
+        has_outputs = self.emitted or self.reply is not None or any(self.timers.values()) or has_results
+        if has_outputs and self.function.key_by[cls] is ALL:
+            raise errors.DeclarationError(
+                f"{self.function.name}: each partition handles a {cls.__name__}, because it has ALL in key_by=, so "
+                "expected only writes to tables, found an event, a reply, a timer or a window that would exist once for "
+                f"each partition. For one output, handle {cls.__name__} in another function without key_by=. For outputs "
+                f"from each partition's own rows, declare key_by={{{cls.__name__}: sixfold.PER_PARTITION}}"
+            )
+
     def _create_origin_header(self, index: int) -> Header:
         return origin.HEADER, origin.add_hop(self.record.origin, self.function.name, index)
 
@@ -222,6 +263,10 @@ class Effects(msgspec.Struct, eq=False):
         return None
 
     def _encode_timers(self) -> State:
+        if self.owner is not None:
+            for name in self.list_timer_names():
+                self.process.topology.check_ordering(self.function.name)
+                self.owner.check(NAMED_TIMERS_TABLE, name.encode())
         timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
         for index, (name, scheduled) in enumerate(self.timers.items()):
             if scheduled is not None:
@@ -307,6 +352,7 @@ class BatchEffects:
         partitions: Sequence[AssignedPartition],
         process: Process,
         attempts: Sequence[int],
+        create_owner: Callable[[int], Owner] | None = None,
     ) -> None:
         self.function = function
         self.records = records
@@ -318,6 +364,8 @@ class BatchEffects:
         self.by_index: dict[int, Effects] = {}
         """The effects of the records whose context the handler has used."""
         self.is_closed = False
+        self._create_owner = create_owner
+        """Returns `Effects.owner` for the record at an index."""
         self._partitions = partitions
         """The partition of each record."""
         self._pending_rows: dict[int, dict[str, Overlay]] = {}
@@ -339,6 +387,7 @@ class BatchEffects:
                 partition.tables,
                 self.attempts[index],
                 timer_partition=partition.tp.partition,
+                owner=None if self._create_owner is None else self._create_owner(index),
                 is_closed=self.is_closed,
                 pending_rows=pending_rows,
             )

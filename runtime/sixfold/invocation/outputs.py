@@ -16,6 +16,7 @@ import msgspec
 
 from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record
+from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.bus.validation import compute_size_bytes
 from sixfold_events import Tombstone, cloudevents
 from sixfold_events.avro import SchemaIdPrefix
@@ -133,7 +134,8 @@ class OutputEncoder:
         headers += draft.schema_headers
         headers.append(binding.create_header(self._topic, draft.key, draft.value, event_id))
         headers += draft.last_headers
-        return NewRecord(self._topic, draft.value, draft.key, headers, None, draft.time_us // 1000)
+        partition = NULL_KEY_PARTITION if draft.key is None and self._key_field else None
+        return NewRecord(self._topic, draft.value, draft.key, headers, partition, draft.time_us // 1000)
 
 
 @functools.cache

@@ -20,13 +20,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from sixfold import errors, topics
-from sixfold.bus.base import Bus, BusError, Record, State, TopicSpec
+from sixfold.bus.base import Bus, BusError, Record, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
-from sixfold.state import timers
+from sixfold.state import ownership
 from sixfold.telemetry.skipped_records import SkipReason
-from sixfold_events import Tombstone
+from sixfold_events import Tombstone, cloudevents
 
 _REBUILD = "publish the events again, by key, to a new topic, and read that one under another name= (docs/guides/co-partitioning.md shows how)"
 
@@ -76,17 +76,30 @@ class Copartitioning:
             event = decode(record)
             if type(event) not in _UNCHECKED:
                 self._check(record)
+                if record.key is None and self._function.is_join:
+                    self._check_has_key(record, event)
             return event
 
-        return decode_and_check
+        def decode_and_check_id(record: Record) -> Any:
+            event = decode(record)
+            if type(event) not in _UNCHECKED and cloudevents.get_identity(record.headers, record.value) is not None:
+                self._check(record)
+                self._check_has_key(record, event)
+            return event
 
-    async def admit(self, record: Record, rows: State) -> None:
-        """If the handler of `record` set a named timer, checks that the record is in the partition of its key.
+        return decode_and_check if self._function.tables else decode_and_check_id
 
-        `rows` are the state rows that the handler wrote, including its timers. Raises CopartitioningError.
-        """
-        if not any(timers.has_named(keys) for (table, _), keys in rows.items() if table == timers.TABLE):
-            return
+    @property
+    def partitions(self) -> int:
+        """The greatest number of partitions among the function's input topics. Call `start` first."""
+        return max(self._partitions.values(), default=1)
+
+    def may_be_misplaced(self, record: Record) -> bool:
+        """Whether a decoder of `wrap_decoder` could reject `record`. That also depends on its event."""
+        return record.key is None or select_partition(record.key, self.partitions) != record.partition
+
+    async def admit_named_timers(self, record: Record) -> None:
+        """Checks a record whose handler has set or cancelled a named timer. Raises CopartitioningError."""
         self._has_named_timers = True
         if not self._confirmed_timers:
             await self._confirm([NAMED_TIMERS_TABLE])
@@ -143,6 +156,19 @@ class Copartitioning:
             f"{_format_position(record)} has the key {key!r}, which belongs to partition {expected} of {partitions} (murmur2)",
             f"{_describe_likely_cause(record.key, record.partition, partitions)}. For existing records, {_REBUILD}",
         )
+
+    def _check_has_key(self, record: Record, event: Any) -> None:
+        """Raises CopartitioningError if `record` has no key, so that the events that it must meet could be elsewhere."""
+        if record.key is not None or self._partitions.get(record.topic, 1) == 1:
+            return
+        if ownership.has_null_key(record, event) or key_by.is_broadcast(self._function, record):
+            return
+        if self._function.tables:
+            problem = ownership.explain_missing_key(record, event, "the events that share rows")
+        else:
+            problem = ownership.explain_missing_key(record, event, "an event and its duplicates")
+            problem += '. Or declare delivery="at-least-once"'
+        raise CopartitioningError(f"{self._function.name}: {problem}")
 
     def _partition_count_error(self, name: str, before: int, now: int, first: str) -> CopartitioningError:
         """Returns the error for a topic whose number of partitions has changed.

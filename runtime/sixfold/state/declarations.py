@@ -14,7 +14,7 @@ import msgspec
 
 from sixfold import errors, topics
 from sixfold.bus import offset_metadata
-from sixfold.declaration.functions import ALL, NAMED_TIMERS_TABLE, AnyFunction
+from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction, Broadcast
 from sixfold.declaration.window_specs import Spec
 from sixfold.state import row_types, windows
 from sixfold_events import Event
@@ -43,6 +43,31 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     kind: str
     """`PLAIN_TABLE`, `NAMED_TIMERS`, or windows such as `Tumbling(size_s=60)`."""
     row_type: row_types.RowType
+
+
+class Selection(msgspec.Struct, frozen=True, kw_only=True):
+    """Which events of its inputs reach the tables of a function. It has its own row, which 0.1.0 does not read."""
+
+    patterns: tuple[str, ...]
+    """The `hash_text` of each pattern of its filter."""
+    tombstones: bool
+    tables: tuple[str, ...]
+
+
+def describe_selection(function: AnyFunction) -> Selection:
+    patterns = tuple(hash_text(repr(pattern)) for pattern in function.filter)
+    return Selection(patterns=patterns, tombstones=function.tombstones, tables=function.tables)
+
+
+def list_additions(previous: Selection, selection: Selection) -> list[str]:
+    """Describes each part of `selection` that earlier events would have reached, and that `previous` lacks."""
+    additions = [f"the new table {table!r}" for table in selection.tables if table not in previous.tables]
+    is_narrower = bool(selection.patterns) and set(selection.patterns) <= set(previous.patterns)
+    if previous.patterns and not is_narrower:
+        additions.append("the change of filter=")
+    if selection.tombstones and not previous.tombstones:
+        additions.append("tombstones=True")
+    return additions
 
 
 def describe(function: AnyFunction) -> dict[str, Declaration]:
@@ -85,7 +110,7 @@ def _list_type_inputs(function: AnyFunction, cls: type[Event]) -> list[Input]:
     field = function.key_by.get(cls)
     if declared.topic == topics.TICKS.name:  # all schedules share it
         return []
-    key = "ALL" if field is ALL else repr(field or declared.key)
+    key = "ALL" if isinstance(field, Broadcast) else repr(field or declared.key)
     return [
         Input(type=declared.type, topic=topic, key=key, is_copied=field is not None)
         for topic in function.topic_patterns or [declared.topic]

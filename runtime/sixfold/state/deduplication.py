@@ -1,8 +1,8 @@
-"""Deduplicates redelivered events, for delivery "effectively-once".
+"""Deduplicates redelivered events, for the deliveries "effectively-once" and "exactly-once".
 
 An event may arrive twice with the same source and id, because of a producer's retry, a crash between outputs and
 commit, or a redelivery to an upstream function (`cloudevents.derive_event_id`). A function with
-`delivery="effectively-once"` skips events that it has handled. It stores two eight-byte digests per event: of its
+one of these deliveries skips events that it has handled. It stores two eight-byte digests per event: of its
 identity, and of its content, so that a duplicate with other content can be reported. Among a million events, one is
 taken for a duplicate with a probability of 1 in 18 million. The digests of a commit are stored in a single row, together
 with its outputs and offsets. A new owner of the partition reads these rows.

@@ -17,6 +17,7 @@ from sixfold.bus.base import Bus
 from sixfold.bus.partitioner import select_partition
 from sixfold.declaration.functions import AnyFunction
 from sixfold.state import windows
+from sixfold.state.ownership import list_possible_keys
 from sixfold.state.table import Table
 from sixfold_events import Event, models
 from sixfold_events.types.system import FunctionReport
@@ -152,10 +153,7 @@ class _Query:
             return [self._partition]
         if key is None or not self._info.is_keyed:
             return range(count)
-        # A row's key is its event's key, or begins with that key and a slash. The event's key can contain slashes too.
-        parts = key.encode().split(b"/")
-        event_keys = [b"/".join(parts[:length]) for length in range(1, len(parts) + 1)]
-        return sorted({select_partition(event_key, count) for event_key in event_keys})
+        return sorted({select_partition(event_key, count) for event_key in list_possible_keys(key.encode())})
 
     def _open(self, partition: int) -> Table[Any]:
         now_ms = clocks.now_ms(self._clock)

@@ -17,6 +17,10 @@ INDEX_START = b"\xff"
 """All keys of rows sort before this key, and all index entries after it."""
 DECLARATION_KEY = b"\xffdeclaration"
 """Key of what the function has declared for the table (`declarations.py`). All index entries sort before it."""
+SELECTION_KEY = b"\xffselection"
+"""Key of the options that decide which events reach the table (`declarations.py`)."""
+USAGE_KEY = b"\xffusage"
+"""Key of what is known about the keys that have used the table (`ownership.py`)."""
 _EXPIRES = 0xC1
 _HEADER = struct.Struct(">BQ")
 HEADER_BYTES = _HEADER.size

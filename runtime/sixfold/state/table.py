@@ -4,26 +4,16 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Sequence
 from typing import Any, Generic, TypeVar, overload
 
 from sixfold import errors
-from sixfold.bus.base import ROW_BYTES_MAX, Record, Rows
+from sixfold.bus.base import ROW_BYTES_MAX, Rows
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state import rows
 from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
-from sixfold_events import is_event
-from sixfold_events.event import get_key
+from sixfold.state.ownership import Owner
 
-__all__ = [
-    "RowKeyError",
-    "RowTooLargeError",
-    "Table",
-    "TableReader",
-    "check_row_key",
-    "check_timer_name",
-    "classify_row_key_error",
-]
+__all__ = ["RowTooLargeError", "Table", "TableReader"]
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -33,90 +23,6 @@ TTL_S_MAX = 100 * 366 * 86400
 
 class RowTooLargeError(errors.PermanentError):
     """A handler wrote a row that is too large for the bus. Retries do not help."""
-
-
-class RowKeyError(errors.DeclarationError):
-    """A handler used a row that does not belong to the key of its event."""
-
-    def __init__(self, table: str, key: str, event_key: bytes) -> None:
-        super().__init__(table, key, event_key)
-        self.table = table
-        self.key = key
-        self.event_key = event_key
-
-    def __str__(self) -> str:
-        own_key = self.event_key[:100].decode(errors="backslashreplace")
-        return (
-            f"table {self.table!r}: expected the event's key {own_key!r} or a key that begins with {own_key + '/'!r}, "
-            f"found {self.key[:100]!r}. The rows of other keys are in other partitions. To give the events this key, "
-            "declare key_by=. For a table with a separate copy in each partition, declare shared_tables="
-        )
-
-
-class TimerNameError(RowKeyError):
-    """A handler named a timer that does not belong to the key of its event."""
-
-    def __str__(self) -> str:
-        own_key = self.event_key[:100].decode(errors="backslashreplace")
-        return (
-            f"expected the event's key {own_key!r} as the name of a timer, or a name that begins with "
-            f"{own_key + '/'!r}, found {self.key[:100]!r}. The timers of other keys are in other partitions. To give "
-            "the events this key, declare key_by="
-        )
-
-
-def check_timer_name(name: str, event_key: bytes | None) -> None:
-    """Raises TimerNameError unless `name` follows the rule of `check_row_key`. A named timer is a row, too."""
-    if event_key is not None and not _belongs_to(name, event_key):
-        raise TimerNameError("timers", name, event_key)
-
-
-def check_row_key(table: str, key: str, event_key: bytes | None) -> None:
-    """Raises RowKeyError unless `key` is `event_key`, or begins with it and `/`. Events without a key may use all rows.
-
-    Rows belong to a partition, and the event's key selects the partition. So the rows of another key are usually in
-    another partition, where the handler would not find them.
-    """
-    if event_key is not None and not _belongs_to(key, event_key):
-        raise RowKeyError(table, key, event_key)
-
-
-def classify_row_key_error(error: RowKeyError, records: Sequence[Record], events: Sequence[object]) -> Exception:
-    """Returns a PermanentError if one of the handled `records` caused `error`. Returns `error` if the handler did.
-
-    A record is the cause if its key is not text, or is not the key field of its event. It must not stop the function.
-    """
-    for record, event in zip(records, events, strict=True):
-        if record.key != error.event_key:
-            continue
-        if not _is_text(record.key):
-            problem = "expected UTF-8 text"
-        elif _has_other_key_field(record, event, error.key):
-            problem = "expected the value of the event's key field"
-        else:
-            continue
-        return errors.PermanentError(
-            f"table {error.table!r}: cannot use the row {error.key[:100]!r}, because the record's key is "
-            f"{record.key[:100]!r}; {problem}. Fix the producer, or declare key_by="
-        )
-    return error
-
-
-def _belongs_to(key: str, event_key: bytes) -> bool:
-    encoded = key.encode(errors="surrogatepass")
-    return encoded == event_key or encoded.startswith(event_key + b"/")
-
-
-def _is_text(key: bytes) -> bool:
-    return key.decode(errors="replace").encode() == key
-
-
-def _has_other_key_field(record: Record, event: object, row_key: str) -> bool:
-    """Whether the row `row_key` belongs to the key that the producer of `record` should have set."""
-    if not is_event(event) or record.topic != event.__event__.topic:
-        return False  # a copy for key_by= has another key on purpose
-    declared_key = get_key(event)
-    return declared_key is not None and _belongs_to(row_key, declared_key)
 
 
 class Table(Generic[T]):
@@ -133,12 +39,12 @@ class Table(Generic[T]):
         value_type: Any = Any,
         *,
         time_ms: int = 0,
-        event_key: bytes | None = None,
+        owner: Owner | None = None,
         batch_writes: Overlay | None = None,
     ) -> None:
         """Opens a table for one attempt to handle one record.
 
-        `time_ms` is the time by which rows expire. `event_key` limits the keys (`check_row_key`). `batch_writes` has
+        `time_ms` is the time by which rows expire. `owner` limits the keys to those of its event. `batch_writes` has
         the writes of all records of a batch; this table sees them, and adds its own.
         """
         self.name = name
@@ -146,7 +52,7 @@ class Table(Generic[T]):
         self._reader = reader
         self.codec: Codec[T] = get_codec(value_type)
         self._time_ms = time_ms
-        self.event_key = event_key
+        self.owner = owner
         self.checks_fields = False
         """Whether each read looks for a renamed field. Without a declared type, a worker cannot do that at its start."""
         self._overlay = Overlay() if batch_writes is None else batch_writes
@@ -216,7 +122,8 @@ class Table(Generic[T]):
         encoded_prefix = self._encode_key(prefix)
         first = b"" if after is None else after.encode() + b"\0"
         visible: list[tuple[bytes, bytes]] = []
-        if encoded_prefix == self.event_key:
+        if self.owner is not None and self.owner.find_root(encoded_prefix) == encoded_prefix:
+            self.owner.check(self.name, encoded_prefix + b"/")
             visible = await self._scan_range(max(first, encoded_prefix), encoded_prefix + b"\0", limit)
             encoded_prefix += b"/"
         rows_left = None if limit is None else limit - len(visible)
@@ -231,14 +138,14 @@ class Table(Generic[T]):
         """Makes later writes raise AttemptEndedError, also those to the tables that `reopen` has returned."""
         self._overlay.is_closed = True
 
-    def reopen(self, value_type: Any, event_key: bytes | None) -> Table[Any]:
-        """Returns this table with another type or event key. Both objects have the same writes."""
+    def reopen(self, value_type: Any, owner: Owner | None) -> Table[Any]:
+        """Returns this table with another type or owner. Both objects have the same writes."""
         codec = get_codec(value_type)
-        if codec is self.codec and event_key == self.event_key:
+        if codec is self.codec and owner is self.owner:
             return self
         table = copy.copy(self)
         table.codec = codec
-        table.event_key = event_key
+        table.owner = owner
         return table
 
     async def _scan_range(self, start: bytes, end: bytes, limit: int | None) -> list[tuple[bytes, bytes]]:
@@ -262,8 +169,9 @@ class Table(Generic[T]):
             encoded_key = key.encode()
         except (AttributeError, UnicodeEncodeError):
             raise RowValueError(f"table {self.name!r}: expected text as a key, found {key!r}; convert it") from None
-        if encoded_key != self.event_key:
-            check_row_key(self.name, key, self.event_key)
+        owner = self.owner
+        if owner is not None and (encoded_key != owner.record.key or "/" in key):
+            owner.check(self.name, encoded_key)
         return encoded_key
 
     def _decode(self, key: str, data: bytes) -> T:

@@ -40,7 +40,8 @@ from sixfold.bus.base import ROW_BYTES_MAX
 from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import Overlay
-from sixfold.state.table import RowTooLargeError, Table, check_row_key
+from sixfold.state.ownership import Owner
+from sixfold.state.table import RowTooLargeError, Table
 from sixfold.state.window_store import DUE_RANGE, Progress, WindowChanges
 
 __all__ = [
@@ -174,14 +175,14 @@ def _create_due(changes: WindowChanges, row: bytes, end_ms: int, progress: Progr
 class Window:
     """The windows of a spec in the partition of the handled record. `ctx.window` returns it."""
 
-    __slots__ = ("_changes", "_event_key", "_now_ms", "_spec")
+    __slots__ = ("_changes", "_now_ms", "_owner", "_spec")
 
-    def __init__(self, changes: WindowChanges, now_ms: int, event_key: bytes | None = None) -> None:
-        """`now_ms` is the time of the handled record's origin. `event_key` limits the windows' keys."""
+    def __init__(self, changes: WindowChanges, now_ms: int, owner: Owner | None = None) -> None:
+        """`now_ms` is the time of the handled record's origin. `owner` limits the windows' keys."""
         self._spec = changes.store.spec
         self._changes = changes
         self._now_ms = now_ms
-        self._event_key = event_key
+        self._owner = owner
 
     async def add(self, key: str, at_ms: int, value: Any) -> Any:
         """Adds `value` to the windows of `key` that contain the time `at_ms`, and returns the new aggregate.
@@ -229,8 +230,9 @@ class Window:
         except (AttributeError, UnicodeEncodeError):
             problem = f"expected text as a key, found {key!r}; convert it"
             raise RowValueError(f"window {self._spec.name!r}: {problem}") from None
-        if encoded_key != self._event_key:
-            check_row_key(self._spec.name, key, self._event_key)
+        owner = self._owner
+        if owner is not None and (encoded_key != owner.record.key or "/" in key):
+            owner.check(self._spec.name, encoded_key)
         if len(encoded_key) > _KEY_BYTES_MAX:
             raise _row_too_large_error(self._spec, encoded_key, len(encoded_key) + ROW_BYTES_MAX - _KEY_BYTES_MAX)
         return encoded_key
@@ -342,7 +344,7 @@ def _compute_sliding_window(spec: Sliding, key: str, values: list[_TimedValue], 
 
 async def list_open(spec: Spec, table: Table[Any], key: str) -> list[OpenWindow]:
     """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event."""
-    table = table.reopen(get_value_type(spec), event_key=None)
+    table = table.reopen(get_value_type(spec), owner=None)
     if isinstance(spec, Sliding):
         values = [_TimedValue(*pair) for pair in await table.get(_VALUES + key, [])]
         return [_compute_sliding_window(spec, key, values, values[-1].at_ms)] if values else []
@@ -359,7 +361,7 @@ async def scan_open(spec: Spec | None, table: Table[Any], prefix: str, limit: in
 
     Without `spec`, aggregates have the types of MessagePack, and sliding windows raise UsageError.
     """
-    sliding_rows = await table.reopen(Any, event_key=None).scan(_VALUES + prefix, limit=limit)
+    sliding_rows = await table.reopen(Any, owner=None).scan(_VALUES + prefix, limit=limit)
     if sliding_rows:
         if spec is None:
             raise errors.UsageError(
@@ -368,7 +370,7 @@ async def scan_open(spec: Spec | None, table: Table[Any], prefix: str, limit: in
             )
         keys = [row.removeprefix(_VALUES) for row, _ in sliding_rows]
         return [window for key in keys for window in await list_open(spec, table, key)]
-    aggregates = table.reopen(Any if spec is None else spec.aggregate_type, event_key=None)
+    aggregates = table.reopen(Any if spec is None else spec.aggregate_type, owner=None)
     open_windows: list[OpenWindow] = []
     after = None
     while page := await aggregates.scan(_WINDOW + prefix, after=after, limit=limit):

@@ -663,8 +663,7 @@ class Harness:
         rows: dict[bytes, bytes] = {}
         for partition in range(await self.bus.count_table_partitions(function.name, name)):
             rows.update(await self.bus.read_rows(function.name, name, partition))
-        rows.pop(DECLARATION_KEY, None)
-        return rows
+        return {key: value for key, value in rows.items() if key < DECLARATION_KEY}
 
     def _on_change(self) -> None:
         self._changes += 1

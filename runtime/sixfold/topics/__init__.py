@@ -176,7 +176,7 @@ def _list_tables(function: AnyFunction, topology: Topology) -> list[str]:
         tables.append(TIMERS_TABLE)
     if function.emits:
         tables.append(NAMED_TIMERS_TABLE)
-    if function.delivery == "effectively-once":
+    if function.skips_duplicates:
         tables.append(SEEN_TABLE)
     if function.ordering == "time" or (function.tables and topology.forwards_origin(function.name)):
         tables.append(PROGRESS_TABLE)

@@ -16,9 +16,10 @@ from typing import cast
 
 from sixfold import encryption, errors
 from sixfold.bus.base import BusError, Record
+from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation.context import BatchContext
 from sixfold.invocation.effects import BatchEffects, Effects
-from sixfold.state.table import RowKeyError, classify_row_key_error
+from sixfold.state.ownership import Owner
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import executor, handler_call, queues, retry
@@ -48,7 +49,7 @@ class BatchProcessor(Processor):
         if not deliverable:
             self._cancel_breaker_call()
             return
-        effects = self._create_effects(deliverable, has_failed=has_failed)
+        effects = self._create_effects(deliverable, tuple(events), has_failed=has_failed)
         error = await self._run_attempt(slot, events, deliverable, effects, now)
         now = self._monotonic()
         if isinstance(error, PermitCancelledError):
@@ -65,7 +66,9 @@ class BatchProcessor(Processor):
         else:
             await self._complete_batch(queue, deliverable, effects, now)
 
-    def _create_effects(self, items: Sequence[queues.QueuedRecord], *, has_failed: bool) -> BatchEffects:
+    def _create_effects(
+        self, items: Sequence[queues.QueuedRecord], events: Sequence[Event], *, has_failed: bool
+    ) -> BatchEffects:
         """Returns empty effects for a batch. For records of the retry topic, they refer to the original records.
 
         `has_failed` tells whether one of the records has failed in its partition before.
@@ -77,7 +80,12 @@ class BatchProcessor(Processor):
             attempts = [self._compute_attempt_number(item) for item in items]
         if self._retry_topic is not None:
             records = [self._get_original(record) for record in records]
-        return BatchEffects(self._function, records, partitions, self._process, attempts)
+
+        def create_owner(index: int) -> Owner:
+            record = records[index]
+            return Owner(record, events[index], partitions[index].state.ownership, is_broadcast(self._function, record))
+
+        return BatchEffects(self._function, records, partitions, self._process, attempts, create_owner)
 
     def _plan_next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> int:
         """Returns the number of records in the next batch from `queue`.
@@ -276,8 +284,6 @@ class BatchProcessor(Processor):
                 system = tracing.get_messaging_system(self._process.bus_url)
                 call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, effects.records)
             handler_call.apply_worker_result(effects, await call(events, effects))
-        except RowKeyError as raised:
-            error = classify_row_key_error(raised, effects.records, events)
         except ATTEMPT_ERRORS as raised:
             error = to_attempt_error(slot, raised)
         finally:
@@ -334,6 +340,8 @@ class BatchProcessor(Processor):
             results = NO_RESULTS if effects is None or effects.is_empty() else await self._encode_results(effects)
         except Exception as error:
             return error
+        if self._has_concurrent_duplicates and self._skip_if_overtaken(item):
+            return None
         self._counters.emitted += len(results.outputs)
         self._run.add(item.partition, item.record, results, item.digests)
         return None

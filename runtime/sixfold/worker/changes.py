@@ -18,22 +18,26 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
-from sixfold.bus import binding, reader
+from sixfold.bus import binding, own_events, reader
 from sixfold.bus.base import EARLIEST, Bus, Record, Start, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import declarations, row_types, rows, timers, windows
-from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Declaration, Input
+from sixfold.state.copartitioning import Copartitioning
+from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Declaration, Input, Selection
 from sixfold.state.overlay import TableReader
 from sixfold.state.queries import CommittedRows
+from sixfold.worker.decoder import create_decoder
 from sixfold_events import DecodeError
 from sixfold_events.event import get_key
 
 SAMPLE_RECORDS = 100
 """How many of the last records of each partition are read to learn their key."""
 PAGE_ROWS = 2_000
+POSITIONS_MAX = 12
+"""How many partitions a warning lists."""
 _NEW_NAME = "undo the change, or give the function a new name= (docs/guides/changes.md)"
 
 
@@ -134,6 +138,27 @@ async def check_start(bus: Bus, function: AnyFunction) -> None:
             )
 
 
+async def check_backlog(process: Process, function: AnyFunction, copartitioning: Copartitioning) -> None:
+    """Checks the last records of each topic that a join has not read before. Raises CopartitioningError.
+
+    A misplaced record stops the function in any case. But by then, other partitions could have missed its row.
+    """
+    if not function.is_join or function.start.at != "earliest" or own_events.list_topics(function.filtered_classes):
+        return
+    bus = process.require_bus()
+    read_topics = {partition.topic for partition, offset in (await bus.committed(function.name)).items() if offset}
+    decode = copartitioning.wrap_decoder(create_decoder(function, process.registry).decode)
+    for item in declarations.list_inputs(function):
+        if item.is_copied or any(fnmatch.fnmatchcase(topic, item.topic) for topic in read_topics):
+            continue
+        read_topics.add(item.topic)
+        ends = await reader.end_offsets(bus, await list_partitions(bus, item.topic))
+        for record in await _read_last_records(bus, {partition: end for partition, end in ends.items() if end}):
+            if copartitioning.may_be_misplaced(record):
+                with contextlib.suppress(DecodeError, errors.TemporaryError):  # its attempt reports these
+                    await resolver.decode_with_lookup(process, functools.partial(decode, binding.verify(record)))
+
+
 async def check_key_by(process: Process, function: AnyFunction) -> None:
     """Raises IncompatibleChangeError if a type has got or lost `key_by=`, has another key there, or leaves copies.
 
@@ -155,14 +180,18 @@ async def check_key_by(process: Process, function: AnyFunction) -> None:
         await check_tables(process, target)
 
 
-async def check_tables(process: Process, function: AnyFunction) -> None:
-    """Checks all partitions of the function's tables from outside its group. Raises IncompatibleChangeError."""
+async def check_tables(process: Process, function: AnyFunction) -> list[str]:
+    """Checks all partitions of the function's tables from outside its group, and returns the warnings.
+
+    Raises IncompatibleChangeError.
+    """
     bus = process.require_bus()
     check = TableCheck(process, function)
     table_reader = CommittedRows(bus, function.name)
     counts = [await bus.count_table_partitions(function.name, table) for table in check.encoded]
     for number in range(max(counts, default=0)):
         await check.check(table_reader, number)
+    return check.pop_warnings()
 
 
 class _KeyByCheck:
@@ -317,8 +346,16 @@ class TableCheck:
         self._function = function
         self._on_page = on_page
         self._declarations = declarations.describe(function)
-        self.encoded = {table: msgspec.json.encode(declared) for table, declared in self._declarations.items()}
-        """The row `rows.DECLARATION_KEY` for each table."""
+        self._selection = declarations.describe_selection(function)
+        selection_row = msgspec.json.encode(self._selection)
+        self.encoded = {
+            table: {rows.DECLARATION_KEY: msgspec.json.encode(declared), rows.SELECTION_KEY: selection_row}
+            for table, declared in self._declarations.items()
+        }
+        """The rows in which each table stores its declaration."""
+        self._additions: set[str] = set()
+        """The changes that were checked for earlier events."""
+        self._warnings: list[str] = []
         self._accepted_inputs: set[tuple[Input, ...]] = set()
 
     async def check(self, table_reader: TableReader, number: int) -> dict[str, bytes | None]:
@@ -329,13 +366,47 @@ class TableCheck:
         outdated = {}
         for table, encoded in self.encoded.items():
             row = await table_reader.get_row(table, number, rows.DECLARATION_KEY)
-            if row == encoded:
+            selection_row = row and await table_reader.get_row(table, number, rows.SELECTION_KEY)
+            if row == encoded[rows.DECLARATION_KEY] and selection_row == encoded[rows.SELECTION_KEY]:
                 continue
             stored = None if row is None else declarations.decode(self._function.name, table, row)
             if problem := await self._find_problem(table_reader, table, number, stored):
                 raise IncompatibleChangeError(f"{self._function.name}: {problem}")
+            if stored is not None:
+                await self._check_additions(stored.inputs, selection_row)
             outdated[table] = row
         return outdated
+
+    def pop_warnings(self) -> list[str]:
+        """Returns a message for each accepted change that leaves earlier events out of the state. Returns each once."""
+        warnings, self._warnings = self._warnings, []
+        return warnings
+
+    async def read_usages(self, table_reader: TableReader, number: int) -> dict[str, bytes]:
+        """Returns the row `rows.USAGE_KEY` of each table that has rows in one partition."""
+        usages = {}
+        for table, declared in self._declarations.items():
+            row = await table_reader.get_row(table, number, rows.USAGE_KEY)
+            if row is not None and await has_rows(table_reader, table, number, declared.kind):
+                usages[table] = row
+        return usages
+
+    async def _check_additions(self, previous: Sequence[Input], selection_row: bytes | None) -> None:
+        function = self._function
+        inputs = declarations.list_inputs(function)
+        added = [item for item in inputs if not any(_is_same_input(old, item) for old in previous)]
+        additions = {f"the new type {item.type}": (item,) for item in added}
+        selection = msgspec.json.decode(selection_row, type=Selection) if selection_row else self._selection
+        other_additions = dict.fromkeys(declarations.list_additions(selection, self._selection), inputs)
+        for addition, items in (additions | other_additions).items():
+            if addition in self._additions:
+                continue
+            self._additions.add(addition)
+            if positions := await _format_positions(self._process.require_bus(), function.name, items):
+                self._warnings.append(
+                    f"{addition} applies only from {positions} on, so the state lacks the events before. If they "
+                    "matter, and the topic still has all of them, give the function a new name="
+                )
 
     async def _find_problem(
         self, table_reader: TableReader, table: str, number: int, stored: Declaration | None
@@ -407,6 +478,16 @@ class TableCheck:
             self._on_page()
             await asyncio.sleep(0)  # a local replica responds without waiting
         return ""
+
+
+async def _format_positions(bus: Bus, name: str, inputs: Sequence[Input]) -> str:
+    """Returns where the function `name` continues in the topics of `inputs`; empty if it has read nothing there."""
+    positions = set()
+    for item in inputs:
+        committed = await bus.committed(get_group(name, item))
+        positions |= {(*tp, offset) for tp, offset in committed.items() if offset and _matches(tp, item)}
+    texts = [f"{topic}:{number}:{offset}" for topic, number, offset in sorted(positions)]
+    return ", ".join(texts[:POSITIONS_MAX]) + (", …" if len(texts) > POSITIONS_MAX else "")
 
 
 def _is_same_input(old: Input, item: Input) -> bool:

@@ -20,8 +20,9 @@ from sixfold.invocation.outputs import Draft, Output
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.expiry import Expiry
+from sixfold.state.ownership import Ownership
 from sixfold.state.row_cache import ROWS_MAX
-from sixfold.state.rows import DECLARATION_KEY
+from sixfold.state.rows import USAGE_KEY
 from sixfold.state.table import RowTooLargeError, TableReader
 from sixfold.state.timer_store import TimerStore
 from sixfold.state.window_store import WindowBudget, WindowChanges, WindowedTables
@@ -294,10 +295,11 @@ class PartitionState:
         self.timers = TimerStore(number, self.tables, lambda: read_time_ms(self))
         self.expiry = Expiry(number, self.tables, table_names)
         self.deduplicator: Deduplicator | None = None
-        """Ids of handled events, for delivery "effectively-once"."""
+        """Ids of handled events, if the function skips duplicates."""
+        self.ownership = Ownership()
         self.progress: Progress | None = None
-        self.unstored_declarations: dict[str, bytes] = {}
-        """By table: the declaration to commit with its first rows (`state/declarations.py`)."""
+        self.unstored_declarations: dict[str, Rows] = {}
+        """By table: the rows of its declaration, to commit with its first rows (`state/declarations.py`)."""
         self._due_declarations: set[str] = set()
         self.partitions: list[Partition] = []
         """The partitions of this worker. The group assigns and revokes them together."""
@@ -428,6 +430,9 @@ class PartitionState:
         self.complete_run()
         batch = self._open_batch
         batch.state = self.tables.pop_writes()
+        for table, usage in self.ownership.pop_writes().items() if batch.state else ():
+            written = batch.state.get((table, self.number), {})
+            batch.state = {**batch.state, (table, self.number): {**written, USAGE_KEY: usage}}
         if self.unstored_declarations:
             batch.state = self._add_declarations(batch.state)
         if self.deduplicator is not None and (digests := self.deduplicator.pop_writes()):
@@ -453,7 +458,7 @@ class PartitionState:
         extended = dict(state)
         for table in sorted(tables & self.unstored_declarations.keys()):
             written = state.get((table, self.number), {})
-            extended[table, self.number] = {**written, DECLARATION_KEY: self.unstored_declarations.pop(table)}
+            extended[table, self.number] = {**written, **self.unstored_declarations.pop(table)}
         return extended
 
 

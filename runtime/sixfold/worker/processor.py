@@ -116,6 +116,8 @@ class Processor(abc.ABC):
         self._decrypts_input = not function.raw_topics and encryption.has_encrypted_fields(function.on)
         """Whether its input events may have encrypted fields."""
         self._encrypts_output = encryption.emits_encrypted_fields(function)
+        self._has_concurrent_duplicates = function.ordering in ("none", "key") and not function.tables
+        """Whether two deliveries of an event can be handled at the same time. Only the first to finish counts."""
         self._circuit = None if function.breaker is None else CircuitBreaker(function.breaker)
         self._log = structlog.get_logger().bind(function=function.name)
         self._next_log_s: dict[str, float] = {}
@@ -161,10 +163,9 @@ class Processor(abc.ABC):
         """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""
         if self._encrypts_output:
             await effects.encrypt()
-        results = self._encode_nowait(effects)
-        if effects.timers:
-            await self._outputs.copartitioning.admit(effects.record, results.rows)
-        return results
+        if effects.timers and effects.list_timer_names():
+            await self._outputs.copartitioning.admit_named_timers(effects.record)
+        return self._encode_nowait(effects)
 
     def _encode_nowait(self, effects: Effects) -> Results:
         """Does the same as `_encode_results`, for effects without timers and encrypted fields."""
@@ -256,6 +257,14 @@ class Processor(abc.ABC):
             return None
         has_same_content = content_digest in pending or self._run.has_digest(partition, content_digest)
         return SkipReason.DUPLICATE if has_same_content else SkipReason.CONFLICT
+
+    def _skip_if_overtaken(self, item: queues.QueuedRecord) -> bool:
+        """Completes a handled record without its results if a duplicate has finished meanwhile. Returns whether it did."""
+        reason = self._find_duplicate(item.partition, item.digests)
+        if reason is not None:
+            self._count_skipped(reason, self._get_original(item.record))
+            self._run.add(item.partition, item.record, NO_RESULTS)
+        return reason is not None
 
     def _record_breaker_result(self, error: BaseException | None, now_s: float) -> None:
         """Reports the result of a call to the circuit breaker."""

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from sixfold import encryption, errors
-from sixfold.declaration.functions import ALL
+from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation import outputs
 from sixfold.invocation.effects import Effects
 from sixfold.state.deduplication import compute_digests
-from sixfold.state.table import RowKeyError, classify_row_key_error
+from sixfold.state.ownership import Owner
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry
@@ -94,10 +94,10 @@ class RecordProcessor(Processor):
         function = self._function
         is_emitting = self._counters.emitted - self._emitted_before >= len(items) // 2
         self._emitted_before = self._counters.emitted
-        if is_emitting and function.emits and not (function.raw_topics or ALL in function.key_by.values()):
+        if is_emitting and function.emits and not (function.raw_topics or function.broadcast_types):
             for item in items:
                 item.cause = outputs.read_cause(item.record)
-        if function.delivery != "effectively-once":
+        if not function.skips_duplicates:
             return
         for item in items:
             if item.cause is None:
@@ -137,6 +137,8 @@ class RecordProcessor(Processor):
             self._report_to_breaker(error, was_called=was_called)
         if error is not None:
             return self._fail(queue, item, effects.attempt, error, was_called=was_called)
+        if self._has_concurrent_duplicates and was_called and self._skip_if_overtaken(item):
+            return True
         self._counters.emitted += len(results.outputs)
         return self._run.add(partition, record, results, item.digests if was_called else ())
 
@@ -170,6 +172,8 @@ class RecordProcessor(Processor):
         if self._limiter is not None:
             await self._wait_for_permit(self._limiter, slot, [item.record])
             now_s = self._monotonic()
+        has_copies = is_broadcast(self._function, effects.record) if self._function.key_by else False
+        effects.owner = Owner(effects.record, event, item.partition.state.ownership, has_copies)
         slot.started_s = now_s
         if self._journal is not None:
             self._journal.begin_one(slot.number, item.record, item.partition.journal_number, effects.attempt)
@@ -178,9 +182,6 @@ class RecordProcessor(Processor):
                 result = await self._executor.call(slot, event, effects)
             else:
                 result = await self._call_in_span(self._process.tracing, slot, event, effects)
-        except RowKeyError as error:
-            raise classify_row_key_error(error, [effects.record], [event]) from None
-        else:
             if result is not None:
                 handler_call.apply_worker_result(effects, result)
         finally:

@@ -30,6 +30,8 @@ class StoredState(NamedTuple):
     checkpoint: Checkpoint | None
     outdated_declarations: Mapping[str, bytes | None]
     """See `TableCheck.check`."""
+    usages: Mapping[str, bytes]
+    """See `TableCheck.read_usages`."""
 
 
 class Takeover:
@@ -100,7 +102,10 @@ class Takeover:
                 outdated = await self.table_check.check(self._consumer, number)
                 floor_row = await self._consumer.get_row(PROGRESS_TABLE, number, FLOOR_ROW) if has_floor else None
                 checkpoint = await read_checkpoint(self._consumer, number) if has_frontier else None
-                states[number] = StoredState(floor_row, checkpoint, outdated)
+                usages = await self.table_check.read_usages(self._consumer, number)
+                states[number] = StoredState(floor_row, checkpoint, outdated, usages)
+        for warning in self.table_check.pop_warnings():
+            structlog.get_logger().warning(warning, action="state.incomplete", function=function.name)
         self._report_removed_windows(
             {name for state in states.values() if state.checkpoint for name in state.checkpoint.windows}
         )

@@ -375,6 +375,7 @@ class Worker:
         await self._copartitioning.start(topic_specs)
         await changes.check_start(self._bus, self.function)
         await changes.check_key_by(self._process, self.function)
+        await changes.check_backlog(self._process, self.function, self._copartitioning)
         self._has_start_offsets = await self._check_start_offsets(topic_specs)
         tasks: list[asyncio.Task[Any]] = []
         try:
@@ -625,7 +626,9 @@ class Worker:
 
     def _load_progress(self, partition: Partition, metadata: str, stored: StoredState | None) -> None:
         """`stored` is None if the partition was revoked meanwhile."""
-        floor_row, checkpoint, outdated = stored or StoredState(None, None, {})
+        floor_row, checkpoint, outdated, usages = stored or StoredState(None, None, {}, {})
+        for table, usage in usages.items():
+            partition.state.ownership.load(table, usage)
         if isinstance(partition, OriginPartition):
             partition.load(self.function, self._process, metadata, floor_row)
         elif isinstance(partition, LockingPartition):
@@ -684,7 +687,8 @@ class Worker:
             cached_rows_max=self._settings.cached_rows_max,
             window_budget=self._window_budget,
         )
-        if self.function.delivery == "effectively-once":
+        state.ownership.partitions = self._copartitioning.partitions
+        if self.function.skips_duplicates:
             read_certain_ms = self._process.clock_guard.compute_certain_now_ms
             state.deduplicator = Deduplicator(
                 number, state.tables, self.function.dedupe_s, read_certain_ms=read_certain_ms

@@ -38,6 +38,11 @@ class WorkflowFunction(Function[Any, Any]):
         return self.workflow.body.__module__
 
     @property
+    def skips_duplicates(self) -> bool:
+        """A run itself recognizes a start or a signal that arrives twice."""
+        return False
+
+    @property
     def calls_user_code(self) -> bool:
         return self.is_owner
 

@@ -53,15 +53,17 @@ class _Comparison:
         self._new = new
         self._live = live
         self._removed = {name: layout for name, layout in live.items() if name not in new}
+        self._warnings: list[str] = []
 
     async def find_problems(self, function: AnyFunction) -> AsyncIterator[str]:
         """Yields what would stop the function at its start, and what only the live version shows."""
         try:
             await changes.check_key_by(self._process, function)
-            await changes.check_tables(self._process, function)
+            warnings = await changes.check_tables(self._process, function)
         except changes.IncompatibleChangeError as error:
             yield str(error).removeprefix(f"{function.name}: ")
             return
+        self._warnings += [f"warning for {function.name}: {warning}" for warning in warnings]
         live = self._live.get(function.name)
         if live is None:
             problems = [await self._find_rename(function, item) for item in self._new[function.name].inputs]
@@ -96,6 +98,9 @@ class _Comparison:
         return ""
 
     async def list_notes(self, functions: Sequence[AnyFunction]) -> AsyncIterator[str]:
+        """Yields the changes that may be intended. Call `find_problems` first."""
+        for warning in self._warnings:
+            yield warning
         for name, layout in self._removed.items():
             note = (
                 f"removes {name}, which leaves {format_count(await self._count_unread(name, layout.inputs))} unhandled"

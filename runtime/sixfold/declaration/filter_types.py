@@ -1,0 +1,168 @@
+"""Compares the patterns of a filter with the declared types, and rejects a test whose result they already decide.
+
+A type is reduced to its shapes: the kinds of JSON values that a filter can see for it. A type that this module does
+not know has any shape, so a pattern that can match is never rejected.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import contextlib
+import datetime
+import difflib
+import enum
+import types
+import typing
+import uuid
+from collections.abc import Mapping, Sequence
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import msgspec
+
+from sixfold.declaration import filters
+from sixfold.declaration.filters import Pattern, PatternError
+from sixfold_events import models
+
+_TEXT = "text"
+_NUMBER = "a number"
+_KINDS: dict[Any, tuple[str, ...]] = {
+    **dict.fromkeys((str, bytes, uuid.UUID, datetime.datetime, datetime.date, datetime.time), (_TEXT,)),
+    int: (_NUMBER,),
+    float: (_NUMBER,),
+    Decimal: (_TEXT, _NUMBER),
+    bool: ("a bool",),
+    type(None): ("None",),
+}
+_WRAPPERS = (typing.Union, types.UnionType, list, tuple, set, frozenset, collections.abc.Sequence)
+"""A pattern applies to each of their members or elements."""
+_METADATA = {
+    "topic": str,
+    "partition": int,
+    "offset": int,
+    "timestamp": int,
+    "key": str | None,
+    "headers": dict[str, str | None],
+    "attributes": dict[str, Any],
+}
+
+
+class _Shapes(NamedTuple):
+    """What a filter can see for the types of one field."""
+
+    kinds: set[str]
+    constants: list[Any]
+    """The values of its enums and literals."""
+    classes: list[Any]
+    mapping_values: list[Any]
+    """The types of the values of its mappings, which have any field."""
+
+    def describe(self) -> str:
+        objects = ["an object"] if self.classes or self.mapping_values else []
+        return " or ".join([*sorted(self.kinds), *map(repr, self.constants), *objects])
+
+
+def check(patterns: Sequence[Pattern], classes: Sequence[Any]) -> None:
+    """Raises PatternError if a valid pattern has a field or a value that no record of the event `classes` can have."""
+    for pattern in patterns:
+        for name, inner in filters.list_items(pattern):
+            hints = (classes or [Any]) if name == "value" else [_METADATA[name]]
+            with contextlib.suppress(models.UnresolvedTypeError):  # a class that is defined later
+                _check_field(name, inner, hints)
+
+
+def _check_field(path: str, pattern: Any, hints: Sequence[Any]) -> None:
+    shapes = _collect_shapes(hints)
+    if shapes is None:
+        return
+    if isinstance(pattern, Mapping):
+        for name, inner in filters.list_items(pattern):
+            _check_member(f"{path}.{name}", name, inner, shapes)
+        return
+    for alternative in () if path == "value" else pattern:  # the value of a tombstone is None
+        if alternative == {"exists": True} and shapes.kinds <= {"None"} and not shapes.constants:
+            raise PatternError(f"{path}: `exists` never matches an object; apply it to one of the object's fields")
+        if not _can_match(alternative, shapes):
+            raise PatternError(
+                f"{path}: the field is {shapes.describe()}, so the result of {alternative!r} is the same for all "
+                "events; correct the pattern, or the field's type"
+            )
+
+
+def _check_member(path: str, name: str, pattern: Any, shapes: _Shapes) -> None:
+    fields = [field for cls in shapes.classes for field in models.list_fields(cls)]
+    tag_fields = [cls.__struct_config__.tag_field for cls in shapes.classes if issubclass(cls, msgspec.Struct)]
+    if name in tag_fields:
+        return
+    if hints := [*(field.type for field in fields if field.encode_name == name), *shapes.mapping_values]:
+        _check_field(path, pattern, hints)
+        return
+    for field in fields:
+        if name in (field.name, *field.other_names):
+            raise PatternError(f"{path}: a filter uses the names in records; write {field.encode_name!r}")
+    if filters.compile_pattern({name: pattern})({}):  # `exists: false` needs no field
+        return
+    if not shapes.classes:
+        raise PatternError(f"{path}: {shapes.describe()} has no fields; write a list of alternatives, as in [{{…}}]")
+    names = sorted({field.encode_name for field in fields}.union(filter(None, tag_fields)))
+    similar = difflib.get_close_matches(str(name), names, n=1)
+    guess = f"did you mean {similar[0]!r}? " if similar else ""
+    raise PatternError(f"{path}: no consumed event has this field; {guess}expected one of {names}")
+
+
+def _can_match(alternative: Any, shapes: _Shapes) -> bool:
+    """Whether some value of `shapes` matches `alternative`. For `anything-but`: whether it excludes some value."""
+    if not isinstance(alternative, Mapping):
+        kinds = next(kinds for cls in type(alternative).__mro__ if (kinds := _KINDS.get(cls)))
+    else:
+        [(operator, operand)] = alternative.items()
+        if operator == "exists":
+            return True
+        if operator == "anything-but":
+            return all(_can_match(excluded, shapes) for excluded in _list_excluded(operand))
+        kinds = (_NUMBER if operator == "numeric" else _TEXT,)
+    if shapes.kinds.intersection(kinds):
+        return True
+    return filters.compile_pattern({"field": [alternative]})({"field": shapes.constants})
+
+
+def _list_excluded(operand: Any) -> list[Any]:
+    """Returns the operand of `anything-but` as alternatives."""
+    if isinstance(operand, Mapping):
+        return [{operator: text} for operator, texts in operand.items() for text in _list_excluded(texts)]
+    return list(operand) if isinstance(operand, list | tuple) else [operand]
+
+
+def _collect_shapes(hints: Sequence[Any]) -> _Shapes | None:
+    """Returns None if one of the types `hints` may have any shape."""
+    shapes = _Shapes(set(), [], [], [])
+    pending = list(hints)
+    while pending:
+        hint = models.get_plain_type(pending.pop())
+        origin = typing.get_origin(hint)
+        arguments = [argument for argument in typing.get_args(hint) if argument is not ...]
+        if origin is typing.Annotated:
+            pending.append(arguments[0])
+        elif isinstance(hint, typing.NewType):
+            pending.append(hint.__supertype__)
+        elif origin in _WRAPPERS and arguments:
+            pending += arguments
+        elif origin in (dict, Mapping) and arguments:
+            shapes.mapping_values.append(arguments[1])
+        elif origin is typing.Literal:
+            shapes.constants.extend(msgspec.to_builtins(arguments))
+        elif isinstance(hint, enum.EnumType) and not issubclass(hint, enum.Flag):
+            shapes.constants.extend(member.value for member in typing.cast("type[enum.Enum]", hint))
+        elif isinstance(hint, type) and hint in _KINDS:
+            shapes.kinds.update(_KINDS[hint])
+        elif _has_fixed_fields(hint):
+            shapes.classes.append(hint)
+        else:
+            return None
+    return shapes
+
+
+def _has_fixed_fields(hint: Any) -> bool:
+    if isinstance(hint, msgspec.StructMeta):
+        return not hint.__struct_config__.array_like
+    return models.is_model(hint) and not models.is_root_model(hint) and models.get_config(hint).get("extra") != "allow"

@@ -1,0 +1,221 @@
+"""Decides which rows, windows and named timers an event may use. Free of I/O.
+
+All three belong to a partition, and the record's key selects the partition. So an event may use only the rows of its
+key: `KEY`, and the nested rows `KEY/…`. Two cases need more than this rule:
+
+- A record without a key is in any partition. It may use state only if all events like it are in the same one.
+- The row `a/b` can be the row of the key `a/b`, or a nested row of the key `a`. So a table rejects nested rows
+  together with a key that has more slashes. Each partition of a table stores what it has had so far, as a `Usage`.
+"""
+
+from __future__ import annotations
+
+import threading
+import urllib.parse
+from typing import Any
+
+import msgspec
+
+from sixfold import errors
+from sixfold.bus.base import Record
+from sixfold.bus.partitioner import NULL_KEY_PARTITION
+from sixfold.declaration.functions import BY_KEY_SUFFIX, NAMED_TIMERS_TABLE
+from sixfold_events import cloudevents, is_event
+from sixfold_events.event import get_key
+
+_SHOWN_MAX = 100
+"""Characters of a key in an error message."""
+
+
+class RowKeyError(errors.DeclarationError):
+    """A handler used a row, a window or a named timer that does not belong to the key of its event alone."""
+
+
+class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The keys that have used one partition of a table. The depth of a key is the number of its slashes."""
+
+    depth_max: int = 0
+    nesting_depth_min: int | None = None
+    """The least depth of a key that has used nested rows."""
+    null_key: str | None = None
+    """The text that stands for the key of the events whose key field is None."""
+
+
+_UNUSED = Usage()
+
+
+class Ownership:
+    """The `Usage` of each table in one partition number. The threads of plain handlers share it."""
+
+    def __init__(self, partitions: int = 1) -> None:
+        self.partitions = partitions
+        """The number of partitions of the function's input."""
+        self._usages: dict[str, Usage] = {}
+        self._changed: set[str] = set()
+        self._lock = threading.Lock()
+
+    def load(self, table: str, row: bytes) -> None:
+        """Takes the row `rows.USAGE_KEY` that an earlier owner of the partition has stored."""
+        self._usages.setdefault(table, msgspec.json.decode(row, type=Usage))
+
+    def pop_writes(self) -> dict[str, bytes]:
+        """Returns the new value of the row `rows.USAGE_KEY` for each table in which it has changed."""
+        with self._lock:
+            writes = {table: msgspec.json.encode(self._usages[table]) for table in sorted(self._changed)}
+            self._changed.clear()
+        return writes
+
+    def claim(self, table: str, key: bytes, *, is_nested: bool) -> None:
+        """Notes that `key` uses its own row, or a nested one. Raises RowKeyError if another key could mean that row."""
+        depth = key.count(b"/")
+        with self._lock:
+            usage = self._usages.get(table, _UNUSED)
+            depth_max = max(usage.depth_max, depth)
+            depth_min = usage.nesting_depth_min
+            if is_nested and (depth_min is None or depth < depth_min):
+                depth_min = depth
+            if depth_min is not None and depth_min < depth_max:
+                raise _ambiguous_owner_error(table, key, depth_min, depth_max)
+            if depth_max != usage.depth_max or depth_min != usage.nesting_depth_min:
+                self._update(table, depth_max=depth_max, nesting_depth_min=depth_min)
+
+    def claim_null_key(self, table: str, name: str) -> None:
+        """Notes that events whose key is None use the rows of `name`. Raises RowKeyError for a second name."""
+        with self._lock:
+            previous = self._usages.get(table, _UNUSED).null_key
+            if previous is None:
+                self._update(table, null_key=name)
+            elif previous != name:
+                raise RowKeyError(
+                    f"{_describe(table)}: events whose key field is None count as one key, so expected one name for "
+                    f"their rows, found {previous[:_SHOWN_MAX]!r} and {name[:_SHOWN_MAX]!r}. The rows of other keys are "
+                    "in other partitions. Use a constant name, or declare key_by= with a field that is always set"
+                )
+
+    def _update(self, table: str, **changes: Any) -> None:
+        self._usages[table] = msgspec.structs.replace(self._usages.get(table, _UNUSED), **changes)
+        self._changed.add(table)
+
+
+class Owner(msgspec.Struct, frozen=True):
+    """A handled event, as the owner of rows."""
+
+    record: Record
+    event: Any
+    ownership: Ownership
+    is_broadcast: bool = False
+    """Whether each partition gets a copy of the event."""
+
+    def check(self, table: str, row_key: bytes) -> None:
+        """Raises RowKeyError unless the event may use the row `row_key`.
+
+        Raises PermanentError if the record's key is not text, or is not the key field of its event. Such a record must
+        not stop the function. The caller may omit the call for the record's own key, unless that has a slash.
+        """
+        key = self.record.key
+        if key is None:
+            self._check_keyless(table, row_key)
+        root = self.find_root(row_key)
+        if root is not None:
+            self.ownership.claim(table, root, is_nested=root != row_key)
+        elif key is not None:
+            raise self._other_key_error(table, row_key, key)
+
+    def find_root(self, row_key: bytes) -> bytes | None:
+        """Returns the event's key as `row_key` begins with it, plain or percent-encoded; None if it does not."""
+        key = self.record.key
+        return _find_root(row_key, self._get_declared_key() if key is None else key)
+
+    def _get_declared_key(self) -> bytes | None:
+        is_copy = self.record.topic.endswith(BY_KEY_SUFFIX)  # it has another key on purpose
+        return get_key(self.event) if is_event(self.event) and not is_copy else None
+
+    def _check_keyless(self, table: str, row_key: bytes) -> None:
+        record = self.record
+        partitions = max(self.ownership.partitions, record.partition + 1)
+        if partitions == 1 or self.is_broadcast:
+            return
+        if not has_null_key(record, self.event):
+            sharing = ". For a table with a separate copy in each partition, declare shared_tables="
+            raise RowKeyError(
+                f"{_describe(table)}: {explain_missing_key(record, self.event, f'the state of {_show(row_key)}')}"
+                + ("" if table == NAMED_TIMERS_TABLE else sharing)
+            )
+        self.ownership.claim_null_key(table, row_key.partition(b"/")[0].decode())
+
+    def _other_key_error(self, table: str, row_key: bytes, key: bytes) -> Exception:
+        option = f'key_by={{{type(self.event).__name__}: "FIELD"}}' if is_event(self.event) else "key_by="
+        if key.decode(errors="replace").encode() != key:
+            problem = "expected UTF-8 text"
+        elif _find_root(row_key, self._get_declared_key()) is not None:
+            problem = "expected the value of the event's key field"
+        elif table == NAMED_TIMERS_TABLE:
+            return RowKeyError(
+                f"expected the event's key {_show(key)} as the name of a timer, or a name that begins with "
+                f"{_show(key + b'/')}, found {_show(row_key)}. The timers of other keys are in other partitions. To "
+                f"give the events this key, declare {option}"
+            )
+        else:
+            return RowKeyError(
+                f"table {table!r}: expected the event's key {_show(key)} or a key that begins with {_show(key + b'/')}, "
+                f"found {_show(row_key)}. The rows of other keys are in other partitions. To give the events this key, "
+                f"declare {option}. For a table with a separate copy in each partition, declare shared_tables="
+            )
+        return errors.PermanentError(
+            f"{_describe(table)}: cannot use the row {_show(row_key)}, because the record's key is "
+            f"{key[:_SHOWN_MAX]!r}; {problem}. Fix the producer, or declare key_by="
+        )
+
+
+def has_null_key(record: Record, event: Any) -> bool:
+    """Whether a record lacks its key because the key field is None, and is in partition 0 for that reason."""
+    if record.partition != NULL_KEY_PARTITION:
+        return False
+    if record.topic.endswith(BY_KEY_SUFFIX):
+        return True
+    is_null = is_event(event) and event.__event__.key is not None and get_key(event) is None
+    # A producer that sets no id is not Sixfold, and has selected any partition.
+    return is_null and cloudevents.get_identity(record.headers, record.value) is not None
+
+
+def explain_missing_key(record: Record, event: Any, state: str) -> str:
+    """Returns the message for a record without a key that needs `state`, with the cure."""
+    field = event.__event__.key if is_event(event) else None
+    name = type(event).__name__
+    cure = f'Declare key_by={{{name}: "{field or "FIELD"}"}}, with a new name= if the function has handled events'
+    source = "set the key in the producer" if field else f'give {name} key="FIELD"'
+    return (
+        f"expected a record with a key, found none at {record.topic}:{record.partition}:{record.offset}. The topic has "
+        f"several partitions, so {state} would be split among them. {cure}. Or {source}, which helps only for new records"
+    )
+
+
+def list_possible_keys(row_key: bytes) -> list[bytes]:
+    """Returns the keys of the events that may use the row `row_key`."""
+    parts = row_key.split(b"/")
+    keys = [b"/".join(parts[:length]) for length in range(1, len(parts) + 1)]
+    return [*keys, urllib.parse.unquote_to_bytes(parts[0])]
+
+
+def _find_root(row_key: bytes, key: bytes | None) -> bytes | None:
+    if key is None or row_key == key or row_key.startswith(key + b"/"):
+        return key
+    encoded = urllib.parse.quote_from_bytes(key, safe="").encode()
+    return encoded if row_key.partition(b"/")[0] == encoded else None
+
+
+def _ambiguous_owner_error(table: str, key: bytes, depth_min: int, depth_max: int) -> RowKeyError:
+    return RowKeyError(
+        f"{_describe(table)}: the key {_show(key)} could share rows with another key. Keys with {depth_min} slashes use "
+        f"rows KEY/…, so expected no key with more slashes, found one with {depth_max}. Begin each row's key with "
+        'urllib.parse.quote(key, safe=""), and give the function a new name=. If such a key is invalid, raise '
+        "PermanentError for it before the handler uses state"
+    )
+
+
+def _describe(table: str) -> str:
+    return "named timers" if table == NAMED_TIMERS_TABLE else f"table {table!r}"
+
+
+def _show(key: bytes) -> str:
+    return repr(key[:_SHOWN_MAX].decode(errors="backslashreplace"))

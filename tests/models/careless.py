@@ -1,0 +1,315 @@
+"""Careless programs: small applications whose author has left out options at random.
+
+Each program runs with one and with six partitions, live and after a backlog. Each run must equal a sequential loop with
+separate state for each key, or stop before a wrong result. A program that has stopped gets the cure that the error
+names, and runs again. No event is late, and no program chooses the order of arrival.
+"""
+
+import asyncio
+import dataclasses
+import datetime
+import itertools
+import operator
+import random
+import urllib.parse
+from collections import Counter, defaultdict
+from typing import Any, NamedTuple
+
+import msgspec
+
+from sixfold import ALL, Context, Event, Tumbling, errors, function
+from sixfold import clock as clocks
+from sixfold.bus.base import NewRecord
+from sixfold.declaration.functions import AnyFunction
+from sixfold.testing import Harness
+
+KINDS = ("forward", "total", "history", "window", "join", "timeout", "broadcast")
+TWO_INPUTS = ("join", "timeout", "broadcast")
+CUSTOMERS = (
+    ("ada", "adam", "bob", "eve"),
+    ("ada", "bob", "ünal", "a b"),
+    ("plant/1", "plant/2", "plant/10", "yard/1"),
+    ("docs", "docs/1", "docs/1/2", "/docs", "docs%2F1"),
+)
+OMISSION_SHARE = 0.4
+INTERVAL_S = 0.05
+"""Between two events. The functions of a live run finish each event in this time."""
+WINDOW_MS = 200
+TIMEOUT_S = 6
+CURES_MAX = 6
+
+
+class Input(NamedTuple):
+    """How the events of one type reach the function."""
+
+    key: str | None = "customer"
+    """The option `key=` of the published class."""
+    is_foreign: bool = False
+    """Whether another program writes the records, without keys and ids."""
+    has_upstream: bool = False
+    """Whether a function converts them first, to a class with the key `customer`."""
+    has_key_by: bool = False
+
+
+@dataclasses.dataclass(frozen=True)
+class Program:
+    kind: str
+    inputs: dict[str, Input]
+    options: dict[str, Any]
+    has_grace: bool
+    emits_for_broadcast: bool
+    has_broadcast_function: bool = False
+    quotes_keys: bool = False
+
+
+class Step(NamedTuple):
+    """An outside event."""
+
+    type: str
+    number: int
+    customer: str
+    value: int
+    copies: int = 1
+
+
+Results = Counter[tuple[str, int, int]]
+"""Emitted events: customer, number and value."""
+
+
+class Run(NamedTuple):
+    results: Results
+    refusal: str = ""
+
+
+def draw(rng: random.Random) -> tuple[Program, list[Step]]:
+    kind = rng.choice(KINDS)
+    inputs = {name: _draw_input(rng) for name in (("Order", "Change") if kind in TWO_INPUTS else ("Order",))}
+    options = {
+        "ordering": rng.choice([None, None, "time"]),
+        "delivery": rng.choice([None, "effectively-once", "exactly-once"]),
+        "dedupe_s": rng.choice([None, None, None, 3600]),
+    }
+    options = {name: value for name, value in options.items() if value is not None}
+    program = Program(kind, inputs, options, rng.random() > OMISSION_SHARE, rng.random() < OMISSION_SHARE)
+    customers = rng.choice(CUSTOMERS)
+    if kind == "history" and inputs["Order"].key is None:
+        customers = CUSTOMERS[0]  # without any key, nothing says that two rows have different owners
+    skips_duplicates = kind not in ("forward", "timeout") or bool(options.keys() - {"ordering"})
+    steps = []
+    for number in range(rng.randint(8, 16)):
+        name = rng.choice(list(inputs))
+        is_repeated = skips_duplicates and not inputs[name].is_foreign and rng.random() < 0.2
+        steps.append(Step(name, number, rng.choice(customers), rng.randint(1, 99), 2 if is_repeated else 1))
+    return program, steps
+
+
+def _draw_input(rng: random.Random) -> Input:
+    has_upstream = rng.random() < 0.3
+    if rng.random() > OMISSION_SHARE:
+        return Input(has_upstream=has_upstream)
+    item = rng.choice([Input(key=None), Input(key="number"), Input(is_foreign=True), Input(None, is_foreign=True)])
+    return item._replace(has_upstream=has_upstream, has_key_by=rng.random() < 0.3)
+
+
+def compute_results(program: Program, steps: list[Step]) -> Results:
+    """The sequential model."""
+    results = Results()
+    orders: defaultdict[str, list[int]] = defaultdict(list)
+    changes: dict[str, int] = {}
+    windows: Counter[tuple[str, int]] = Counter()
+    timers: dict[str, Step] = {}
+    for step in steps:
+        if step.type == "Change":
+            changes[step.customer] = changes["any"] = step.value
+            timers.pop(step.customer, None)
+            if program.kind == "broadcast" and program.emits_for_broadcast:
+                results[step.customer, step.number, step.value] += 1
+            continue
+        orders[step.customer].append(step.value)
+        windows[step.customer, _to_elapsed_ms(step.number) // WINDOW_MS] += step.value
+        timers[step.customer] = step
+        values = {
+            "forward": step.value,
+            "total": sum(orders[step.customer]),
+            "history": sum(orders[step.customer]),
+            "join": changes.get(step.customer, 0),
+            "broadcast": changes.get("any", 0),
+        }
+        if program.kind in values:
+            results[step.customer, step.number, values[program.kind]] += 1
+    if program.kind == "window":
+        results.update((*window, total) for window, total in windows.items())
+    if program.kind == "timeout":
+        results.update((step.customer, step.number, step.value) for step in timers.values())
+    return results
+
+
+def _to_elapsed_ms(number: int) -> int:
+    return round(number * INTERVAL_S * 1000)
+
+
+class Application:
+    """The classes and functions of a program. Creating it raises the errors of their declarations."""
+
+    def __init__(self, program: Program, prefix: str, partitions: int) -> None:
+        self._program = program
+        self._prefix = prefix
+        self._partitions = partitions
+        self.start_ms = 0
+        """The time of the first event, which begins a window."""
+        self.result = self._declare_class("Result", "customer")
+        self.functions: list[AnyFunction] = []
+        self.published = {}
+        self._consumed = {}
+        for name, item in program.inputs.items():
+            self.published[name] = self._declare_class(f"Raw{name}" if item.has_upstream else name, item.key)
+            self._consumed[name] = self._declare_class(name, "customer") if item.has_upstream else self.published[name]
+            if item.has_upstream:
+                self._declare_converter(self.published[name], self._consumed[name])
+        if program.has_broadcast_function:
+            self._declare_converter(self._consumed["Change"], self.result, delivery="effectively-once")
+        self._declare_main()
+
+    def _declare_class(self, name: str, key: str | None) -> Any:
+        namespace = {"__annotations__": {"customer": str, "number": int, "value": int}, "__module__": __name__}
+        options = {"type": f"{self._prefix}.{name.lower()}", "key": key, "partitions": self._partitions}
+        return type(Event)(name, (Event,), namespace, format="json", **options)
+
+    def _declare_converter(self, source: Any, target: Any, **options: Any) -> None:
+        async def convert(event: Any, ctx: Context) -> None:
+            ctx.emit(target(**msgspec.structs.asdict(event)))
+
+        if options and self._program.inputs["Change"].has_key_by:
+            options["key_by"] = {source: "customer"}
+        self.functions.append(
+            function(name=f"{target.__event__.type}.writer", on=source, emits=target, **options)(convert)
+        )
+
+    def _declare_main(self) -> None:
+        program = self._program
+        options = dict(program.options)
+        key_by: dict[Any, Any] = {
+            self._consumed[name]: "customer" for name, item in program.inputs.items() if item.has_key_by
+        }
+        if program.kind == "broadcast":
+            key_by[self._consumed["Change"]] = ALL
+            options["shared_tables"] = "rows"
+        elif program.kind == "window":
+            grace: dict[str, Any] = {"grace_s": 2} if program.has_grace else {}
+            self._spec = options["windows"] = Tumbling(
+                name="sums", size_s=WINDOW_MS / 1000, initial=0, add=operator.add, result=self._to_result, **grace
+            )
+        elif program.kind not in ("forward", "timeout"):
+            options["tables"] = "rows"
+        on = list(self._consumed.values())
+        declare = function(name=f"{self._prefix}.main", on=on, emits=self.result, key_by=key_by, **options)
+        self.functions.append(declare(self._handle))
+
+    def _to_result(self, window: Any) -> Any:
+        return self.result(
+            customer=window.key, number=(window.start_ms - self.start_ms) // WINDOW_MS, value=window.value
+        )
+
+    async def _handle(self, event: Any, ctx: Context) -> None:
+        program = self._program
+        key = urllib.parse.quote(event.customer, safe="") if program.quotes_keys else event.customer
+        value = None
+        match program.kind, type(event).__name__:
+            case "forward", _:
+                value = event.value
+            case "total", _:
+                value = await ctx.table("rows").get(key, 0) + event.value
+                ctx.table("rows").put(key, value)
+            case "history", _:
+                ctx.table("rows").put(f"{key}/{event.number}", event.value)
+                value = sum(value for _, value in await ctx.table("rows").scan(f"{key}/"))
+            case "window", _:
+                await ctx.window(self._spec).add(key, self.start_ms + _to_elapsed_ms(event.number), event.value)
+            case "timeout", "Order":
+                result = self.result(**msgspec.structs.asdict(event))
+                ctx.schedule(datetime.timedelta(seconds=TIMEOUT_S), result, name=key)
+            case "timeout", "Change":
+                ctx.unschedule(key)
+            case "join", "Change":
+                ctx.table("rows").put(key, event.value)
+            case "broadcast", "Change":
+                ctx.table("rows").put("any", event.value)
+                value = event.value if program.emits_for_broadcast and not program.has_broadcast_function else None
+            case _:
+                value = await ctx.table("rows").get(key if program.kind == "join" else "any", 0)
+        if value is not None:
+            ctx.emit(self.result(customer=event.customer, number=event.number, value=value))
+
+
+def apply_cure(program: Program, refusal: str) -> Program:
+    """Changes `program` as the error message `refusal` advises first."""
+    cures: dict[str, dict[str, Any]] = {
+        "grace_s=": {"has_grace": True},
+        'Set ordering="time"': {"options": program.options | {"ordering": "time"}},
+        'set delivery="effectively-once"': {"options": program.options | {"delivery": "effectively-once"}},
+        'urllib.parse.quote(key, safe="")': {"quotes_keys": True},
+        "in another function without key_by=": {"has_broadcast_function": True},
+    }
+    for name, item in program.inputs.items():
+        cures[f"key_by={{{name}: "] = {"inputs": program.inputs | {name: item._replace(has_key_by=True)}}
+    for advice, changes in cures.items():
+        if advice in refusal:
+            return dataclasses.replace(program, **changes)
+    raise AssertionError(f"the error names no cure: {refusal}")
+
+
+async def run(program: Program, steps: list[Step], bus: str, prefix: str, partitions: int, *, is_live: bool) -> Run:
+    try:
+        application = Application(program, prefix, partitions)
+        harness = Harness(*application.functions, bus=bus)
+    except errors.SixfoldError as error:
+        return Run(Results(), str(error))
+    refusal = ""
+    async with harness:
+        if not is_live:
+            await harness.stop()
+        application.start_ms = (clocks.now_ms(harness.clock) // WINDOW_MS - 1) * WINDOW_MS
+        for step in steps:
+            await _publish(harness, application, step, is_foreign=program.inputs[step.type].is_foreign)
+            await asyncio.sleep(INTERVAL_S)
+        if not is_live:
+            harness.start()
+        try:
+            await harness.until_idle()
+            if program.kind in ("window", "timeout"):
+                await asyncio.sleep(TIMEOUT_S + 2)
+                await harness.until_idle()
+        except errors.SixfoldError as error:
+            refusal = str(error)
+        events = await harness.emitted(application.result)
+    return Run(Results((event.customer, event.number, event.value) for event in events), refusal)
+
+
+async def _publish(harness: Harness, application: Application, step: Step, *, is_foreign: bool) -> None:
+    event = application.published[step.type](customer=step.customer, number=step.number, value=step.value)
+    for _ in range(step.copies):
+        if is_foreign:
+            await harness.publish_records(NewRecord(event.__event__.topic, msgspec.json.encode(event)))
+        else:
+            await harness.publish(event, event_id=f"event-{step.number}")
+
+
+async def check(seed: int, bus: str) -> list[str]:
+    """Returns the refusals. The list is empty if the program is right without a change in all four runs."""
+    drawn, steps = draw(random.Random(seed))
+    expected = compute_results(drawn, steps)
+    refusals = []
+    for partitions, is_live in itertools.product((1, 6), (True, False)):
+        program = drawn
+        for attempt in range(CURES_MAX):
+            prefix = f"careless-{seed}-{partitions}-{is_live:d}-{attempt}"
+            results, refusal = await run(program, steps, bus, prefix, partitions, is_live=is_live)
+            context = f"{partitions=}, {is_live=}, {program}, {refusal=}"
+            assert not results - expected, f"wrong results {list(results - expected)}: {context}"
+            if not refusal:
+                break
+            refusals.append(refusal)
+            program = apply_cure(program, refusal)
+        assert not refusal, f"the cures do not help: {context}"
+        assert results == expected, f"missing results {list(expected - results)}: {context}"
+    return refusals

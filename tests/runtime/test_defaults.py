@@ -1,0 +1,245 @@
+"""A program that leaves out an option is right, or is refused. These are the cases that `models/careless.py` does not draw."""
+
+import asyncio
+import datetime
+import enum
+import urllib.parse
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import structlog.testing
+
+from sixfold import ALL, PER_PARTITION, Batch, BatchContext, Breaker, Context, Event, PermanentError, Tumbling, function
+from sixfold.bus.base import NewRecord, TopicSpec
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
+from sixfold.errors import DeclarationError
+from sixfold.testing import Harness
+from sixfold.worker import changes
+
+
+class Visit(Event, type="defaults.visit", key="page", format="json"):
+    page: str | None
+    user: str = ""
+
+
+class Left(Event, type="defaults.left", topic="defaults.visit", key="page", format="json"):
+    page: str
+
+
+class Counted(Event, type="defaults.counted", key="page"):
+    page: str
+    count: int = 0
+
+
+ONE_PARTITION = [TopicSpec(name="defaults.visit", partitions=1)]
+
+
+async def count(event: Any, ctx: Context) -> None:
+    counts = ctx.table("counts")
+    key = event.page or event.user or "unknown"
+    counts.put(key, await counts.get(key, 0) + 1)
+
+
+async def test_events_whose_key_field_is_none_are_one_key() -> None:
+    @function(emits=Visit)
+    async def forward(event: Counted, ctx: Context) -> None:
+        ctx.emit(Visit(page=None))
+
+    counter = function(on=Visit, tables="counts", ordering="partition")(count)
+    async with Harness(forward, counter) as harness:
+        await harness.publish(*[Visit(page=None), Counted(page="a"), Visit(page="a")] * 6)
+        await harness.until_idle()
+        assert await harness.table(counter, "counts") == {"unknown": 12, "a": 6}
+        await harness.publish(Visit(page=None, user="a"))
+        with pytest.raises(DeclarationError, match="found 'unknown' and 'a'"):
+            await harness.until_idle()
+
+
+@pytest.mark.parametrize("partition", [0, 1])
+async def test_a_record_of_another_program_without_a_key_uses_no_rows_in_a_batch(partition: int) -> None:
+    @function(tables="counts", batch=Batch())
+    async def count_all(visits: list[Visit], ctx: BatchContext) -> None:
+        await count(visits[0], ctx[0])
+
+    async with Harness(count_all) as harness:
+        await harness.publish_records(NewRecord("defaults.visit", b'{"page": null}', partition=partition))
+        with pytest.raises(DeclarationError, match=r'key_by=\{Visit: "page"\}'):
+            await harness.until_idle()
+
+
+@pytest.mark.parametrize("pages", [("a", "a/b"), ("a/b", "a")])
+@pytest.mark.parametrize("state", ["row", "window", "timer"])
+async def test_two_keys_share_no_state_after_a_restart(state: str, pages: tuple[str, str]) -> None:
+    days = Tumbling(name="days", size_s=86400, grace_s=86400, initial=0, add=max)
+
+    @function(tables="rows", windows=days, emits=Counted)
+    async def store(visit: Visit, ctx: Context) -> None:
+        if state == "row":
+            ctx.table("rows").put("a/b", 1)
+        elif state == "window":
+            await ctx.window(days).add("a/b", ctx.record.timestamp_ms, 1)
+        else:
+            ctx.schedule(datetime.timedelta(days=1), Counted(page="a"), name="a/b")
+
+    async with Harness(store, topics=ONE_PARTITION) as harness:
+        await harness.publish(Visit(page=pages[0]))
+        await harness.until_idle()
+        await harness.stop()
+        harness.start()
+        await harness.publish(Visit(page=pages[1]))
+        with pytest.raises(DeclarationError, match="could share rows with another key"):
+            await harness.until_idle()
+
+
+async def test_a_client_finds_the_rows_of_a_percent_encoded_key() -> None:
+    @function(tables="counts")
+    async def store(event: Counted, ctx: Context) -> None:
+        ctx.table("counts").put(urllib.parse.quote(event.page, safe="") + "/count", event.count)
+
+    async with Harness(store) as harness:
+        await harness.publish(*(Counted(page=f"/docs/{number}", count=number) for number in range(6)))
+        await harness.until_idle()
+        table = harness.client.table(store, "counts")
+        assert [await table.get(f"%2Fdocs%2F{number}/count") for number in range(6)] == list(range(6))
+
+
+@pytest.mark.parametrize("key", [ALL, PER_PARTITION])
+async def test_each_partition_emits_its_rows_only_if_the_declaration_says_so(key: Any) -> None:
+    @function(key_by={Left: key}, shared_tables="counts", emits=Counted)
+    async def report(event: Visit | Left, ctx: Context) -> None:
+        if isinstance(event, Visit):
+            await count(event, ctx)
+        else:
+            ctx.emit(*[Counted(page=page) for page, _ in await ctx.table("counts").scan()])
+
+    async with Harness(report) as harness:
+        await harness.publish(*(Visit(page=page) for page in "abcdef"), Left(page=""))
+        if key is ALL:
+            with pytest.raises(DeclarationError, match="PER_PARTITION"):
+                await harness.until_idle()
+        else:
+            await harness.until_idle()
+        assert sorted(event.page for event in await harness.emitted(Counted)) == list("" if key is ALL else "abcdef")
+
+
+async def test_two_deliveries_that_run_at_the_same_time_count_once() -> None:
+    barrier = asyncio.Barrier(2)
+
+    @function(delivery="exactly-once", ordering="none", concurrency=2)
+    async def forward(visit: Visit, ctx: Context) -> Counted:
+        await barrier.wait()
+        return Counted(page="a")
+
+    async with Harness(forward) as harness:
+        for _ in range(2):
+            await harness.publish(Visit(page="a"), event_id="1")
+        await harness.until_idle()
+        assert len(await harness.emitted(Counted)) == 1
+
+
+async def test_one_bad_event_of_a_batch_fails_alone() -> None:
+    @function(batch=Batch())
+    async def store(events: list[Counted], ctx: BatchContext) -> None:
+        if any(event.count == 7 for event in events):
+            raise PermanentError("seven")
+
+    async with Harness(store) as harness:
+        await harness.publish(*(Counted(page="a", count=number) for number in range(20)))
+        await harness.until_idle()
+        assert len(await harness.dead_letters(store)) == 1
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"dedupe_s": 300},
+        {"dedupe_s": 60, "tables": "counts", "delivery": "at-least-once"},
+        {"delay_s": 1},
+        {"on_decrypt_error": "keep"},
+        {"breaker": Breaker(on=())},
+        {"filter": {"key": ["a"]}, "on": (), "every": "* * * * *"},
+    ],
+)
+def test_an_option_without_effect_is_rejected(options: dict[str, Any]) -> None:
+    with pytest.raises(FunctionDefinitionError, match=next(iter(options))):
+        function(**{"on": Visit, **options})(count)
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        ({"on": [Visit, Left]}, "the new type defaults.left"),
+        ({"tables": ["counts", "users"]}, "the new table 'users'"),
+        ({"filter": ()}, "the change of filter="),
+        ({"tombstones": True}, "tombstones=True"),
+        ({"filter": {"key": ["a"]}}, None),
+    ],
+)
+async def test_a_change_that_leaves_events_out_of_the_state_is_reported(
+    change: dict[str, Any], warning: str | None, tmp_path: Path
+) -> None:
+    def declare(**change: Any) -> AnyFunction:
+        options: dict[str, Any] = {"on": Visit, "tables": "counts", "filter": [{"key": ["a"]}, {"key": ["b"]}]}
+        return function(**options | change)(count)
+
+    async with Harness(declare(), events=[Left], topics=ONE_PARTITION, data_dir=tmp_path) as harness:
+        await harness.publish(Visit(page="a"), Left(page="a"))
+        await harness.until_idle()
+        of_release = await changes.check_tables(harness.process, declare(**change))
+    with structlog.testing.capture_logs() as lines:
+        for _ in range(2):
+            async with Harness(declare(**change), topics=ONE_PARTITION, data_dir=tmp_path) as harness:
+                await harness.until_idle()
+    assert [line["event"] for line in lines if line.get("action") == "state.incomplete"] == of_release
+    expected = [f"{warning} applies only from defaults.visit:0:2 on"] if warning else []
+    assert [text.partition(",")[0] for text in of_release] == expected
+
+
+class Status(enum.Enum):
+    PAID = "paid"
+
+
+class Address(msgspec.Struct):
+    country: str
+
+
+class Parcel(Event, type="defaults.parcel", format="json"):
+    address: Address | None
+    stops: list[Address]
+    labels: dict[str, int]
+    status: Status
+    price: Decimal
+    count: int
+    extra: Any
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong"),
+    [
+        ({"address": {"country": ["NO"]}}, {"address": {"contry": ["NO"]}}),
+        ({"stops": {"country": [{"prefix": "N"}]}}, {"stops": {"country": [{"numeric": [">", 1]}]}}),
+        ({"address": {"country": [{"exists": True}]}}, {"address": [{"exists": True}]}),
+        ({"labels": {"any": [1]}}, {"labels": {"any": [True]}}),
+        ({"status": ["paid"]}, {"status": ["paid", "PAID"]}),
+        ({"price": ["1.5", 2]}, {"price": [None]}),
+        ({"count": [1.0]}, {"count": ["1"]}),
+        ({"count": [{"anything-but": 2}]}, {"count": [{"anything-but": "2"}]}),
+        ({"extra": {"numeric": [1]}}, {"count": {"numeric": [">", 0]}}),
+    ],
+)
+async def test_a_filter_must_fit_the_declared_types(right: dict[str, Any], wrong: dict[str, Any]) -> None:
+    async def ship(parcel: Parcel, ctx: Context) -> Counted:
+        return Counted(page="a")
+
+    with pytest.raises(FunctionDefinitionError, match=rf"filter: value\.{next(iter(wrong))}"):
+        function(filter={"value": wrong})(ship)
+    address = Address("NO")
+    fields = {"labels": {"any": 1}, "status": "paid", "price": "1.5", "count": 1, "extra": {"numeric": 1}}
+    value = msgspec.json.encode({"address": address, "stops": [address], **fields})
+    async with Harness(function(filter={"value": right})(ship)) as harness:
+        await harness.publish_records(NewRecord("defaults.parcel", value))
+        await harness.until_idle()
+        assert len(await harness.emitted(Counted)) == 1
