@@ -24,7 +24,7 @@ class Sold(Event, key="ticket", topic=f"{PREFIX}sold"):
     was_reserved: bool
 
 
-@function(on=[Paid, Reserved], tables="reserved", emits=Sold, name=f"{PREFIX}sell")
+@function(on=[Paid, Reserved], tables="reserved", emits=Sold, ordering="partition", name=f"{PREFIX}sell")
 async def sell(event: Paid | Reserved, ctx: Context) -> None:
     """Has two topics and the default ordering."""
     reserved = ctx.table("reserved", bool)

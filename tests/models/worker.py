@@ -12,7 +12,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from tests.models.runner import EMBEDDED
 from tests.models.worker_mutations import MUTATIONS as MUTATIONS
@@ -38,9 +38,8 @@ KEYED_TABLES_EVERY = 4
 RATE_EVERY = 7
 """One seed in this many has a rate limit, so its faults also hit calls that wait for a permit."""
 ERRORS = ("temporary", "temporary", "timeout", "permanent", "broken")
-Owner = Literal["key", "parent", "nobody"]
-OWNERS: tuple[Owner, ...] = ("key", "parent", "nobody")
-OWNER_WEIGHTS = (6, 3, 1)
+KEYLESS_SHARE = 0.25
+"""Of the records in a topic with one partition."""
 
 
 class Step(NamedTuple):
@@ -52,14 +51,14 @@ class Step(NamedTuple):
     action: str
     error: str
     failures: int
-    owner: Owner = "key"
-    """The key of its record: `key`, the part of `key` before the slash, or none. The handler uses the row `key`."""
+    has_key: bool = True
+    """Whether its record has a key, which is the part of `key` before the slash. The handler uses the row `key`."""
     call_s: float = 0.0
     """How long the handler waits between reading and writing its row."""
 
     @property
     def record_key(self) -> str | None:
-        return {"key": self.key, "parent": self.key.partition("/")[0], "nobody": None}[self.owner]
+        return self.key.partition("/")[0] if self.has_key else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,14 +138,14 @@ def draw_program(seed: int, rng: random.Random) -> Program:
 
 
 def order_by_key(program: Program, rng: random.Random) -> Program:
-    """Gives a program with tables the ordering "key", slow calls, scans, and keys that share rows."""
+    """Gives a program with tables the ordering "key", slow calls, scans, nested rows, and records without a key."""
     has_key_by = program.topics == 1 and program.delivery == "effectively-once" and rng.random() < 0.7
     replacements = {}
     for step in dict.fromkeys(program.steps):
         replacements[step] = step._replace(
             key=find_child_key(step.key, program.partitions) if rng.random() < 0.3 else step.key,
             action="scan" if rng.random() < 0.15 else step.action,
-            owner="key" if has_key_by else rng.choices(OWNERS, OWNER_WEIGHTS)[0],
+            has_key=has_key_by or rng.random() > KEYLESS_SHARE or program.partitions > 1,
             call_s=rng.choice([0, 0.001, 0.01, 0.05]),
         )
     return dataclasses.replace(
@@ -233,7 +232,7 @@ def get_timer_name(program: Program, step: Step) -> str:
 def compute_expected(program: Program) -> Results:
     """The model: handles one step after another, without faults."""
     results = Results()
-    steps = dict.fromkeys(program.steps) if program.delivery == "effectively-once" else program.steps
+    steps = dict.fromkeys(program.steps) if program.delivery != "at-least-once" else program.steps
     for step in steps:
         if step.error in ("permanent", "broken"):
             results.dead_letters.append((step.number, 1))
@@ -317,7 +316,7 @@ class Run:
             standby=program.standby,
             ordering=program.ordering,
             delivery=program.delivery,
-            dedupe_s=LATER.total_seconds(),
+            dedupe_s=None if program.delivery == "at-least-once" else LATER.total_seconds(),
             concurrency=program.concurrency,
             retry=program.retry,
             batch=program.batch,
@@ -411,7 +410,7 @@ class Run:
             await harness.clock.sleep(self._rng.choice([0, 0.002, 0.1]))
 
     def _encode(self, step: Step, harness: Harness) -> NewRecord:
-        event = self._types.inputs[step.topic](key=step.key, number=step.number)
+        event = self._types.inputs[step.topic](key=step.key.partition("/")[0], number=step.number)
         record = publisher.create_record(event, source="/model", clock=harness.clock, event_id=str(step.number))
         value = b"\xff" if step.error == "broken" else record.value
         key = None if step.record_key is None else step.record_key.encode()

@@ -165,8 +165,13 @@ async def test_skipped_records_may_be_in_any_partition() -> None:
 
     consumer = KEYED["join"](name="taking", on=Order)
     async with Harness(consumer, events=[Cancelled], topics=topic_pair(6, 6)) as harness:
-        keyless = msgspec.structs.replace(create_record(Order(number=1), partition=5), key=None)
-        await deliver(harness, keyless, *(create_record(Cancelled(number=1), partition=number) for number in range(6)))
+        keyless = msgspec.structs.replace(create_record(Cancelled(number=1), partition=5), key=None)
+        await deliver(
+            harness,
+            create_record(Order(number=1)),
+            keyless,
+            *(create_record(Cancelled(number=1), partition=number) for number in range(6)),
+        )
         assert await harness.table(consumer, "rows") == {"1": "Order"}
 
 

@@ -14,7 +14,19 @@ from tests.support.examples import seeds
 from tests.support.naming import Names
 from tests.support.pages import ROOT, Page
 
-from sixfold import ALL, Context, Event, Field, PermanentError, Publisher, Tombstone, function, topics, user_code
+from sixfold import (
+    ALL,
+    PER_PARTITION,
+    Context,
+    Event,
+    Field,
+    PermanentError,
+    Publisher,
+    Tombstone,
+    function,
+    topics,
+    user_code,
+)
 from sixfold.bus import binding, open_bus
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.bus.partitioner import select_partition
@@ -188,7 +200,7 @@ async def test_a_shared_topic_delivers_each_event_once_and_copies_stay_encrypted
 
 
 async def test_each_partition_gets_a_broadcast_and_emits_with_its_own_id() -> None:
-    @function(on=Rate, key_by={Rate: ALL}, emits=Note, tombstones=True, delivery="effectively-once")
+    @function(on=Rate, key_by={Rate: PER_PARTITION}, emits=Note, tombstones=True, delivery="effectively-once")
     async def announce(event: Rate | Tombstone, ctx: Context) -> None:
         ctx.emit(Note(text=f"{type(event).__name__} {get_key(event)!r} {ctx.record.partition}"))
 

@@ -380,7 +380,7 @@ async def test_a_wrong_row_stops_the_function_and_a_wrong_record_does_not(*, is_
     counter = function(on=Sale, tables="counts", shared_tables="seen", batch=batch)(handler)
     async with Harness(counter) as harness:
         await harness.publish(Sale(shop=""), Sale(shop="a/b"), Sale(shop="/"))
-        for key in (b"\xff", b"", b"b", None):
+        for key in (b"\xff", b"", b"b", b"a"):
             attributes = cloudevents.Attributes(id=repr(key), type=Sale.__event__.type, source="/test", time_ms=0)
             record = publisher.to_record(Sale(shop="a"), attributes)
             await harness.bus.publish([msgspec.structs.replace(record, key=key)])

@@ -19,7 +19,6 @@ from starlette.types import ASGIApp
 from tests.support import servers
 from tests.support.waiting import eventually
 
-from sixfold import Batch
 from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.bus import embedded
@@ -218,7 +217,7 @@ def load_quick_functions(capabilities: Iterable[Capability]) -> list[AnyFunction
 def _shorten_batch_window(function: AnyFunction) -> AnyFunction:
     if not function.batch:
         return function
-    return dataclasses.replace(function, batch=Batch(size=function.batch.size, window_s=BATCH_WINDOW_S))
+    return dataclasses.replace(function, batch=dataclasses.replace(function.batch, window_s=BATCH_WINDOW_S))
 
 
 def _create_embedded_bus(data_dir: Path, clock: clocks.Clock) -> Bus:

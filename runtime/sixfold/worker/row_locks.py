@@ -5,8 +5,8 @@ with the list of records that have finished beyond the offset (`PartitionState`)
 more conditions must hold before a record enters its queue. Until they do, it waits here, and so do all later records of
 its partition number.
 
-- No unfinished record of another key may use the same rows. The key `ada` may use the rows of `ada/1`, and a record
-  without a key may use all rows. These are locks in a hierarchy, as in a database with intention locks.
+- A record without a key runs alone, because it may use the rows of any key if the topic has one partition. Two keys
+  never share a row (`state/ownership.py`).
 - The list must fit into the metadata of an offset, whichever records finish. It has two numbers for each gap, and each
   gap has an unfinished record. So the unfinished records before a record, and its distance from them, are limited. The
   same limits then hold for the next owner, which inherits the gaps.
@@ -24,11 +24,6 @@ from sixfold.worker.queues import QueuedRecord, Submit
 DISTANCE_MAX = 1_000_000
 """Offsets between a record and the first unfinished one. Compaction can leave so many between few records. With this
 limit, 500 gaps need at most 2,100 of the list's 2,619 bytes."""
-DEPTH_MAX = 8
-"""Only this many parts of a key are compared. Longer keys that agree in them are handled one after another."""
-
-Path = tuple[bytes, ...]
-"""The parts of a key between its slashes. It is empty for a record without a key."""
 
 
 class RowLocks:
@@ -40,10 +35,8 @@ class RowLocks:
         self._waiting: deque[QueuedRecord] = deque()
         self._unfinished: Counter[Partition] = Counter()
         """Number of submitted, unfinished records."""
-        self._locks: dict[Path, int] = {}
-        """Number of such records by their path."""
-        self._intentions: dict[Path, int] = {}
-        """Number of such records below each path."""
+        self._is_last_keyless = False
+        """Whether the record that was submitted last has no key."""
 
     def add(self, items: Sequence[QueuedRecord]) -> None:
         """Takes the next records. See `Submit`."""
@@ -52,47 +45,28 @@ class RowLocks:
 
     def release(self, partition: Partition, records: Sequence[Record]) -> None:
         """Notes that `records` are finished, and submits the records that have waited for them."""
-        for record in records:
-            self._count(partition, _to_path(record.key), -1)
+        self._unfinished[partition] -= len(records)
         self._submit_waiting()
 
     def _submit_waiting(self) -> None:
         items = []
         while self._waiting:
             item = self._waiting[0]
-            path = _to_path(item.record.key)
-            if self._is_locked(path) or self._is_too_far_ahead(item):
+            if self._is_locked(item.record) or self._is_too_far_ahead(item):
                 break
-            self._count(item.partition, path, 1)
+            self._is_last_keyless = item.record.key is None
+            self._unfinished[item.partition] += 1
             items.append(self._waiting.popleft())
         if items:
             self._submit(items)
 
-    def _is_locked(self, path: Path) -> bool:
-        has_own_queue = 0 < len(path) < DEPTH_MAX  # otherwise records with this path can be in different queues
-        if path in self._intentions or (path in self._locks and not has_own_queue):
-            return True
-        return any(path[:depth] in self._locks for depth in range(len(path)))
+    def _is_locked(self, record: Record) -> bool:
+        return (record.key is None or self._is_last_keyless) and self._unfinished.total() > 0
 
     def _is_too_far_ahead(self, item: QueuedRecord) -> bool:
         lowest = item.partition.offset_tracker.lowest
         assert lowest is not None
         return self._unfinished[item.partition] >= self.unfinished_max or item.record.offset - lowest > DISTANCE_MAX
-
-    def _count(self, partition: Partition, path: Path, change: int) -> None:
-        self._unfinished[partition] += change
-        _add(self._locks, path, change)
-        for depth in range(len(path)):
-            _add(self._intentions, path[:depth], change)
-
-
-def _to_path(key: bytes | None) -> Path:
-    return () if key is None else tuple(key.split(b"/", DEPTH_MAX)[:DEPTH_MAX])
-
-
-def _add(counts: dict[Path, int], path: Path, change: int) -> None:
-    if count := counts.pop(path, 0) + change:
-        counts[path] = count
 
 
 class LockingPartition(Partition):

@@ -125,7 +125,7 @@ class Application:
             on=consumed,
             emits=self.handled,
             ordering=version.ordering,
-            delay_s=0.05 if version.ordering == "time" else 1.0,
+            delay_s=0.05 if version.ordering == "time" else None,
             tables={} if row_type is None else {"totals": row_type.cls},
             windows=sums or (),
             key_by=dict.fromkeys(consumed, version.key_by) if version.key_by else {},

@@ -31,7 +31,7 @@ from sixfold_events.type_registry import TypeRegistry
 
 ONE = [TopicSpec(name="orders", partitions=1)]
 QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)
-BATCH = Batch(size=4, window_s=1)
+BATCH = Batch(size=4, window_s=1, bisect=False)
 
 
 async def run_to_dead_letters(function: LambdaFunction, *records: NewRecord) -> list[DeadLetter]:

@@ -87,7 +87,11 @@ def test_a_function_gets_what_it_declares_and_no_more() -> None:
     assert "topic f.sixfold-timers.changelog" not in tables
     assert "topic f.sixfold-seen.changelog" in get_specific_grants(In, delivery="effectively-once")
     exactly = get_specific_grants(In, delivery="exactly-once")
-    assert exactly == {"topic in": READ, "transactional-id sixfold:f:…": {"Write", "Describe"}}
+    assert exactly == {
+        "topic in": READ,
+        "topic f.sixfold-seen.changelog": OWN,
+        "transactional-id sixfold:f:…": {"Write", "Describe"},
+    }
     assert transactions.format_transactional_id("f", TopicPartition("in", 3)).startswith("sixfold:f:")
     retries = get_specific_grants(In, retry=Retry(mode="topic"))
     assert retries == {"topic in": READ, "topic f.retry": READ | {"Write"}, **TIMERS}

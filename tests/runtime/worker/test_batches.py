@@ -96,11 +96,11 @@ def report_third(items: list[Item], ctx: BatchContext) -> None:
 @pytest.mark.parametrize(
     ("fail", "ordering", "batch", "calls", "dead_lettered"),
     [
-        (fail_first, "partition", Batch(size=3, window_s=0), [[0, 1, 2]] * 3 + [[3, 4, 5]], [0, 1, 2]),
-        (report_text, "partition", Batch(size=3, window_s=0), None, [0, 1, 2]),
+        (fail_first, "partition", Batch(size=3, window_s=0, bisect=False), [[0, 1, 2]] * 3 + [[3, 4, 5]], [0, 1, 2]),
+        (report_text, "partition", Batch(size=3, window_s=0, bisect=False), None, [0, 1, 2]),
         (fail_eleven, "partition", Batch(size=16, window_s=0, bisect=True), None, [11]),
-        (report_third, "partition", Batch(size=5, window_s=0), [[0, 1, 2, 3, 4], [2, 3, 4], [5]], []),
-        (report_third, "key", Batch(size=6, window_s=0), [[0, 1, 2, 3, 4, 5], [2, 4]], []),
+        (report_third, "partition", Batch(size=5, window_s=0, bisect=False), [[0, 1, 2, 3, 4], [2, 3, 4], [5]], []),
+        (report_third, "key", Batch(size=6, window_s=0, bisect=False), [[0, 1, 2, 3, 4, 5], [2, 4]], []),
     ],
     ids=[
         "the whole batch",

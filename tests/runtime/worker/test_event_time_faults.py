@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from sixfold import ALL, Context, function
+from sixfold import PER_PARTITION, Context, function
 from sixfold.bus.base import State, TopicPartition, TopicSpec
 from sixfold.state.expiry import Expiry
 from sixfold.testing import Harness, simulation
@@ -113,7 +113,7 @@ def test_many_records_from_the_future_do_not_hold_those_of_other_partitions(monk
 
 
 def test_key_by_waits_while_its_topic_is_missing() -> None:
-    @function(on=Alarm, key_by={Alarm: ALL}, emits=Logged)
+    @function(on=Alarm, key_by={Alarm: PER_PARTITION}, emits=Logged)
     async def spread(alarm: Alarm, ctx: Context) -> None:
         ctx.emit(Logged(sensor=alarm.sensor))
 

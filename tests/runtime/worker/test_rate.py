@@ -67,7 +67,7 @@ def test_only_a_function_with_a_rate_uses_the_topic_of_claims() -> None:
         ({"ordering": "key", "concurrency": 3}, 5),
         ({"ordering": "time"}, 5),
         ({"retry": Retry(mode="topic")}, 5),
-        ({"batch": Batch(size=2)}, 3),
+        ({"batch": Batch(size=2, bisect=False)}, 3),
         ({"filter": {"value": {"number": [1]}}}, 2),
     ],
 )

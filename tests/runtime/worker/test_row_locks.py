@@ -19,7 +19,7 @@ from sixfold.declaration.topology import Topology
 from sixfold.operations import rewind
 from sixfold.testing import Harness
 from sixfold.worker.queues import QueuedRecord, to_queued
-from sixfold.worker.row_locks import DEPTH_MAX, DISTANCE_MAX, LockingPartition
+from sixfold.worker.row_locks import DISTANCE_MAX, LockingPartition
 from sixfold.worker.settings import DEFAULT
 
 FIRST = TopicPartition("shop.orders", 0)
@@ -54,14 +54,12 @@ def test_the_metadata_lists_every_finished_record(step: int) -> None:
     ("keys", "count"),
     [
         ([b"ada", b"adam", b"ada", b"bob/1", b"bob/2"], 5),
-        ([b"ada", b"ada/1/2"], 1),
-        ([b"ada/1/2", b"ada/1"], 1),
-        ([b"", b"/ada"], 1),
+        ([b"ada", b"ada/1", None, b"bob"], 2),
+        ([None, b"ada"], 1),
         ([None, None], 1),
-        ([b"x/" * DEPTH_MAX + b"ada", b"x/" * DEPTH_MAX + b"ada/1"], 1),
     ],
 )
-def test_only_keys_with_common_rows_wait_for_each_other(keys: list[bytes | None], count: int) -> None:
+def test_only_a_record_without_a_key_runs_alone(keys: list[bytes | None], count: int) -> None:
     _, submitted = submit_records(dict(enumerate(keys)))
     assert len(submitted) == count
 

@@ -127,8 +127,8 @@ def test_replaced_timers_take_no_memory() -> None:
 async def test_a_function_can_run_on_a_schedule(patterns: Any) -> None:
     ticks: list[str] = []
 
-    @function(every="0 3 * * *", emits=Bill, topics=patterns)
-    async def nightly(tick: ScheduleFired, ctx: Context) -> None:
+    @function(every="0 3 * * *", on=Order if patterns else (), emits=Bill, topics=patterns)
+    async def nightly(tick: Any, ctx: Context) -> None:
         ticks.append(datetime.datetime.fromtimestamp(tick.at_ms / 1000, datetime.UTC).strftime("%d %H:%M"))
 
     clock = ManualClock()  # 12 November 2014, 17:00 UTC
