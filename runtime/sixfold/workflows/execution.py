@@ -35,8 +35,8 @@ _DEFAULT_ADVICE = (
     "or a step"
 )
 HAS_TIMEOUT_BUG = sys.version_info < (3, 11, 3)
-"""Whether `asyncio.timeout` raises CancelledError in a task that was cancelled before, as a failed task group cancels
-its parent (CPython's gh-102780). Debian 12 has such a Python."""
+"""Whether `asyncio.timeout` raises CancelledError in a task that was cancelled before (CPython's gh-102780).
+Debian 12 has such a Python."""
 
 
 class Execution:
@@ -416,5 +416,7 @@ def _describe_command(command: Command | None) -> str:
 def _unexpected_cancellation_error() -> StuckError:
     cure = "catch it where the body awaits a task that it has cancelled"
     if HAS_TIMEOUT_BUG:
-        cure += ", or upgrade to Python 3.11.3, if it comes from an `asyncio.timeout` that follows a failed task group"
+        cure += (
+            ", or upgrade to Python 3.11.3, if it comes from an `asyncio.timeout` that follows a caught cancellation"
+        )
     return StuckError(f"CancelledError left the body, but the run was not cancelled; {cure}")

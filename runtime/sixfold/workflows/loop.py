@@ -2,8 +2,8 @@
 
 This is the only module that uses private parts of asyncio: `_enter_task`, `_leave_task`, `Handle._run`,
 `_timer_handle_cancelled`, `Future._log_traceback`, `Future._exception`, `Future._asyncio_future_blocking`,
-`Task._log_destroy_pending`, `Task._must_cancel`, `TaskGroup._errors`, `TaskGroup._parent_task`, and the frames of
-callers in asyncio.
+`Task._log_destroy_pending`, `Task._must_cancel`, `TaskGroup._errors`, `TaskGroup._exiting`, `TaskGroup._parent_task`,
+and the frames of callers in asyncio.
 """
 
 from __future__ import annotations
@@ -86,19 +86,21 @@ class Task(asyncio.Task[Any]):
 
     @property
     def is_being_cancelled(self) -> bool:
-        """Whether other code has cancelled the task, and not a timeout or a task group inside it.
-
-        `cancelling()` does not tell: before Python 3.13, it stays positive after a task group has failed.
-        """
+        """Whether other code has cancelled the task, and not a timeout or a task group inside it."""
         return self.cancellations > 0 and self.cancelling() > 0
 
     def cancel(self, msg: Any = None) -> bool:
         handover = None if self._handover is None else next(iter(self._handover.list_open()), None)
         if handover is not None and handover.defer_cancellation(self):
             return False
-        if sys._getframe(1).f_code.co_qualname not in ("TaskGroup._on_task_done", "Timeout._on_timeout"):
+        caller = sys._getframe(1)
+        is_by_group = caller.f_code.co_qualname == "TaskGroup._on_task_done"
+        if not is_by_group and caller.f_code.co_qualname != "Timeout._on_timeout":
             self.cancellations += 1
-        return super().cancel(msg)
+        is_requested = super().cancel(msg)
+        if LOSES_CANCELLATIONS and is_by_group and caller.f_locals["self"]._exiting:
+            self.uncancel()  # the group omits this, and a timeout around it would then raise CancelledError
+        return is_requested
 
     def __hash__(self) -> int:
         return self._hash

@@ -74,7 +74,9 @@ class _Task(asyncio.Task[Any]):
 
 
 class _TaskGroup(asyncio.TaskGroup):
-    """Keeps a cancellation from outside when it raises errors, as the class does from Python 3.13."""
+    """When it raises errors, it undoes its own cancellation and keeps one from outside, as from Python 3.13."""
+
+    _parent_cancel_requested: bool
 
     async def __aenter__(self) -> Self:
         self._owner = cast("_Task", asyncio.current_task())
@@ -82,9 +84,12 @@ class _TaskGroup(asyncio.TaskGroup):
         return await super().__aenter__()
 
     async def __aexit__(self, *error: Any) -> None:
+        had_cancelled = self._parent_cancel_requested
         try:
             await super().__aexit__(*error)
         except BaseExceptionGroup:
+            if self._parent_cancel_requested and not had_cancelled:
+                self._owner.uncancel()
             if self._owner.cancellations_by_others > self._cancellations and self._owner.cancelling():
                 self._owner.uncancel()
                 self._owner.cancel()

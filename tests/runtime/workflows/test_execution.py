@@ -320,7 +320,7 @@ def test_expected_errors_fail_a_run_and_bugs_make_it_stuck(error: BaseException,
             driver.start()
 
 
-def test_a_timeout_after_a_failed_task_group_fails_the_run_or_names_the_bug_of_python() -> None:
+def test_a_timeout_after_a_failed_task_group_fails_the_run() -> None:
     async def decline() -> None:
         raise DECLINED
 
@@ -329,6 +329,34 @@ def test_a_timeout_after_a_failed_task_group_fails_the_run_or_names_the_bug_of_p
         with contextlib.suppress(ExceptionGroup):
             async with asyncio.TaskGroup() as group:
                 group.create_task(decline())
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
+
+    assert driver.start() == ["end failed"]
+
+
+def test_a_timeout_around_a_failed_task_group_raises_timeout_error() -> None:
+    @drive
+    async def driver(order: Order, run: Run) -> None:
+        async with asyncio.timeout(None) as timeout:
+            with contextlib.suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(run.step(charge))
+            timeout.reschedule(0)
+            await asyncio.Event().wait()
+
+    driver.start()
+    assert driver.fail("charge", DECLINED) == ["end failed"]
+
+
+def test_a_timeout_after_a_caught_cancellation_fails_the_run_or_names_the_bug_of_python() -> None:
+    @drive
+    async def driver(order: Order, run: Run) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
         async with asyncio.timeout(0):
             await asyncio.Event().wait()
 

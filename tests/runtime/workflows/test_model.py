@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
-REGRESSIONS = (1944,)
+REGRESSIONS = (1944, 981319716)
 """Seeds that have found a fault. They lose their meaning if the generator changes."""
 
 
