@@ -8,7 +8,6 @@ happen, and failed attempts are not retried.
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import functools
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -21,6 +20,7 @@ import msgspec
 from sixfold import encryption, errors
 from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
+from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import is_broadcast
@@ -268,7 +268,7 @@ class DryRun:
         try:
             async with limit:
                 call = handler_call.call_handler(event, effects, _get_thread_pool().submit)
-                return await await_in_steps(call, contextvars.copy_context().run)  # as in a worker
+                return await await_in_steps(call, copy_context().run)  # as in a worker
         except SystemExit as error:
             raise retry.to_handler_exited_error(error) from error
         except TimeoutError as error:

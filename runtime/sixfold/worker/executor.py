@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import functools
 import importlib
 import importlib.util
@@ -31,6 +30,7 @@ import structlog
 from sixfold import errors, platform
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.concurrency.commands import describe_exit
+from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.invocation.context import BatchContext, Context
@@ -242,7 +242,7 @@ def main() -> None:
     replies.flush()
     while import_error is None and (call := read_message(requests)) is not None:
         try:
-            reply = to_message(contextvars.copy_context().run(call_handler, function, call))
+            reply = to_message(copy_context().run(call_handler, function, call))
         except Exception as error:  # the result cannot be pickled
             reply = to_message(
                 CallResponse({}, {}, RemoteError(f"the result of the handler cannot be pickled: {error}"))
@@ -537,7 +537,7 @@ class HandlerExecutor:
             call = handler_call.call_with_hooks(self._function.around, call_child, event, effects)
         else:
             call = handler_call.call_handler(event, effects, functools.partial(self._submit, slot))
-        return await_in_steps(call, contextvars.copy_context().run)
+        return await_in_steps(call, copy_context().run)
 
     def _submit(self, slot: WorkerSlot, call: Callable[[], Any]) -> futures.Future[Any]:
         if self._pool is None:

@@ -22,6 +22,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import BusError
+from sixfold.concurrency.context_variables import copy_context
 from sixfold.process import Process
 from sixfold.state.table import Table
 from sixfold.worker import retry
@@ -187,7 +188,9 @@ class Scheduler:
         def start() -> None:
             for attempt in attempts:
                 if attempt in self._attempts:
-                    attempt.slot.task = asyncio.create_task(self._run_attempt(attempt), name=attempt.task.name)
+                    attempt.slot.task = asyncio.create_task(
+                        self._run_attempt(attempt), name=attempt.task.name, context=copy_context()
+                    )
 
         return start
 
