@@ -454,22 +454,38 @@ class RunHandle(RunControl, Generic[R]):
         """Sends a signal, and returns the value that the body passes to `run.reply`, as Temporal's update does.
 
         A model or an enum in the value needs `reply_type`. Raises the errors of `signal`, and RunEndedError if the run
-        ends without a reply. That error, RunStuckError and RunTimeoutError leave the signal with the run, which
-        may still receive it, so do not send it again blindly.
+        ends without a reply, or calls `run.again` instead of replying. After that error, RunStuckError and
+        RunTimeoutError, the run may have received the signal or may still receive it, so do not send it again blindly.
         """
         codec = stored_values.get_codec(reply_type)
         reader = self._client.reader
         offset = (await self._send_signal(event, is_request=True)).offset
         info: RunInfo | None = None
+        checked_restarts = 0
         async with self._limit_wait(timeout_s, lambda: info, "has not replied to the signal"):
             for delay_s in _iter_delays_s(_WATCH_S_MAX):
                 await asyncio.sleep(delay_s)
                 info = await reader.read_info(self.id)
                 if (data := await reader.read_reply(self.id, offset)) is not None:
                     return codec.decode(data, f"the reply of {self._label}")
-                if info is not None and info.offset >= offset:
-                    await self._check_may_reply(info, offset)
+                if info is None or info.offset < offset:
+                    continue
+                if info.restarts != checked_restarts and await self._check_restart(info, offset):
+                    checked_restarts = info.restarts
+                await self._check_may_reply(info, offset)
         raise AssertionError
+
+    async def _check_restart(self, info: RunInfo, request_offset: int) -> bool:
+        """Raises RunEndedError if only an earlier history had the request. Returns whether the current one has it."""
+        reader = self._client.reader
+        has_request = await reader.has_request(self.id, request_offset)
+        if has_request is False and await reader.read_reply(self.id, request_offset) is None:
+            raise RunEndedError(
+                f"{self._label} has ended without a reply, and has started again without the signal; it may have "
+                "received the signal before, so check its effects before you send it again",
+                info,
+            )
+        return bool(has_request)
 
     async def _check_may_reply(self, info: RunInfo, request_offset: int) -> None:
         if info.has_ended and not info.may_restart:

@@ -447,6 +447,25 @@ class RunReader:
         backlog = await _read_backlog(rows, head, None)
         return [*buffered.values(), *backlog, *(entry for entry in later if entry.kind == "signal")]
 
+    async def has_request(self, run_id: str, offset: int) -> bool | None:
+        """Whether the current history has the signal at `offset` of the inbox, or can still get it.
+
+        Returns None if the run has changed during the read, so that the signal may have moved to another row.
+        """
+        rows = await self._open_partition(run_id)
+        head = await _read_head(rows, run_id)
+        if head is None or (entries := await read_history(rows, head)) is None:
+            return None
+        entries += await _read_entries(rows, head, _list_held_keys(head) + _list_pending_keys(head))
+        entries += await _read_backlog(rows, head, None)
+        if any(entry.request_offset == offset for entry in entries):
+            return True
+        if head.has_leftovers or not head.backlog.is_empty:
+            later = await _read_head(rows, run_id)
+            if later is None or later.info.offset != head.info.offset:
+                return None
+        return False
+
     async def read_reply(self, run_id: str, offset: int) -> bytes | None:
         """Returns the encoded reply to the signal at `offset` of the inbox; None if there is none."""
         return await (await self._open_partition(run_id)).get(format_reply_key(offset))

@@ -163,6 +163,30 @@ async def test_a_request_gets_the_reply_to_its_own_signal() -> None:
         assert await handle.request(Deposit()) == decimal.Decimal("0.01")
 
 
+@pytest.mark.parametrize("calls_again", [False, True])
+def test_a_request_learns_of_the_end_of_its_run_although_the_next_one_has_started(calls_again: bool) -> None:
+    @workflow(signal_with_start=[Deposit])
+    async def restart(account: Account, run: Run) -> None:
+        deposit = await run.receive(Deposit)
+        await asyncio.sleep(2)
+        if deposit.cents:
+            run.reply(deposit, deposit.cents)
+            await run.receive(Deposit)
+        if calls_again:
+            run.again(account)
+
+    async def scenario() -> None:
+        async with Harness(restart, clock=simulation.VirtualClock()) as harness:
+            handle = harness.client.get_run(restart, "a")
+            unanswered = asyncio.create_task(handle.request(Deposit(cents=0)))
+            await asyncio.sleep(1)
+            assert await handle.request(Deposit(cents=7)) == 7
+            with pytest.raises(RunEndedError, match="has ended without a reply, and has started again"):
+                await unanswered
+
+    simulation.run(scenario())
+
+
 async def test_a_failed_entity_keeps_its_id_and_signals_until_it_is_terminated() -> None:
     async with Harness(entity) as harness:
         await harness.publish(Deposit(cents=-1), Audit(), Deposit(cents=7))
