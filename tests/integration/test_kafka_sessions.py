@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import ctypes
 from typing import Any
 
 import pytest
 from aiokafka.client import ConnectionGroup
+from structlog.testing import capture_logs
 from tests.support import buses, naming, waiting
 from tests.support.records import create_topic
 
 from sixfold.bus import open_bus
-from sixfold.bus.base import Bus, BusRejectedError
-from sixfold.bus.kafka import connection, settings
+from sixfold.bus.base import Bus, BusRejectedError, FatalBusError, TopicPartition
+from sixfold.bus.kafka import connection, session_timeout, settings
 from sixfold.bus.kafka.bus import KafkaBus
 
 pytestmark = pytest.mark.kafka
@@ -48,3 +50,35 @@ async def test_a_silent_connection_to_the_coordinator_is_replaced_before_its_req
         await waiting.eventually(lambda: not silent.connected(), "the silent connection is closed")
         closed_s = waiting.CLOCK.monotonic()
         await waiting.eventually(lambda: member._last_heartbeat_s > closed_s, "a heartbeat succeeds")
+
+
+def test_only_a_blocked_process_gets_a_longer_session_and_not_without_end() -> None:
+    assert session_timeout.select_next_s("parse", 12, blocked_s=1) == 12
+    assert session_timeout.select_next_s("parse", 1500, blocked_s=1600) == 1800
+    with pytest.raises(FatalBusError, match=r"^parse: .*cpu_bound=True"):
+        session_timeout.select_next_s("parse", 1800, blocked_s=1900)
+
+
+@pytest.mark.slow
+async def test_a_call_that_holds_the_interpreter_lock_for_a_session_is_committed_the_second_time(
+    kafka: Bus, names: naming.Names
+) -> None:
+    topic = await create_topic(kafka, names("t"))
+    group = names("g")
+    offsets = {TopicPartition(topic, 0): 0}
+
+    def hold_lock() -> None:
+        ctypes.PyDLL(None).sleep(round(buses.SESSION_S) + 2)
+
+    with capture_logs() as logs:
+        async with waiting.member(kafka, group, [topic], 1) as consumer:
+            member: Any = consumer
+            first_assignment = member.owned()
+            hold_lock()
+            await waiting.eventually(
+                lambda: member.owned() is not first_assignment and member.is_ready, "the member has joined again"
+            )
+            hold_lock()
+            await consumer.commit(offsets=offsets)
+    assert await kafka.committed(group) == offsets
+    assert [log["function"] for log in logs if log.get("action") == "session.extended"] == [group]

@@ -587,6 +587,11 @@ def is_group_member(consumer: AIOKafkaConsumer) -> bool:
     return coordinator is not None and coordinator.generation > 0
 
 
+def set_session_timeout(consumer: AIOKafkaConsumer, timeout_s: float) -> None:
+    """Sets the session timeout of the consumer's next join. aiokafka accepts it only in the constructor."""
+    consumer._coordinator._session_timeout_ms = int(timeout_s * 1000)
+
+
 def has_coordinator_stopped(consumer: AIOKafkaConsumer) -> bool:
     """Whether the consumer has stopped taking part in its group. It never recovers.
 

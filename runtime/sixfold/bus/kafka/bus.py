@@ -65,6 +65,7 @@ class KafkaBus:
         self._publisher = producer.KafkaProducer(bootstrap, clock, self._settings, self._admin)
         self._fetch_tuner = connection.FetchTuner(self._settings)
         self._reader = offsets.OffsetReader(self._admin.connector, self._settings)
+        self._session_timeouts_s: dict[str, float] = {}
         self._watcher = rebalance.TopicWatcher(self._admin, clock)
         self._replicas = readers.ReaderReplicas(self, clock, data_dir, self._create_restorer)
 
@@ -304,4 +305,5 @@ class KafkaBus:
             self._data_dir,
             self._fetch_tuner,
             self._watcher,
+            self._session_timeouts_s,
         )

@@ -42,6 +42,7 @@ from sixfold.bus.kafka import (
     positions,
     rebalance,
     record_buffer,
+    session_timeout,
     start_positions,
     topic_versions,
     transactions,
@@ -90,6 +91,9 @@ class KafkaConsumer:
         self._revoke_timeout_s = revoke_timeout_s
         self._client: Any = None
         self._last_heartbeat_s = 0.0
+        self._session_s = context.session_timeouts_s.get(group or "", context.settings.session_timeout_s)
+        self._blocked: session_timeout.BlockedTime | None = None
+        self._blocked_at_heartbeat_s = 0.0
         self._versions: dict[str, topic_versions.TopicVersion] = {}
         """Versions of the topics when this consumer last took over partitions."""
         self._starts: dict[TopicPartition, int] = {}
@@ -156,6 +160,7 @@ class KafkaConsumer:
                 if self._group is not None:
                     aiokafka_internals.check_offset_responses(self._client)
                 if self._names:
+                    self._blocked = session_timeout.BlockedTime()
                     aiokafka_internals.wrap_heartbeats(
                         self._client, functools.partial(self._send_heartbeat, self._client)
                     )
@@ -200,7 +205,7 @@ class KafkaConsumer:
             auto_offset_reset="none",
             isolation_level="read_committed",
             partition_assignment_strategy=(self._assignor,),
-            session_timeout_ms=int(settings.session_timeout_s * 1000),
+            session_timeout_ms=int(self._session_s * 1000),
             heartbeat_interval_ms=1,  # `_send_heartbeat` delays them to a moment that all consumers share
             rebalance_timeout_ms=int((self._revoke_timeout_s + settings.session_timeout_s) * 1000),
             # the worker's watchdog checks for progress; a slow handler must not remove the member
@@ -224,6 +229,8 @@ class KafkaConsumer:
             await connection.run_shielded(self._close(client))
 
     async def _close(self, client: Any) -> None:
+        if self._blocked is not None:
+            self._blocked.close()
         self._context.fetch_tuner.remove(client)
         self._context.watcher.remove(self._on_topic_versions)
         await self._membership.leave()
@@ -252,15 +259,38 @@ class KafkaConsumer:
         clock = self._context.clock
         await asyncio.sleep(self._context.fetch_tuner.compute_heartbeat_delay_s(clock.monotonic()))
         sent_s = clock.monotonic()
+        blocked_s = self._measure_blocked_s()
         try:
-            async with pacing.timeout(client, self._context.settings.session_timeout_s / 2):
+            async with pacing.timeout(client, self._session_s / 2):
                 is_alive = await send()
         except TimeoutError:
             aiokafka_internals.disconnect_from_coordinator(client)
             return False
         if is_alive:
             self._last_heartbeat_s = sent_s
+            self._blocked_at_heartbeat_s = blocked_s
         return is_alive
+
+    def _measure_blocked_s(self) -> float:
+        return 0.0 if self._blocked is None else self._blocked.measure_s()
+
+    def _has_session_ended(self) -> bool:
+        if self._client is None or not self._last_heartbeat_s:
+            return False
+        is_overdue = self._context.clock.monotonic() - self._last_heartbeat_s > self._session_s
+        return is_overdue or not aiokafka_internals.is_group_member(self._client)
+
+    def _on_session_ended(self) -> None:
+        """Selects the timeout of the next session, also for later consumers of the group in this process."""
+        group = self._group or ""
+        blocked_s = self._measure_blocked_s() - self._blocked_at_heartbeat_s
+        self._blocked_at_heartbeat_s += blocked_s
+        try:
+            self._session_s = session_timeout.select_next_s(group, self._session_s, blocked_s)
+        except BusError as error:
+            self._membership.failure = error
+        self._context.session_timeouts_s[group] = self._session_s
+        aiokafka_internals.set_session_timeout(self._client, self._session_s)
 
     def _translate_errors(self, operation: str) -> contextlib.AbstractContextManager[None]:
         return connection.translate_errors(self._context.bootstrap, f"{operation} ({self._group or 'no group'})")
@@ -356,6 +386,8 @@ class KafkaConsumer:
 
     async def _release(self) -> None:
         """Discards the buffered records and aborts running transactions, because the partitions are revoked."""
+        if self._has_session_ended():
+            self._on_session_ended()
         self._buffer.clear()
         await self._commit_coordinator.release()
 
@@ -583,7 +615,7 @@ class KafkaConsumer:
         if not_owned:
             raise connection.fenced_error(", ".join(map(str, not_owned)))
         since_heartbeat_s = self._context.clock.monotonic() - self._last_heartbeat_s
-        if self._names and partitions and since_heartbeat_s > self._context.settings.session_timeout_s:
+        if self._names and partitions and since_heartbeat_s > self._session_s:
             reason = f"no heartbeat for {since_heartbeat_s:.1f} s, which exceeds SIXFOLD_KAFKA_SESSION_TIMEOUT_S"
             raise connection.fenced_error(", ".join(map(str, partitions)), reason)
 

@@ -369,6 +369,8 @@ class ClientContext(NamedTuple):
     data_dir: Path
     fetch_tuner: connection.FetchTuner
     watcher: rebalance.TopicWatcher
+    session_timeouts_s: dict[str, float]
+    """By group: replaces the timeout of `settings`; see `session_timeout.py`."""
 
 
 class _UnfinishedCommit(NamedTuple):

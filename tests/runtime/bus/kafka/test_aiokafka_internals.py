@@ -84,7 +84,7 @@ async def test_every_private_member_that_the_adapter_uses_exists(
         (builder, "_builder _relative_offset"),
         (batch, "_drain_waiter"),
         (consumer, "_client _coordinator _fetcher _group_id _request_timeout_ms _subscription"),
-        (consumer._coordinator, "_coordination_task _do_heartbeat _heartbeat_task _send_req"),
+        (consumer._coordinator, "_coordination_task _do_heartbeat _session_timeout_ms _heartbeat_task _send_req"),
         (consumer._fetcher, "_fetch_max_wait_ms _max_partition_fetch_bytes _prefetch_backoff"),
         (consumer._fetcher, "_fetch_task _isolation_level _records _set_error _update_preferred_read_replica"),
         (result, "_assignment _backoff _partition_records _topic_partition"),
