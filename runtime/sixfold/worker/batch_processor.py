@@ -24,7 +24,7 @@ from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import executor, handler_call, queues, retry
 from sixfold.worker.partition import Partition
-from sixfold.worker.processor import ATTEMPT_ERRORS, Processor, to_attempt_error
+from sixfold.worker.processor import Processor, to_attempt_error
 from sixfold.worker.rate_limiter import PermitCancelledError
 from sixfold.worker.run import NO_RESULTS
 from sixfold_events import DecodeError, Event
@@ -284,7 +284,7 @@ class BatchProcessor(Processor):
                 system = tracing.get_messaging_system(self._process.bus_url)
                 call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, effects.records)
             handler_call.apply_worker_result(effects, await call(events, effects))
-        except ATTEMPT_ERRORS as raised:
+        except BaseException as raised:
             error = to_attempt_error(slot, raised)
         finally:
             effects.close()

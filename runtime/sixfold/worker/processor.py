@@ -55,12 +55,14 @@ class ExpiredError(errors.PermanentError):
     """A record is older than the function's `Retry.age_max_s`."""
 
 
-ATTEMPT_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
-"""The exceptions that fail an attempt, and not the worker."""
-
-
 def to_attempt_error(slot: WorkerSlot, error: BaseException) -> BaseException:
-    """Returns the error with which an attempt failed. Raises `error` if it cancels the slot's task, not only the call."""
+    """Returns the error with which an attempt failed. Raises `error` if it ends the slot's task, not only the call.
+
+    Other errors than `Exception` count too, such as the panic of a library in Rust. Otherwise they would end each worker
+    that gets the record.
+    """
+    if isinstance(error, KeyboardInterrupt | GeneratorExit):
+        raise error
     if isinstance(error, asyncio.CancelledError) and slot.is_closed:
         raise error
     return retry.to_handler_exited_error(error) if isinstance(error, SystemExit) else error

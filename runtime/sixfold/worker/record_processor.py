@@ -21,7 +21,7 @@ from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry
 from sixfold.worker.executor import WorkerSlot
-from sixfold.worker.processor import ATTEMPT_ERRORS, Processor, to_attempt_error
+from sixfold.worker.processor import Processor, to_attempt_error
 from sixfold.worker.queues import QueuedRecord, RecordQueue
 from sixfold.worker.rate_limiter import PermitCancelledError
 from sixfold.worker.run import NO_RESULTS, Results
@@ -81,7 +81,9 @@ class RecordProcessor(Processor):
                 break
             try:
                 item.event = self._decode(record)
-            except ATTEMPT_ERRORS:
+            except KeyboardInterrupt:
+                raise
+            except BaseException:
                 break
             decoded.append(item)
             size_bytes += len(record.value or b"")
@@ -122,7 +124,7 @@ class RecordProcessor(Processor):
         slot.partitions = (partition,)
         try:
             results = await self._handle(slot, item, effects, now_s)
-        except ATTEMPT_ERRORS as raised:
+        except BaseException as raised:
             error = to_attempt_error(slot, raised)
         item.event = None  # the handler may have changed it
         was_called = slot.started_s is not None

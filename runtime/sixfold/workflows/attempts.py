@@ -22,7 +22,7 @@ from sixfold.worker import handler_call, retry
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.extension import WorkerParts
 from sixfold.worker.partition import PartitionState
-from sixfold.worker.processor import ATTEMPT_ERRORS, to_attempt_error
+from sixfold.worker.processor import to_attempt_error
 from sixfold.workflows import failures
 from sixfold.workflows.declaration import AnyStep, AnyWorkflow, encode_any_value
 from sixfold.workflows.history import Failure
@@ -93,7 +93,7 @@ class Attempt:
         try:
             await leftovers.wait(self.task.history_id)
             return self._complete(self.step, await self._call(self.step, submit))
-        except ATTEMPT_ERRORS as raised:
+        except BaseException as raised:
             error = to_attempt_error(slot, raised)
             if slot.interrupt is not None:
                 error = slot.take_interrupt()

@@ -16,7 +16,7 @@ from tests.runtime.sample_events import ONE, Bill, Order, batched, orders, read_
 from tests.support.examples import seeds
 from tests.support.waiting import deliver, wait_until_equal
 
-from sixfold import Context, Event, PermanentError, Retry, SyncContext, TemporaryError, function
+from sixfold import Batch, Context, Event, PermanentError, Retry, SyncContext, TemporaryError, function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
 from sixfold.clock import SystemClock
@@ -176,3 +176,18 @@ def test_a_task_group_that_has_failed_does_not_turn_a_timeout_into_a_stop() -> N
             assert len(await harness.dead_letters(hang)) == 1
 
     simulation.run(scenario())
+
+
+class Panic(BaseException):
+    """PyO3 raises such a class for a panic in Rust."""
+
+
+@pytest.mark.parametrize("batch", [None, Batch(size=1)])
+async def test_an_error_that_is_no_exception_counts_as_an_attempt(batch: Any) -> None:
+    @function(on=Order, batch=batch, retry=Retry(attempts_max=2, backoff_s=0.01))
+    def parse(order: Any, ctx: Any) -> None:
+        raise Panic
+
+    async with Harness(parse, topics=ONE) as harness:
+        await deliver(harness, *orders(2))
+        assert [letter.attempts for letter in await harness.dead_letters(parse)] == [2, 2]
