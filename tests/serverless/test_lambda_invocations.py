@@ -111,6 +111,8 @@ AWS_VARIABLES = """
 async def create_script(cloud: Cloud, **members: Any) -> None:
     """Creates a function that runs the `source` of its event, and checks that concurrent calls do not share files."""
     await cloud.create(Code={"ZipFile": pack(script=SCRIPT)}, Handler="script.handler", Timeout=60, **members)
+    if sandbox.unavailable_reason():  # calls would take turns
+        await cloud.call("put_function_concurrency", **ORDERS, ReservedConcurrentExecutions=2)
     responses = await asyncio.gather(*(cloud.invoke(source=WRITE_AND_MEET.replace("NAME", name)) for name in "ab"))
     assert [response["Payload"] for response in responses] == [["a", "a"], ["b", "b"]]
 

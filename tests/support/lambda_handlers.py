@@ -3,9 +3,11 @@
 import base64
 import os
 import signal
+import socket
 import sys
 import threading
 import time
+from pathlib import Path
 from typing import Any
 
 from tests.support.handler_messages import read_messages, send_message
@@ -52,6 +54,16 @@ def together(event: dict[str, Any], context: Any) -> None:
     send_message(os.getpid())
     while len(set(read_messages())) < 2:
         time.sleep(0.01)
+
+
+def write_report(event: dict[str, Any], context: Any) -> str:
+    """Writes a file, and reads it after a server has responded."""
+    report = Path(event["report"])
+    report.write_text(context.aws_request_id)
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(event["socket"])
+        connection.recv(1)
+    return report.read_text()
 
 
 def values(event: dict[str, Any], context: Any) -> None:

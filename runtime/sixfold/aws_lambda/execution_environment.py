@@ -15,6 +15,7 @@ import functools
 import itertools
 import json
 import os
+import signal
 import site
 import sys
 import tempfile
@@ -24,12 +25,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+import structlog
 
 from sixfold import errors
+from sixfold.aws_lambda import tmp_directory
 from sixfold.files.temporary import reserve_directory
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.process import Process
-from sixfold.worker.executor import START_TIMEOUT_S, ChildExitedError, ChildProcess
+from sixfold.worker.executor import START_TIMEOUT_S, ChildExitedError, ChildProcess, suspend_time_limit
 from sixfold.worker.retry import AttemptTimeoutError
 
 VERSION = "$LATEST"
@@ -59,6 +62,8 @@ class Configuration:
     memory_mb: int
     version: str = VERSION
     region: str = REGION
+    may_share_tmp: bool = False
+    """Whether the user has asked for concurrent calls, so that they also overlap without a /tmp of their own."""
 
 
 class ExceededLimit(NamedTuple):
@@ -85,6 +90,8 @@ class Interpreter:
     """Watches the process with this id. Returns if it kills the process."""
     on_output: Callable[[bytes], None] | None = None
     """Gets the output instead of the parent's standard output and error."""
+    is_wrapped: bool = False
+    """Whether `command` exits with 128 plus the number of the signal that has ended Python."""
 
 
 InterpreterOpener = Callable[[Configuration], contextlib.AbstractAsyncContextManager[Interpreter]]
@@ -97,13 +104,20 @@ async def _open_local_interpreter(function: Configuration) -> AsyncIterator[Inte
     async with reserve_directory(Path(tempfile.gettempdir()), "sixfold-lambda-") as home:
         # The user's credentials for AWS and the user's packages stay available.
         _link_aws_directory(home)
+        task_root = _find_task_root(function.handler)
+        wrapper = () if _find_local_obstacle(function) else tmp_directory.create_private(home, task_root)
         yield Interpreter(
-            command=(sys.executable,),
+            command=(*wrapper, sys.executable),
+            is_wrapped=bool(wrapper),
             environment={**os.environ, "HOME": str(home), "TMPDIR": str(home), "PYTHONUSERBASE": site.getuserbase()},
             directory=Path(),
-            task_root=_find_task_root(function.handler),
+            task_root=task_root,
             module_path=sys.path,
         )
+
+
+def _find_local_obstacle(function: Configuration) -> str:
+    return tmp_directory.find_obstacle(_find_task_root(function.handler))
 
 
 def _link_aws_directory(home: Path) -> None:
@@ -316,6 +330,8 @@ class ExecutionEnvironment:
         try:
             return await self.process.request(message)
         except ChildExitedError as error:
+            if self._interpreter.is_wrapped and error.code - 128 in signal.valid_signals():
+                raise ChildExitedError(self._function.name, 128 - error.code) from None
             limit = self._limits
             if limit is None or not limit.done() or limit.cancelled():
                 raise
@@ -342,7 +358,15 @@ class ExecutionEnvironment:
 class ExecutionEnvironments:
     """The pool of handler processes that one Sixfold process has started."""
 
-    def __init__(self, process: Process, open_interpreter: InterpreterOpener = _open_local_interpreter) -> None:
+    def __init__(
+        self,
+        process: Process,
+        open_interpreter: InterpreterOpener = _open_local_interpreter,
+        find_tmp_obstacle: Callable[[Configuration], str] = _find_local_obstacle,
+    ) -> None:
+        """`find_tmp_obstacle` returns why the interpreters of a function share /tmp; empty if they do not."""
+        self._find_tmp_obstacle = find_tmp_obstacle
+        self._turns: dict[Configuration, tmp_directory.Turns | None] = {}
         self._process = process
         self._open_interpreter = open_interpreter
         self._numbers = itertools.count(1)
@@ -356,8 +380,37 @@ class ExecutionEnvironments:
 
         Raises the errors of `ExecutionEnvironment.start`.
         """
-        if not any(environment.process.running for environment in self._free.get(function, ())):
-            self._release(function, await self._start_environment(function))
+        if self._has_free(function):
+            return
+        with suspend_time_limit(self._process.clock):
+            async with self._take_turn(function):  # an import can write to /tmp too
+                if not self._has_free(function):
+                    self._release(function, await self._start_environment(function))
+
+    def _has_free(self, function: Configuration) -> bool:
+        return any(environment.process.running for environment in self._free.get(function, ()))
+
+    def _take_turn(self, function: Configuration) -> contextlib.AbstractAsyncContextManager[None]:
+        """Waits until no other call of the handler uses the same /tmp."""
+        if function not in self._turns:
+            self._turns[function] = self._create_turns(function)
+        turns = self._turns[function]
+        return contextlib.nullcontext() if turns is None else turns.take()
+
+    def _create_turns(self, function: Configuration) -> tmp_directory.Turns | None:
+        obstacle = self._find_tmp_obstacle(function)
+        if not obstacle or not os.access(tmp_directory.TMP, os.W_OK):
+            return None
+        consequence = "its concurrent calls share it" if function.may_share_tmp else "it gets one call at a time"
+        structlog.get_logger().warning(
+            f"a Lambda handler shares /tmp with other programs, and {consequence}",
+            action="lambda.shared_tmp",
+            function=function.name,
+            reason=obstacle,
+        )
+        if function.may_share_tmp:
+            return None
+        return tmp_directory.Turns(f"{function.handler.file or function.name}:{function.handler.attribute}")
 
     async def invoke(
         self,
@@ -374,17 +427,20 @@ class ExecutionEnvironments:
         The callback `log` gets the handler's output. Raises HandlerLoadError if the handler cannot be imported,
         HandlerError if it failed, AttemptTimeoutError, and ChildExitedError if its process ended.
         """
-        environment = self._acquire(function) or await self._start_environment(function)
-        try:
-            result = await environment.invoke(payload, request_id, client_context, log, qualifier)
-        except HandlerError:
+        async with contextlib.AsyncExitStack() as stack:
+            with suspend_time_limit(self._process.clock):
+                await stack.enter_async_context(self._take_turn(function))
+                environment = self._acquire(function) or await self._start_environment(function)
+            try:
+                result = await environment.invoke(payload, request_id, client_context, log, qualifier)
+            except HandlerError:
+                self._release(function, environment)
+                raise
+            except BaseException:
+                environment.process.kill()
+                raise
             self._release(function, environment)
-            raise
-        except BaseException:
-            environment.process.kill()
-            raise
-        self._release(function, environment)
-        return result
+            return result
 
     async def close(self) -> None:
         """Kills all processes, and deletes their files."""

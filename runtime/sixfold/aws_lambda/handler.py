@@ -200,6 +200,8 @@ class LambdaFunction(Function[Any, Any]):
     report_failures: bool = True
     event_source_arn: str = ""
     """The cluster of Amazon MSK that an event source mapping names."""
+    may_share_tmp: bool = False
+    """See `Configuration`. The `concurrency` of an event source mapping is not the user's choice."""
 
     @functools.cached_property
     def configuration(self) -> Configuration:
@@ -207,7 +209,7 @@ class LambdaFunction(Function[Any, Any]):
         code = self.code
         if not isinstance(code, HandlerReference):
             code = find_handler_reference(code, lambda value: type(value) is LambdaFunction and value.code is self.code)
-        return Configuration(self.function_name, code, self.timeout_s, self.memory_mb)
+        return Configuration(self.function_name, code, self.timeout_s, self.memory_mb, may_share_tmp=self.may_share_tmp)
 
     @property
     def module(self) -> str:
@@ -242,6 +244,7 @@ def lambda_function(
     Options:
 
     - `name`: by default `module.handler`, as AWS names handlers.
+    - `concurrency`: without bubblewrap, calls share `/tmp`. They then overlap only if this is more than 1.
     - `topics`: without any, the function can only be invoked.
     - `report_failures`: whether the response reports failed records (ReportBatchItemFailures). If not, only an
       exception is a failure, as with an empty FunctionResponseTypes on Lambda.
@@ -267,6 +270,7 @@ def lambda_function(
         code=handler,
         memory_mb=memory_mb,
         report_failures=report_failures,
+        may_share_tmp=concurrency != 1,
         handler=_call,
         prepare=_prepare,
         on=(),

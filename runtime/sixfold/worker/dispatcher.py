@@ -320,6 +320,7 @@ class Dispatcher:
 
     async def _run(self, slot: executor.WorkerSlot) -> None:
         clock = self._process.clock
+        executor.CURRENT_SLOT.set(slot)
         while True:
             if not self._queues.ready:
                 waiter = asyncio.get_running_loop().create_future()

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 import importlib
 import importlib.util
 import inspect
+import math
 import os
 import pickle
 import signal
@@ -19,7 +21,7 @@ import socket
 import struct
 import sys
 import traceback
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,6 +31,7 @@ import structlog
 
 from sixfold import errors, platform
 from sixfold.bus.base import Record, TopicPartition
+from sixfold.clock import Clock
 from sixfold.concurrency.commands import describe_exit
 from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.coroutines import await_in_steps
@@ -473,7 +476,7 @@ class WorkerSlot:
         self.partitions: Sequence[Partition] = ()
         """The partitions whose records this slot is handling. The worker does not give them up meanwhile."""
         self.started_s: float | None = None
-        """Start time of the running call; None between calls."""
+        """Start time of the running call; None between calls, and infinite during `suspend_time_limit`."""
         self.interrupt: BaseException | None = None
         self.thread: futures.Future[Any] | None = None
         """The thread's future for the last call of a sync handler."""
@@ -502,6 +505,23 @@ class WorkerSlot:
         error, self.interrupt = self.interrupt, None
         self.task.uncancel()
         return error
+
+
+CURRENT_SLOT = contextvars.ContextVar[WorkerSlot | None]("slot", default=None)
+
+
+@contextlib.contextmanager
+def suspend_time_limit(clock: Clock) -> Iterator[None]:
+    """Marks a wait for other calls, which is no stall. The time limit of a worker's current call starts after it."""
+    slot = CURRENT_SLOT.get()
+    if slot is None or slot.task is not asyncio.current_task():
+        yield
+        return
+    slot.started_s = math.inf
+    try:
+        yield
+    finally:
+        slot.started_s = clock.monotonic()
 
 
 class HandlerExecutor:

@@ -75,9 +75,12 @@ class _Sandbox:
             log = logs.BoundedFile(process.data_dir / logs.DIRECTORY / f"invoked.{version.application}{logs.SUFFIX}")
             self._stack.callback(log.close)
             self._log = log
-            self.environments = ExecutionEnvironments(process, self._open_interpreter)
+            self.environments = ExecutionEnvironments(process, self._open_interpreter, self._find_tmp_obstacle)
             self._stack.push_async_callback(self.environments.close)
             self._is_open = True
+
+    def _find_tmp_obstacle(self, function: Configuration) -> str:
+        return "" if self.launch.is_sandboxed else "there is no sandbox; install bubblewrap, and allow user namespaces"
 
     @contextlib.asynccontextmanager
     async def _open_interpreter(self, function: Configuration) -> AsyncIterator[Interpreter]:
@@ -143,7 +146,9 @@ class Invoker:
             if application.kind == "module":
                 outcome = await self._call_declared(sandbox, version, invocation, is_dry_run)
             else:
-                outcome = await self._call_handler(sandbox, version, invocation)
+                outcome = await self._call_handler(
+                    sandbox, version, invocation, may_share_tmp=(application.reserved_concurrency or 0) > 1
+                )
             if outcome.error:
                 sandbox.log_error(outcome, invocation.request_id)
             return outcome._replace(reason=sandbox.launch.hide_variables(outcome.reason))  # dead letters have it
@@ -200,12 +205,17 @@ class Invoker:
             self._call_counts -= one_call
 
     async def _call_handler(
-        self, sandbox: _Sandbox, version: Version, invocation: FunctionInvocationRequested
+        self, sandbox: _Sandbox, version: Version, invocation: FunctionInvocationRequested, *, may_share_tmp: bool
     ) -> Outcome:
         module, _, attribute = version.code.entry_point.replace("/", ".").rpartition(".")
         return await invoke.call_handler(
             sandbox.environments,
-            _build_configuration(version, HandlerReference(module, attribute), version.configuration.timeout_s),
+            _build_configuration(
+                version,
+                HandlerReference(module, attribute),
+                version.configuration.timeout_s,
+                may_share_tmp=may_share_tmp and not sandbox.launch.is_sandboxed,
+            ),
             invocation.payload.encode(),
             clock=self._process.clock,
             request_id=invocation.request_id,
@@ -245,10 +255,14 @@ class Invoker:
         return reply._replace(error=error_kind, log=reply.log[-invoke.BYTES_MAX :], version=outcome.version)
 
 
-def _build_configuration(version: Version, handler: HandlerReference, timeout_s: int) -> Configuration:
+def _build_configuration(
+    version: Version, handler: HandlerReference, timeout_s: int, *, may_share_tmp: bool = True
+) -> Configuration:
     number = routing.format_number(version.number)
     region = version.configuration.region or account.REGION
-    return Configuration(version.application, handler, timeout_s, version.configuration.memory_mb, number, region)
+    return Configuration(
+        version.application, handler, timeout_s, version.configuration.memory_mb, number, region, may_share_tmp
+    )
 
 
 @contextlib.contextmanager
