@@ -165,6 +165,7 @@ class LoopMonitor:
         self._warned_s: dict[str, float] = {}
 
     def __enter__(self) -> Self:
+        faulthandler.dump_traceback_later(INTERPRETER_TIMEOUT_S, exit=True)  # the first call may block the thread
         threading.Thread(target=self._watch, name="loop monitor", daemon=True).start()
         return self
 
