@@ -10,7 +10,7 @@ import json
 import os
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import typer
@@ -18,7 +18,7 @@ import yaml
 from rich.markup import escape
 
 from sixfold import encryption, user_code
-from sixfold.bus import binding
+from sixfold.bus import Record, binding
 from sixfold.catalog import Catalog
 from sixfold.cli import base, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command
@@ -32,6 +32,7 @@ from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.search.scan import Budget
 from sixfold.search.topic import Query, TopicSearch
 from sixfold_events import DecodeError
+from sixfold_events.type_registry import TypeRegistry
 
 
 class Format(enum.Enum):
@@ -206,20 +207,36 @@ def write_function(
     """
     if file is not None and file.exists():
         raise UsageError(f"{file} exists already; name a new file")
-    source = base.run(_generate_source(ctx, topic, schema.resolve_registry_settings(os.environ, registry)))
+    source, problem = base.run(_generate_module(ctx, topic, schema.resolve_registry_settings(os.environ, registry)))
+    if file is not None:
+        file.write_text(source)
+    if problem:
+        advice = "write it to a file with --output, and correct it" if file is None else f"correct it in {file}"
+        raise UsageError(f"the generated class cannot read {topic}: {problem}; {advice}")
     if file is None:
         sys.stdout.write(source)
     else:
-        file.write_text(source)
         output.console.print(f"wrote {escape(str(file))}; run it with `sixfold run {escape(str(file))}`")
 
 
-async def _generate_source(ctx: typer.Context, topic: str, settings: RegistrySettings) -> str:
+class _Module(NamedTuple):
+    source: str
+    problem: str
+    """Why its class cannot read the topic; empty if it can."""
+
+
+def _try_module(source: str, records: list[Record], registry: TypeRegistry) -> _Module:
+    return _Module(source, event_class.find_problem(source, records, registry))
+
+
+async def _generate_module(ctx: typer.Context, topic: str, settings: RegistrySettings) -> _Module:
     if settings.urls:
         with contextlib.suppress(NotRegisteredError):
             async with schema.opened(ctx, settings) as client:
-                return event_class.from_avro((await client.version(f"{topic}-value")).schema, topic)
+                source = event_class.from_avro((await client.version(f"{topic}-value")).schema, topic)
+                return _try_module(source, [], TypeRegistry())
     samples: list[tuple[bytes | None, dict[str, Any]]] = []
+    sampled_records = []
     async with base.process(ctx) as process:
         event_bus = process.require_bus()
         advice = "`sixfold topics list` lists all"
@@ -234,14 +251,17 @@ async def _generate_source(ctx: typer.Context, topic: str, settings: RegistrySet
                 data = process.registry.decode_any(record.value, record.headers)
                 if isinstance(data, dict):
                     samples.append((record.key, data))
+                    sampled_records.append(record)
             if (avro_schema := process.registry.get_record_schema(record.value, record.headers)) is not None:
-                return event_class.from_avro(avro_schema, topic, event_class.find_key_field(samples))
+                source = event_class.from_avro(avro_schema, topic, event_class.find_key_field(samples))
+                return _try_module(source, [record], process.registry)
     if not samples:
         raise UsageError(
             f"{topic} has no record with a JSON object or a known Avro schema; publish one, or name its schema registry "
             "with --registry"
         )
-    return event_class.from_json([data for _, data in samples], topic, event_class.find_key_field(samples))
+    source = event_class.from_json([data for _, data in samples], topic, event_class.find_key_field(samples))
+    return _try_module(source, sampled_records, process.registry)
 
 
 def _to_yaml(document: Any) -> str:

@@ -6,10 +6,14 @@ import datetime
 import json
 import keyword
 import re
-from collections.abc import Mapping, Sequence
+import sys
+import types
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from sixfold_events.event import derive_type_name
+from sixfold.bus import Record
+from sixfold_events.event import derive_type_name, is_event_class
+from sixfold_events.type_registry import TypeRegistry
 
 _NO_NAME = re.compile(r"\W+")
 _NO_KEY = re.compile(r'["\\\x00-\x1f]')
@@ -34,6 +38,17 @@ _LOGICAL = {
     "timestamp-nanos": "datetime.datetime",
     "uuid": "uuid.UUID",
 }
+_USED_NAMES = frozenset(
+    {
+        *("Annotated", "Any", "Context", "Decimal", "Event", "Field", "Literal"),
+        *("annotations", "datetime", "dict", "function", "list", "msgspec", "uuid"),
+        *_PRIMITIVES.values(),
+        *keyword.kwlist,
+    }
+)
+"""Names that a class of the module must not hide."""
+_NAME_IN_HINT = re.compile(r'(?<![."])\b\w+\b(?![="])')
+_TRIAL_MODULE = "sixfold_generated"
 _FUNCTION = """
 
 @function(on={name})
@@ -67,6 +82,26 @@ def from_json(samples: Sequence[Mapping[str, Any]], topic: str, key: str = "") -
         raise ValueError("expected at least one sample")
     name = "".join(word.capitalize() for word in _WORD_PATTERN.findall(topic)) or "Record"
     return _ModuleGenerator(topic, "json", key).generate(_infer_record(samples, name))
+
+
+def find_problem(source: str, records: Sequence[Record], registry: TypeRegistry) -> str:
+    """Runs a generated module, and decodes `records` with its class. Returns why that fails; empty if it works.
+
+    `registry` must have the schemas of the records.
+    """
+    module = sys.modules[_TRIAL_MODULE] = types.ModuleType(_TRIAL_MODULE)
+    try:
+        code = compile(source, _TRIAL_MODULE, "exec", dont_inherit=True)
+        exec(code, vars(module))  # noqa: S102 (untrusted text is in it only as names and literals)
+        (cls,) = filter(is_event_class, vars(module).values())
+        TypeRegistry([cls])
+        for record in records:
+            registry.decode_as(cls, record.value, record.headers)
+    except Exception as error:
+        return str(error) or type(error).__name__
+    finally:
+        del sys.modules[_TRIAL_MODULE]
+    return ""
 
 
 # JSON samples are described by an Avro schema, so that one part writes the source of both.
@@ -114,13 +149,15 @@ class _ModuleGenerator:
         """Source by class name, inner classes first."""
         self._named_types: dict[str, str] = {}
         """Annotations of named Avro types, which a schema defines once and then refers to."""
-        self._imports: set[str] = set()
+        self._function = f"handle_{_to_field_name(topic)}"
+        self._used_names = {*_USED_NAMES, self._function}
+        self._open_classes: list[str] = []
+        self._is_recursive = False
 
     def generate(self, schema: Mapping[str, Any]) -> str:
+        self._used_names.update(_iter_field_names(schema))
         name = self._record(schema, outermost=True)
-        code = "\n".join(self._classes.values()) + _FUNCTION.format(
-            name=name, function=f"handle_{_to_field_name(self._topic)}"
-        )
+        code = "\n".join(self._classes.values()) + _FUNCTION.format(name=name, function=self._function)
         typing = [symbol for symbol in ("Annotated", "Any", "Literal") if re.search(rf"\b{symbol}\b", code)]
         modules = [module for module in ("datetime", "uuid") if f"{module}." in code]
         imports = [f"import {module}" for module in modules]
@@ -129,30 +166,31 @@ class _ModuleGenerator:
         imports += ["", "import msgspec"] if "msgspec." in code else []
         sixfold_names = ["Context", "Event", *(["Field"] if "Field(" in code else []), "function"]
         lines = [*imports, *([""] if imports else []), f"from sixfold import {', '.join(sixfold_names)}"]
+        if self._is_recursive:
+            lines.insert(0, "from __future__ import annotations\n")
         return "\n".join(lines) + "\n\n" + code
 
     def _record(self, schema: Mapping[str, Any], *, outermost: bool = False) -> str:
-        name = _to_class_name(schema["name"])
+        record_name = _to_class_name(schema["name"])
+        name = self._choose_class_name(record_name)
         self._named_types[_strip_namespace(schema["name"])] = name
         fields = schema["fields"]
-        python: dict[str, str] = {}
-        for field in fields:
-            python_name = _to_field_name(field["name"])
-            while python_name in python.values():
-                python_name = f"{python_name}_{len(python)}"
-            python[field["name"]] = python_name
+        self._open_classes.append(name)
+        hints = {field["name"]: self._format_hint(field["type"]) for field in fields}
+        self._open_classes.pop()
+        python = _choose_field_names(hints)
         rename = "camel" if all(_to_camel_case(python[avro_name]) == avro_name for avro_name in python) else ""
         rename = "" if all(python[avro_name] == avro_name for avro_name in python) else rename
         lines = []
         for field in fields:
             changed = python[field["name"]] != field["name"] and not rename
-            lines.append(
-                self._format_field(field, python[field["name"]], f"name={_quote(field['name'])}" if changed else "")
-            )
+            renamed = f"name={_quote(field['name'])}" if changed else ""
+            lines.append(self._format_field(field, python[field["name"]], hints[field["name"]], renamed))
         options = [f'rename="{rename}"'] if rename else []
         if outermost:
             base = "Event"
-            event_type = derive_type_name(name)
+            event_type = derive_type_name(record_name)
+            options = [f"type={_quote(event_type)}"] * (event_type != derive_type_name(name)) + options
             options = [f"topic={json.dumps(self._topic)}"] * (event_type != self._topic) + options
             options = [f'format="{self._format}"'] * (self._format != "avro") + options
             options += [f'key="{python[self._key]}"'] if self._key in python else []
@@ -162,11 +200,22 @@ class _ModuleGenerator:
         head = ", ".join([base, *options])
         body = "\n".join(f"    {line}" for line in lines) or "    pass"
         self._classes[name] = f"\nclass {name}({head}):\n{body}\n"
+        if name != record_name and self._format == "avro":
+            self._classes[name] += f"\n\n{name}.__name__ = {_quote(record_name)}  # the name of its Avro record\n"
         return name
 
-    def _format_field(self, field: Mapping[str, Any], name: str, renamed: str) -> str:
-        hint = self._format_hint(field["type"])
-        default = "None" if hint == "Any" or hint.endswith("None") else None
+    def _choose_class_name(self, record_name: str) -> str:
+        """Returns a name that no import, field or other class has."""
+        name = record_name
+        if name in self._used_names or name.startswith("__"):  # within a class, Python changes a name like __x
+            name = _to_class_name("".join(word.capitalize() for word in _WORD_PATTERN.findall(name)))
+        while name in self._used_names:
+            name += "Record"
+        self._used_names.add(name)
+        return name
+
+    def _format_field(self, field: Mapping[str, Any], name: str, hint: str, renamed: str) -> str:
+        default = "None" if hint == "Any" or hint.rpartition(" ")[2] == "None" else None
         if (
             "default" in field
             and isinstance(field["default"], (str, int, float, bool))
@@ -186,7 +235,9 @@ class _ModuleGenerator:
             others = [self._format_hint(branch) for branch in schema if branch != "null"]
             return " | ".join([*others, "None"] if "null" in schema and others != ["Any"] else others) or "None"
         if isinstance(schema, str):
-            return _PRIMITIVES.get(schema) or self._named_types.get(_strip_namespace(schema), "Any")
+            hint = _PRIMITIVES.get(schema) or self._named_types.get(_strip_namespace(schema), "Any")
+            self._is_recursive |= hint in self._open_classes
+            return hint
         kind = schema["type"]
         logical = schema.get("logicalType")
         if kind in ("record", "error"):
@@ -208,6 +259,30 @@ class _ModuleGenerator:
             self._named_types[_strip_namespace(schema["name"])] = hint = f"Annotated[{base_type}, Field({options})]"
             return hint
         return _LOGICAL.get(logical or "") or self._format_hint(kind)
+
+
+def _iter_field_names(schema: Any) -> Iterator[str]:
+    """Yields the Python names of the fields at any depth."""
+    if isinstance(schema, list):
+        for branch in schema:
+            yield from _iter_field_names(branch)
+    elif isinstance(schema, Mapping):
+        for field in schema.get("fields", ()):
+            yield _to_field_name(field["name"])
+            yield from _iter_field_names(field["type"])
+        yield from _iter_field_names([schema.get(part) for part in ("type", "items", "values")])
+
+
+def _choose_field_names(hints: Mapping[str, str]) -> dict[str, str]:
+    """Returns a Python name for each field in `hints`. None of them hides a name that the body of the class uses."""
+    used_names = {"msgspec", *_NAME_IN_HINT.findall(" ".join(hints.values()))}
+    names: dict[str, str] = {}
+    for record_name in hints:
+        name = _to_field_name(record_name)
+        while name in used_names or name in names.values():
+            name += "_" if name in used_names else f"_{len(names)}"
+        names[record_name] = name
+    return names
 
 
 def _quote(text: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import subprocess
 import sys
@@ -9,11 +10,13 @@ import types
 from pathlib import Path
 from typing import Any, cast
 
+import fastavro
 import pytest
 from tests.runtime.cli.commands import Sixfold
 
 from sixfold.devtools import event_class
-from sixfold_events import Event, avro, json_format
+from sixfold_events import Event, avro, is_event_class, json_format
+from sixfold_events.type_registry import TypeRegistry
 
 ORDER = {"orderId": "o-1", "lines": [{"sku": "milk", "count": 2}], "at": "2014-11-12T17:00:00Z", "class": "b", "net": 1}
 LATER = {**ORDER, "net": 1.5, "lines": [{"sku": "milk", "count": 2, "note": None}], "tags": {"gift": True}}
@@ -39,7 +42,7 @@ JAVA = {
 def load_event_class(source: str, name: str) -> type[Event]:
     """The event class in `source`."""
     module = sys.modules["written"] = types.ModuleType("written")
-    exec(compile(source, "written.py", "exec"), vars(module))
+    exec(compile(source, "written.py", "exec", dont_inherit=True), vars(module))
     return cast("type[Event]", getattr(module, name))
 
 
@@ -72,6 +75,41 @@ def test_the_class_of_an_avro_schema_writes_what_its_owner_reads() -> None:
     expected[7]["type"]["values"]["items"] = "double"
     for field, written_field in zip(expected, written, strict=True):
         assert {"doc": None, **written_field} == {"doc": None, **field}
+
+
+@pytest.mark.parametrize(
+    "name", ["address", "mpc_orbits", "Event", "Field", "function", "list", "uuid", "msgspec", "str", "None", "__x"]
+)
+@pytest.mark.parametrize("is_outermost", [False, True])
+def test_a_record_or_field_can_have_any_name(name: str, is_outermost: bool) -> None:
+    outer, inner = (name, "Inner") if is_outermost else ("Outer", name)
+    record = {"type": "record", "name": inner, "fields": [{"name": "zip", "type": "string"}]}
+    field_types = {
+        name: ["null", record],
+        "Others": {"type": "array", "items": inner},
+        "id": {"type": "string", "logicalType": "uuid"},
+        "text": "string",
+        "digest": {"type": "fixed", "name": "Digest", "size": 1},
+        "next": ["null", outer],
+    }
+    fields = [{"name": field, "type": field_type} for field, field_type in field_types.items()]
+    schema = {"type": "record", "name": outer, "fields": fields}
+    datum = {name: {"zip": "1"}, "Others": [{"zip": "2"}], "id": "0" * 32, "text": "", "digest": b"a", "next": None}
+    buffer = io.BytesIO()
+    fastavro.schemaless_writer(buffer, schema, datum)
+    registry = TypeRegistry()
+    registry.add_schema(7, schema)
+
+    load_event_class(event_class.from_avro(schema, "orders"), "Event")
+    (cls,) = filter(is_event_class, vars(sys.modules["written"]).values())
+    event: Any = registry.decode_as(cls, avro.build_id_prefix(7).prefix + buffer.getvalue())
+    assert event.others[0].zip == "2"
+
+
+def test_a_class_that_cannot_read_its_samples_is_no_success(sixfold: Sixfold) -> None:
+    sixfold.run_ok("topics", "create", "orders", "--partitions", "1")
+    sixfold.run_ok("publish", "--topic", "orders", "--data", '{"at": "20141112T170000Z"}')
+    assert "cannot read orders: field at" in sixfold.run_failing("generate", "function", "orders", code=2)
 
 
 def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: Path) -> None:
