@@ -1,7 +1,8 @@
 """Checks whether the versions of a schema are compatible, and stores ("freezes") the schemas of event types in files.
 
-A directory of frozen schemas contains `<event type>/v<version>.avsc`. `freeze` writes missing versions, `check` reports
-problems. Compatibility is transitive: the newest version is compared with all older ones.
+A directory of frozen schemas contains `<event type>/v<version>.avsc`, and `v<version>.rules.json` (`field_rules.py`).
+`freeze` writes missing versions, `check` reports problems. Compatibility is transitive: the newest version is compared
+with all older ones.
 
 Source: Apache Avro 1.12 specification, Schema Resolution.
 """
@@ -15,7 +16,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from sixfold_events import avro
+import msgspec
+
+from sixfold_events import avro, field_rules
 from sixfold_events.avro import Schema
 from sixfold_events.canonical import (
     ENCRYPTED,
@@ -225,18 +228,39 @@ def get_frozen_path(directory: Path, cls: type[Event]) -> Path:
     return directory / cls.__event__.type / f"v{cls.__event__.version}.avsc"
 
 
-def freeze(directory: Path, classes: Iterable[type[Event]]) -> list[Path]:
-    """Writes the Avro schema of each event class to `directory`, unless its version already has a file there.
+def _get_rules_path(schema_path: Path) -> Path:
+    return schema_path.with_suffix(".rules.json")
 
-    Returns the paths of the new files.
+
+def read_rules(schema_path: Path) -> field_rules.Rules | None:
+    """Returns the rules that were frozen with a schema file; None if it has none. Raises ValueError."""
+    path = _get_rules_path(schema_path)
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=field_rules.Rules)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        raise ValueError(f"{path.name}: {error}") from error
+
+
+def freeze(directory: Path, classes: Iterable[type[Event]]) -> list[Path]:
+    """Writes the Avro schema and the rules of each event class to `directory`, unless its version has them there.
+
+    Returns the paths of the new schemas, and of the rules that were added to existing ones.
     """
     paths = []
     for cls in classes:
         path = get_frozen_path(directory, cls)
+        rules_path = _get_rules_path(path)
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(json.dumps(avro.build_schema(cls), indent=2) + "\n")
             paths.append(path)
+        elif rules_path.exists() or field_rules.describe(cls).is_empty:
+            continue
+        else:
+            paths.append(rules_path)
+        rules_path.write_bytes(msgspec.json.format(msgspec.json.encode(field_rules.describe(cls))) + b"\n")
     return paths
 
 
@@ -266,13 +290,16 @@ def _check_class(directory: Path, cls: type[Event]) -> list[Problem]:
             Problem(declaration.type, current_path, "not frozen yet; run `sixfold schemas freeze` and commit the file")
         ]
     frozen: dict[int, Schema] = {}
+    frozen_rules: dict[int, field_rules.Rules | None] = {}
     for path in sorted(current_path.parent.glob("v*.avsc")):
         try:
             frozen[int(path.stem[1:])] = json.loads(path.read_text())
+            frozen_rules[int(path.stem[1:])] = read_rules(path)
         except ValueError as error:
             return [Problem(declaration.type, path, f"not a readable schema: {error}; restore it from version control")]
     problems = []
     generated = avro.build_schema(cls)
+    rules = field_rules.describe(cls)
     as_json = declaration.format != "avro"
     if avro.to_declared_form(generated) != avro.to_declared_form(frozen[declaration.version]):
         problems.append(
@@ -283,6 +310,8 @@ def _check_class(directory: Path, cls: type[Event]) -> list[Problem]:
                 f"version={declaration.version + 1} and freeze it, or revert the change",
             )
         )
+    elif message := _describe_changed_rules(cls, rules, frozen_rules[declaration.version]):
+        problems.append(Problem(declaration.type, _get_rules_path(current_path), message))
     if max(frozen) > declaration.version:
         problems.append(
             Problem(
@@ -295,18 +324,37 @@ def _check_class(directory: Path, cls: type[Event]) -> list[Problem]:
         if version >= declaration.version:
             continue
         path = current_path.parent / f"v{version}.avsc"
+        reasons = explain_incompatibilities(generated, schema, as_json=as_json)
+        reasons += field_rules.explain_incompatibilities(rules, frozen_rules[version])
         problems += [
             Problem(declaration.type, path, f"version {declaration.version} cannot read it: {reason}")
-            for reason in explain_incompatibilities(generated, schema, as_json=as_json)
+            for reason in reasons
         ]
         if declaration.compatibility == "FULL":
+            reasons = explain_incompatibilities(schema, generated, as_json=as_json)
+            reasons += field_rules.explain_incompatibilities(frozen_rules[version], rules)
             problems += [
                 Problem(
                     declaration.type, path, f"version {version} cannot read version {declaration.version}: {reason}"
                 )
-                for reason in explain_incompatibilities(schema, generated, as_json=as_json)
+                for reason in reasons
             ]
     return problems
+
+
+def _describe_changed_rules(cls: type[Event], rules: field_rules.Rules, frozen: field_rules.Rules | None) -> str:
+    """Compares the rules of `cls` with those that were frozen for the same version. Returns a problem, or nothing."""
+    if frozen is None and not rules.is_empty:
+        return "its constraints and labels are not frozen yet; run `sixfold schemas freeze` and commit the file"
+    version = cls.__event__.version
+    if reasons := field_rules.explain_incompatibilities(rules, frozen):
+        return f"{cls.__name__} cannot read its frozen version {version}: {', and '.join(reasons)}"
+    if field_rules.explain_incompatibilities(frozen, rules):
+        return (
+            f"{cls.__name__} has weaker constraints than its frozen version {version}; declare version={version + 1} "
+            "and freeze it, or revert the change"
+        )
+    return ""
 
 
 # Compatibility levels with the names of schema registries: who must be able to read whose data, and how far back.

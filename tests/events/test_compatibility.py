@@ -9,12 +9,14 @@ import itertools
 import json
 from pathlib import Path
 from types import GenericAlias
-from typing import Any, Literal, cast
+from typing import Annotated, Any, Literal, cast
 
 import fastavro
+import pydantic
 import pytest
+from msgspec import Meta
 
-from sixfold_events import DecodeError, Event, avro, canonical, compatibility
+from sixfold_events import DecodeError, Event, Field, avro, canonical, compatibility
 from sixfold_events.compatibility import Level
 from sixfold_events.type_registry import TypeRegistry
 
@@ -289,3 +291,50 @@ def test_an_unknown_symbol_is_replaced_by_missing_or_rejected() -> None:
     assert read == tolerant(colour=TwoOrOther.OTHER)
     with pytest.raises(DecodeError, match=r"'green'.*\$\.colour"):
         TypeRegistry([strict]).decode_as(strict, data)
+
+
+def make_model(hint: Any, **config: Any) -> Any:
+    return pydantic.create_model("Inner", __config__=cast("Any", config), size=(hint, ...))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "problem"),
+    [
+        (int, Annotated[int, Meta(gt=0)], "colour must satisfy gt=0"),
+        (Annotated[int, Meta(ge=0)], Annotated[int, Meta(gt=0)], "gt=0"),
+        (Annotated[int, Meta(gt=0, le=9)], Annotated[int, Meta(ge=0, lt=10)], None),
+        (Annotated[str, Meta(max_length=10)], Annotated[str, Meta(max_length=9)], "max_length=9"),
+        (list[str | None], list[Annotated[str, Meta(pattern="a")] | None], "colour[] must satisfy pattern=a"),
+        (make_model(int), make_model(Annotated[int, pydantic.Field(gt=0)]), "colour.size must satisfy gt=0"),
+        (make_model(str), make_model(pydantic.HttpUrl), "type=HttpUrl"),
+        (make_model(str), make_model(str, str_max_length=3), "max_length=3"),
+        (
+            Annotated[str, Field(encrypted=True)],
+            Annotated[str, Field(encrypted=True, labels={"a": "b"})],
+            "context (a)",
+        ),
+    ],
+)
+def test_check_reports_a_rule_that_makes_old_events_unreadable(
+    tmp_path: Path, old: Any, new: Any, problem: str | None
+) -> None:
+    compatibility.freeze(tmp_path, [make_painted_class(old)])
+    assert compatibility.check(tmp_path, [make_painted_class(old)]) == []
+    assert compatibility.freeze(tmp_path, [make_painted_class(new)]) == []
+    (finding,) = compatibility.check(tmp_path, [make_painted_class(new)])
+    assert (problem or "declare version=2") in finding.message
+
+    cls = make_painted_class(new, version=2, compatibility="BACKWARD")
+    compatibility.freeze(tmp_path, [cls])
+    messages = " ".join(finding.message for finding in compatibility.check(tmp_path, [cls]))
+    assert problem in messages if problem else not messages
+    assert compatibility.check(tmp_path, [make_painted_class(new, version=2)])
+
+
+def test_freeze_adds_the_rules_to_a_schema_that_has_none(tmp_path: Path) -> None:
+    cls = make_painted_class(Annotated[int, Meta(gt=0)])
+    compatibility.freeze(tmp_path, [cls])
+    (tmp_path / "painted/v1.rules.json").unlink()
+    assert "run `sixfold schemas freeze`" in compatibility.check(tmp_path, [cls])[0].message
+    assert compatibility.freeze(tmp_path, [cls]) == [tmp_path / "painted/v1.rules.json"]
+    assert compatibility.check(tmp_path, [cls]) == []

@@ -29,7 +29,7 @@ from sixfold.schema_registry.settings import (
     from_environment,
     with_url,
 )
-from sixfold_events import DecodeError, Event, EventDefinitionError, avro, canonical, compatibility
+from sixfold_events import DecodeError, Event, EventDefinitionError, avro, canonical, compatibility, field_rules
 from sixfold_events.compatibility import Level
 
 if TYPE_CHECKING:
@@ -177,6 +177,7 @@ class _NamedSchema(NamedTuple):
     name: str
     schema: Any
     cls: type[Event] | None = None
+    rules: field_rules.Rules | None = None
 
 
 @command(app)
@@ -210,8 +211,10 @@ async def diff(
         "BACKWARD": compatibility.explain_incompatibilities(after.schema, before.schema, as_json=json_data),
         "FORWARD": compatibility.explain_incompatibilities(before.schema, after.schema, as_json=json_data),
     }
+    breaks["BACKWARD"] += field_rules.explain_incompatibilities(after.rules, before.rules)
+    breaks["FORWARD"] += field_rules.explain_incompatibilities(before.rules, after.rules)
     required_level = level or Level(after.cls.__event__.compatibility if after.cls else "FULL")
-    violated = compatibility.find_violations(required_level, after.schema, [(1, before.schema)], as_json=json_data)
+    violated = (required_level.backward and breaks["BACKWARD"]) or (required_level.forward and breaks["FORWARD"])
     data = {
         "old": before.name,
         "new": after.name,
@@ -232,7 +235,7 @@ async def _resolve_pair(
         name, at, _ = old.partition("@")
         cls = catalog.event(name)
         return _load_local(catalog, old, schemas_dir) if at else _load_previous(cls, schemas_dir), _NamedSchema(
-            name, avro.build_schema(cls), cls
+            name, avro.build_schema(cls), cls, field_rules.describe(cls)
         )
     schemas = []
     for reference in (old, new):
@@ -258,7 +261,11 @@ def _load_previous(cls: type[Event], directory: Path) -> _NamedSchema:
 
 def _load_frozen(cls: type[Event], version: int, directory: Path) -> _NamedSchema:
     path = directory / cls.__event__.type / f"v{version}.avsc"
-    return _NamedSchema(f"{cls.__event__.type}@{version}", _read_schema_file(path), cls)
+    try:
+        rules = compatibility.read_rules(path)
+    except ValueError as error:
+        raise UsageError(f"cannot read {error}; restore it from version control") from error
+    return _NamedSchema(f"{cls.__event__.type}@{version}", _read_schema_file(path), cls, rules)
 
 
 def _load_local(catalog: Catalog, reference: str, directory: Path) -> _NamedSchema:
@@ -268,7 +275,7 @@ def _load_local(catalog: Catalog, reference: str, directory: Path) -> _NamedSche
     name, at, version = reference.partition("@")
     cls = catalog.event(name)
     if not at:
-        return _NamedSchema(name, avro.build_schema(cls), cls)
+        return _NamedSchema(name, avro.build_schema(cls), cls, field_rules.describe(cls))
     if not version.isdecimal():
         raise UsageError(f"{reference}: expected TYPE@VERSION with a number, for example {name}@1")
     return _load_frozen(cls, int(version), directory)

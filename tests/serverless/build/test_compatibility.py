@@ -27,7 +27,7 @@ from sixfold_events import compatibility
 from sixfold_events.type_registry import TypeRegistry
 
 APP = """\
-import asyncio, msgspec
+import asyncio, msgspec, typing
 from sixfold import ALL, Context, Event, Run, Tumbling, function, workflow
 
 class Placed(Event, type="shop{token}.placed", key="{key}", {options}):
@@ -146,6 +146,10 @@ async def test_each_reader_must_read_each_writer(shop: Shop) -> None:
     problems = await shop.check_schemas(reader, counted="cents: str")
     assert "the live version cannot read the new events: cents is string, but the reader expects long" in problems
     assert problems.endswith(".py:8)")
+    problems = await shop.check_schemas(
+        other=live, workflow=follower, counted="cents: typing.Annotated[int, msgspec.Meta(gt=0)] = 1"
+    )
+    assert "cents must satisfy gt=0" in problems
     problems = await shop.check_schemas(other=live, workflow=follower, counted="tax: int")
     assert "the new code cannot read the events of the application other: tax has no default" in problems
 

@@ -18,7 +18,7 @@ from sixfold.release.checks.protocol import EventSchema, Request
 from sixfold.schema_registry import registration
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import RegistrySettings, format_subject_name, from_environment
-from sixfold_events import DecodeError, Event, EventDefinitionError, avro, compatibility, stored_types
+from sixfold_events import DecodeError, Event, EventDefinitionError, avro, compatibility, field_rules, stored_types
 from sixfold_events.type_registry import TypeRegistry, list_frozen_directories
 from sixfold_events.types.system import SchemaAnnounced
 
@@ -51,7 +51,13 @@ def list_usages(functions: Sequence[AnyFunction]) -> list[Usage]:
             continue
         with contextlib.suppress(EventDefinitionError):
             schema = avro.build_schema(cls)
-            event = EventSchema(type=cls.__event__.type, schema=schema, is_read=cls in read, is_written=cls in written)
+            event = EventSchema(
+                type=cls.__event__.type,
+                schema=schema,
+                is_read=cls in read,
+                is_written=cls in written,
+                rules=field_rules.describe(cls),
+            )
             readers = tuple(function for function in functions if cls in (*function.on, *function.reads))
             usages.append(Usage(cls, event, readers))
     return usages
@@ -95,6 +101,8 @@ def _compare(usage: Usage, peer: _Peer) -> Iterator[str]:
             reasons := compatibility.explain_incompatibilities(reading.schema, writing.schema, as_json=as_json)
         ):
             yield f"{text}: {', and '.join(reasons)}; {_ADVICE}"
+        elif is_needed and (reasons := field_rules.explain_incompatibilities(reading.rules, writing.rules)):
+            yield f"{text}: {', and '.join(reasons)}"
 
 
 def _compare_frozen(cls: type[Event]) -> Iterator[str]:

@@ -9,6 +9,7 @@ import msgspec
 from sixfold.bus.acls import Acl
 from sixfold.release.stored_functions import StoredFunction
 from sixfold.state.declarations import Input
+from sixfold_events.field_rules import Rules
 from sixfold_events.stored_types import StoredType
 
 NAMES = ("code", "resources", "schemas", "topics", "functions", "workflows")
@@ -24,6 +25,8 @@ class EventSchema(msgspec.Struct, frozen=True, kw_only=True):
     schema: Any
     is_read: bool
     is_written: bool
+    rules: Rules | None = None
+    """None if they are unknown."""
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
