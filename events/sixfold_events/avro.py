@@ -60,6 +60,9 @@ _PRIMITIVES: dict[Any, Any] = {
 }
 _BUILTIN = (bytes, datetime.datetime, datetime.date, datetime.time, uuid.UUID, decimal.Decimal)
 """Types whose values fastavro encodes and returns without a conversion."""
+_FITTED = (datetime.datetime, datetime.time, decimal.Decimal)
+"""Types of which Avro can store only some values."""
+_WRITE_ERRORS = (ValueError, TypeError, OverflowError)
 _FLAT = (str, int, float, bool, *_BUILTIN)
 
 
@@ -114,13 +117,9 @@ def _build_record(cls: type[Any], namespace: str, named_types: dict[Any, str]) -
     if models.is_root_model(cls) or models.get_config(cls).get("extra") == "allow":
         raise EventDefinitionError(f'{cls.__name__}: Avro has fixed field names; use no RootModel or extra="allow"')
     named_types[cls] = f"{namespace}.{models.get_name(cls)}"
-    infos = models.list_fields(cls)
-    # A default that differs at the second call, such as a new UUID or the time, would give each process another schema.
-    # So the schema omits it. The first call is here, so that a clock advances until the second.
-    first = {info.name: info.get_default() for info in infos if info.get_default is not None}
     fields: list[Schema] = []
     encrypted = get_encrypted_fields(cls) if issubclass(cls, Event) else {}
-    for info in infos:
+    for info in models.list_fields(cls):
         if info.name in encrypted:
             inner = _build_type(info.type, f"{cls.__name__}.{info.name}", namespace, {})
             encrypted_field: Schema = {"name": info.encode_name, "type": {"type": "bytes", ENCRYPTED: inner}}
@@ -134,9 +133,9 @@ def _build_record(cls: type[Any], namespace: str, named_types: dict[Any, str]) -
         }
         if aliases := (*get_aliases(info.type), *info.other_names):
             field["aliases"] = list(aliases)
-        if info.get_default is not None and _is_constant(first[info.name], info.get_default()):
+        if info.get_default is not None and not info.has_computed_default:  # else each process had another schema
             path = f"{cls.__name__}.{info.name}"
-            field["default"] = _encode_default(first[info.name], field["type"], info.type, path)
+            field["default"] = _encode_default(info.get_default(), field["type"], info.type, path)
         fields.append(field)
     schema: Schema = {"type": "record", "name": models.get_name(cls), "namespace": namespace, "fields": fields}
     if doc := get_summary(cls):
@@ -153,9 +152,11 @@ def get_summary(cls: type[Any]) -> str:
 
 def get_options(hint: Any) -> Field:
     """Returns the `Field` options in the type hint `Annotated[…, Field(…)]`; the default options if it has none."""
-    options = next(
-        (metadata for metadata in getattr(hint, "__metadata__", ()) if isinstance(metadata, Field)), _NO_OPTIONS
-    )
+    options = _NO_OPTIONS
+    for metadata in getattr(hint, "__metadata__", ()):
+        if isinstance(metadata, Field):  # there can be several, as in `Annotated[Money, Field(aliases=…)]`
+            unset = [name for name, value in vars(options).items() if value == getattr(_NO_OPTIONS, name)]
+            options = dataclasses.replace(options, **{name: getattr(metadata, name) for name in unset})
     precision = models.find_constraint(hint, "max_digits")
     scale = models.find_constraint(hint, "decimal_places")
     if options.precision or precision is None or scale is None:
@@ -257,11 +258,10 @@ def _encode_default(value: Any, avro_type: Any, hint: Any, path: str) -> Any:
         raise EventDefinitionError(
             f"{path}: an Optional field's default must be None (Avro takes the union's first type), found {value!r}"
         )
-    return _convert_default_to_json(_to_datum(value), hint)
-
-
-def _is_constant(first: Any, second: Any) -> bool:
-    return first is second or bool(_to_datum(first) == _to_datum(second))
+    try:
+        return _convert_default_to_json(_to_datum(value), hint)
+    except msgspec.ValidationError as error:
+        raise EventDefinitionError(f"{path}: its default does not fit: {to_data_error(error)}") from None
 
 
 def _to_datum(value: Any) -> Any:
@@ -294,7 +294,8 @@ def _convert_default_to_json(datum: Any, hint: Any) -> Any:
         options = get_options(_without_none(hint))
         if not options.precision:
             raise EventDefinitionError(f"expected a default of type {hint}, found {datum!r}; change one of them")
-        unscaled = int(datum.scaleb(options.scale))
+        numerator, denominator = _fit_decimal(datum, options.precision, options.scale, "$").as_integer_ratio()
+        unscaled = numerator * 10**options.scale // denominator
         return unscaled.to_bytes(unscaled.bit_length() // 8 + 1, "big", signed=True).decode("latin-1")
     if isinstance(datum, dict):
         return {name: _convert_default_to_json(value, _get_part_hint(hint, name)) for name, value in datum.items()}
@@ -349,8 +350,9 @@ class Codec:
         self.id = fingerprint(self.schema)
         self.prefix = _PREFIX.pack(MAGIC, self.id)
         self._classes = {named_type: name for named_type, name in named_types.items() if isinstance(named_type, type)}
+        self._named_schemas: dict[str, Any] = {}
         try:
-            self._parsed = fastavro.parse_schema(self.schema)
+            self._parsed: Any = fastavro.parse_schema(self.schema, self._named_schemas)
         except (fastavro.schema.SchemaParseException, fastavro.schema.UnknownType) as error:
             raise EventDefinitionError(
                 f"{cls.__name__}: its Avro schema is invalid: {error}; give each default the type of its field, "
@@ -358,23 +360,26 @@ class Codec:
             ) from error
         self._read: Any = fastavro.schemaless_reader
         self._write: Any = fastavro.schemaless_writer
-        hints = {info.name: info.type for info in models.list_fields(cls)}
-        wire = {info.name: info.encode_name for info in models.list_fields(cls)}
+        infos = models.list_fields(cls)
         self._has_models = models.has_models(cls)
-        if not models.is_model(cls):
-            hints = typing.get_type_hints(cls)  # without Annotated
-        self._encrypted = {name: wire[name] for name in get_encrypted_fields(cls)}
+        self._encrypted = {info.name: info.encode_name for info in infos if info.name in get_encrypted_fields(cls)}
         """Encrypted fields: their names in records, by their names in the class."""
-        unencrypted = [name for name in wire if name not in self._encrypted]
-        self._flat = not self._has_models and all(_is_flat(hints[name]) and name == wire[name] for name in unencrypted)
-        self._unencrypted_struct: Any = (
-            msgspec.defstruct(cls.__name__, [(name, hints[name]) for name in unencrypted], rename=wire)
-            if self._encrypted
-            else cls
+        unencrypted = [info for info in infos if info.name not in self._encrypted]
+        self._flat = not self._has_models and all(
+            _is_flat(info.type) and info.name == info.encode_name for info in unencrypted
         )
+        self._unencrypted_struct: Any = _define_struct(cls.__name__, unencrypted) if self._encrypted else cls
         """A struct with only the fields that are not encrypted."""
-        self._time_fields = [wire[name] for name in unencrypted if models.has_times(hints[name])]
-        """The fields that can contain a datetime or a time, by their names in records."""
+        self._fitted_fields = {
+            info.encode_name: field["type"]
+            for info, field in zip(infos, self.schema["fields"], strict=True)
+            if info.name not in self._encrypted and models.contains(info.type, *_FITTED)
+        }
+        """The Avro types of the fields that need `_fit`, by their names in records."""
+        self._omits_defaults = models.omits_defaults(cls)
+        self._has_own_defaults = any(
+            _has_own_default(record, info) for record in self._classes for info in models.list_fields(record)
+        )
         self._flat_codec = None if self._has_models or self._encrypted else flat_avro.create_codec(cls)
 
     def encode(self, event: Event, prefix: bytes | None = None) -> bytes:
@@ -390,14 +395,14 @@ class Codec:
         buffer = io.BytesIO()
         buffer.write(prefix)
         datum: Any
-        if self._has_models:
+        if self._has_models or self._omits_defaults:
             datum = _to_datum(event)
             models.from_typed_data(datum, self._unencrypted_struct, _BUILTIN)
         else:
             datum = msgspec.structs.asdict(event) if self._flat else msgspec.to_builtins(event, builtin_types=_BUILTIN)
             msgspec.convert(datum, self._unencrypted_struct, builtin_types=_BUILTIN)
-            for name in self._time_fields:
-                _check_time_zones(datum.get(name), f"$.{name}")
+        for name, avro_type in self._fitted_fields.items():
+            datum[name] = self._fit(datum.get(name), avro_type, f"$.{name}")
         for name, encoded in self._encrypted.items():
             value = getattr(event, name)
             if not isinstance(value, EncryptedValue):
@@ -406,10 +411,44 @@ class Codec:
                     "the event by a function, or by a Publisher with keys (sixfold.encryption)"
                 )
             datum[encoded] = value.encrypted
-        self._write(buffer, self._parsed, datum, disable_tuple_notation=True)  # else a tuple names a union's branch
+        try:
+            self._write(buffer, self._parsed, datum, disable_tuple_notation=True)  # else a tuple names a union's branch
+        except _WRITE_ERRORS:
+            self._check_each_field(datum)
+            raise
         if self._has_models:
             models.check_unchanged(event, self.decode(buffer.getvalue(), start=len(prefix)))
         return buffer.getvalue()
+
+    def _fit(self, datum: Any, avro_type: Any, path: str) -> Any:
+        """Returns `datum` with decimals in their declared scale. Raises msgspec.ValidationError if a value would change."""
+        if isinstance(datum, datetime.datetime | datetime.time):
+            _check_time_zone(datum, path)
+            return datum
+        if isinstance(avro_type, list):
+            _, avro_type = avro_type  # null, and the type
+        if not isinstance(avro_type, dict):
+            avro_type = self._named_schemas.get(avro_type, {})
+
+        if isinstance(datum, decimal.Decimal) and "scale" in avro_type:
+            return _fit_decimal(datum, avro_type["precision"], avro_type["scale"], path)
+        if isinstance(datum, dict):
+            field_types = {field["name"]: field["type"] for field in avro_type.get("fields", ())}
+            value_type = avro_type.get("values")
+            return {
+                key: self._fit(item, field_types.get(key, value_type), f"{path}.{key}") for key, item in datum.items()
+            }
+        if isinstance(datum, list | tuple):
+            return [self._fit(item, avro_type.get("items"), f"{path}[{index}]") for index, item in enumerate(datum)]
+        return datum
+
+    def _check_each_field(self, datum: Any) -> None:
+        """Raises msgspec.ValidationError for the field that fastavro cannot write. Its own errors name none."""
+        for field in self._parsed["fields"]:
+            try:
+                self._write(io.BytesIO(), {**self._parsed, "fields": [field]}, datum, disable_tuple_notation=True)
+            except _WRITE_ERRORS as error:
+                raise msgspec.ValidationError(f"cannot be written as avro: {error} - at `$.{field['name']}`") from None
 
     def decode_current(self, data: bytes) -> Event:
         """Decodes a record value that was written with the current schema of this event class.
@@ -440,8 +479,9 @@ class Codec:
             encrypted_values = {
                 name: EncryptedValue(cast("Any", datum).pop(encoded)) for name, encoded in self._encrypted.items()
             }
+            if self._has_own_defaults and foreign is not None:
+                datum = _without_unset(datum)
             if self._has_models:
-                datum = datum if foreign is None else _without_unset(datum)
                 decoded = models.from_typed_data(datum, self._unencrypted_struct, _BUILTIN)
             else:
                 decoded = msgspec.convert(datum, self._unencrypted_struct, builtin_types=_BUILTIN)
@@ -481,30 +521,53 @@ def describe_read_error(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def _check_time_zones(datum: Any, path: str) -> None:
-    """Raises msgspec.ValidationError for a value in `datum` that would be read back as another time.
+def _check_time_zone(value: datetime.datetime | datetime.time, path: str) -> None:
+    """Raises msgspec.ValidationError if `value` would be read back as another time.
 
     fastavro takes a datetime without a time zone for the machine's local time, and drops the time zone of a time.
     """
-    if isinstance(datum, datetime.datetime):
-        if datum.utcoffset() is None:
+    if isinstance(value, datetime.datetime):
+        if value.utcoffset() is None:
             raise msgspec.ValidationError(f"{models.NO_TIME_ZONE} - at `{path}`")
-    elif isinstance(datum, datetime.time):
-        if datum.tzinfo is not None:
-            raise msgspec.ValidationError(f"has a time zone, which Avro does not store; remove it - at `{path}`")
-    elif isinstance(datum, dict):
-        for name, value in datum.items():
-            _check_time_zones(value, f"{path}.{name}")
-    elif isinstance(datum, list | tuple):
-        for index, value in enumerate(datum):
-            _check_time_zones(value, f"{path}[{index}]")
+    elif value.tzinfo is not None:
+        raise msgspec.ValidationError(f"has a time zone, which Avro does not store; remove it - at `{path}`")
+
+
+def _fit_decimal(value: decimal.Decimal, precision: int, scale: int, path: str) -> decimal.Decimal:
+    """Returns the same number with `scale` digits after the point. Raises msgspec.ValidationError if it has none."""
+    fitted = value.quantize(decimal.Decimal(f"1E-{scale}"), context=_get_decimal_context(precision))
+    if fitted.is_nan() or fitted != value:
+        raise msgspec.ValidationError(
+            f"expected at most {precision - scale} digits before the decimal point and {scale} after it, found "
+            f"{'more' if value.is_finite() else value}; round the value, or declare more digits - at `{path}`"
+        )
+    return fitted
+
+
+@functools.cache
+def _get_decimal_context(precision: int) -> decimal.Context:
+    """In this context, a result with too many digits is NaN."""
+    return decimal.Context(prec=precision, traps=[])
+
+
+def _define_struct(name: str, infos: Sequence[models.FieldInfo]) -> type[msgspec.Struct]:
+    fields = []
+    for info in infos:
+        factory: Any = info.get_default or msgspec.NODEFAULT
+        fields.append((info.name, info.type, msgspec.field(default_factory=factory, name=info.encode_name)))
+    return msgspec.defstruct(name, fields, kw_only=True)
+
+
+def _has_own_default(cls: type, info: models.FieldInfo) -> bool:
+    """Whether the class must apply the field's default itself, to each event."""
+    return info.factory is not None or (info.get_default is not None and models.is_model(cls))
 
 
 def _parse_reader_schema(schema: Schema, classes: Mapping[type, str]) -> Any:
     """Parses `schema` for fastavro, and replaces its defaults by the Python values that the classes declare.
 
     fastavro returns a default as it is in the schema, so a datetime would be a number. `classes` has the record name of
-    each class. A model gets `UNSET` instead, so that it applies its own default to each event.
+    each class. A default that the class applies itself becomes `UNSET`.
     """
     import fastavro
 
@@ -512,13 +575,15 @@ def _parse_reader_schema(schema: Schema, classes: Mapping[type, str]) -> Any:
     parsed = fastavro.parse_schema(schema, named_schemas)
     for cls, name in classes.items():
         for info, field in zip(models.list_fields(cls), named_schemas[name]["fields"], strict=True):
-            if info.get_default is not None and models.is_model(cls):
+            if isinstance(field["type"], dict) and ENCRYPTED in field["type"]:
+                if info.get_default is not None:
+                    field["default"] = b""
+            elif _has_own_default(cls, info):
                 # fastavro converts a default to the first type of a union, and leaves it unchanged for null.
                 field["type"] = field["type"] if isinstance(field["type"], list) else ["null", field["type"]]
                 field["default"] = msgspec.UNSET
-            elif info.get_default is not None:  # also if the schema omits the default, because it varies
-                is_encrypted = isinstance(field["type"], dict) and ENCRYPTED in field["type"]
-                field["default"] = b"" if is_encrypted else _to_datum(info.get_default())
+            elif info.get_default is not None:
+                field["default"] = _to_datum(info.get_default())
     return parsed
 
 
@@ -534,6 +599,8 @@ def _items(struct: Any) -> dict[str, Any]:
 
 def _is_flat(hint: Any) -> bool:
     args = typing.get_args(hint)
+    if typing.get_origin(hint) is typing.Annotated:
+        return _is_flat(args[0]) and not any(isinstance(metadata, msgspec.Meta) for metadata in args[1:])
     if typing.get_origin(hint) in (typing.Union, types.UnionType, list, dict):
         return all(arg is types.NoneType or _is_flat(arg) for arg in args)
     return hint in _FLAT

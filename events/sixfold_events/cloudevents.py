@@ -100,7 +100,7 @@ class Encoder:
             raise _advise_json(to_data_error(error), event) from None
         except (PlaintextError, EventDefinitionError, EventDataError):
             raise
-        except (ValueError, TypeError, OverflowError) as error:  # such as too many digits, or half a surrogate pair
+        except (ValueError, TypeError, ArithmeticError) as error:  # such as half a surrogate pair
             raise EventDataError(f"a value cannot be written as {self._format}: {error}") from error
         return value if schema_prefix is None else schema_prefix.prefix + value
 

@@ -17,6 +17,8 @@ from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeAlias, Type
 
 import msgspec
 
+from sixfold_events import type_hints
+
 _WORD = re.compile(r"[A-Z]+(?=[A-Z][a-z])|[A-Z]?[a-z0-9]+|[A-Z]+")
 
 
@@ -169,6 +171,19 @@ class Event(msgspec.Struct, metaclass=EventMeta):
 
     __event__: ClassVar[Declaration]
 
+    def __repr__(self) -> str:
+        """Hides encrypted fields, because this text reaches logs and the reasons of dead letters."""
+        try:
+            encrypted = get_encrypted_fields(type(self))
+        except (NameError, EventDefinitionError):  # such a class cannot be published or read
+            encrypted = {}
+        if not encrypted:
+            return msgspec.Struct.__repr__(self)
+        fields = []
+        for name, value in msgspec.structs.asdict(self).items():
+            fields.append(f"{name}=<encrypted>" if name in encrypted else f"{name}={value!r}")
+        return f"{type(self).__name__}({', '.join(fields)})"
+
 
 class _Dataclass(Protocol):
     __dataclass_fields__: ClassVar[dict[str, Any]]
@@ -313,7 +328,7 @@ def get_encrypted_fields(cls: type[Event]) -> Mapping[str, Field]:
     fields: dict[str, Field] = {}
     if not hasattr(cls, "__struct_fields__"):
         return fields  # `models.check` rejects them
-    for name, hint in typing.get_type_hints(cls, include_extras=True).items():
+    for name, hint in type_hints.resolve(cls).items():
         if name not in cls.__struct_fields__:
             continue
         declared = [
@@ -356,8 +371,5 @@ def _declares(hint: typing.Any, option: Literal["encrypted", "aliases"], visited
         return True
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct) and hint not in visited:
         visited.add(hint)
-        return any(
-            _declares(inner_hint, option, visited)
-            for inner_hint in typing.get_type_hints(hint, include_extras=True).values()
-        )
+        return any(_declares(inner_hint, option, visited) for inner_hint in type_hints.resolve(hint).values())
     return False

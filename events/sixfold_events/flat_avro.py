@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from sixfold_events import models
+
 _DOUBLE = struct.Struct("<d")
 
 
@@ -125,7 +127,7 @@ def create_codec(cls: type[msgspec.Struct]) -> FlatCodec | None:
 
 def _list_fields(cls: type[msgspec.Struct]) -> list[_Field] | None:
     fields = []
-    for info in msgspec.structs.fields(cls):
+    for info in models.list_fields(cls):
         is_union = typing.get_origin(info.type) in (typing.Union, types.UnionType)
         members = typing.get_args(info.type) if is_union else [info.type]
         kinds = [member for member in members if member is not types.NoneType]

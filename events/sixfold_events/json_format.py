@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import difflib
 import functools
+import math
+import re
 import typing
 from collections.abc import Callable, Mapping
 from types import NoneType, UnionType
@@ -22,6 +24,9 @@ from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fiel
 
 _TOO_DEEP = "nested too deeply; expected an event's fields, a few levels deep"
 _ENVELOPE_PREFIX = b'{"schema"'
+_ERROR_POSITION = re.compile(r"\(byte (\d+)\)")
+_NON_FINITE = re.compile(rb"NaN|-?Infinity")
+_encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
 
 
 class JsonError(EventDataError):
@@ -33,9 +38,21 @@ def parse(data: bytes | str) -> Any:
     try:
         return msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise JsonError(f"not valid JSON: {error}") from error
+        raise _syntax_error(error, data) from error
     except RecursionError as error:
         raise JsonError(_TOO_DEEP) from error
+
+
+def _syntax_error(error: Exception, data: bytes | str | msgspec.Raw) -> JsonError:
+    text = data.encode(errors="replace") if isinstance(data, str) else bytes(data)
+    position = _ERROR_POSITION.search(str(error))
+    if position and (number := _NON_FINITE.match(text, int(position[1]))):
+        sign = "-" if text.endswith(b"-", 0, number.start()) else ""
+        return JsonError(
+            f"not valid JSON: expected a finite number, found {sign}{number[0].decode()} {position[0]}; let the "
+            "producer write null instead (json.dumps rejects such numbers with allow_nan=False)"
+        )
+    return JsonError(f"not valid JSON: {error}")
 
 
 def decode(cls: type[Event], data: bytes | str) -> Event:
@@ -92,6 +109,43 @@ def _describe_type(raw: Any) -> str:
     return names.get(type(raw), "a number")
 
 
+class ValueCodec:
+    """Converts between the values of one type and JSON."""
+
+    def __init__(self, hint: Any) -> None:
+        """Raises TypeError if msgspec cannot decode the type `hint`."""
+        self._has_models = models.contains_model(hint)
+        self.decode = models.build_json_decoder(hint)
+
+    def encode(self, value: Any) -> bytes:
+        """Raises msgspec.ValidationError if a part of `value` has the wrong type, or would be lost."""
+        try:
+            if self._has_models:
+                data = _encode(models.dump(value))
+                models.check_unchanged(value, self.decode(data))
+                return data
+            data = _encode(value)
+            if self.decode(data) == value:
+                return data
+        except msgspec.ValidationError:
+            _check_parts(value)  # for a more exact reason
+            raise
+        # Some differences are harmless: behind `Any`, a tuple is read as a list, and an object as a dict.
+        _check_parts(value)
+        return _encode(models.dump(value))
+
+
+def _check_parts(value: Any) -> None:
+    """Raises msgspec.ValidationError for an encrypted field, and for a number that msgspec would write as null."""
+    models.check_no_plaintext(value)
+    for location, part in models.walk_value(value):
+        if isinstance(part, float) and not math.isfinite(part):
+            raise msgspec.ValidationError(
+                f"expected a finite number, found {part}, which JSON does not have; replace it, or use Avro"
+                f" - at `${models.format_path(location)}`"
+            )
+
+
 class JsonCodec:
     """Encodes and decodes the JSON of one event class. Get it with `codec`, which creates it once per class."""
 
@@ -102,24 +156,16 @@ class JsonCodec:
         self.cls = cls
         models.check(cls)
         try:
-            self._decode: Callable[[Any], Event] = models.build_json_decoder(cls)
+            values = ValueCodec(cls)
         except TypeError as error:
             raise EventDefinitionError(f"{cls.__name__} cannot be read from JSON: {error}") from None
-        self._encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
-        self._has_models = models.has_models(cls)
+        self._decode: Callable[[Any], Event] = values.decode
+        self.encode: Callable[[Event], bytes] = values.encode
         self._has_aliases = _has_aliases(cls, set())
         self._has_payload_field = "payload" in _get_field_names(cls).types
         self._encrypted = next(iter(get_encrypted_fields(cls)), None)
-
-    def encode(self, event: Event) -> bytes:
-        """Encodes an event as JSON. Raises msgspec.ValidationError if a field's value has the wrong type."""
-        if self._has_models:
-            data = self._encode(models.dump(event))
-            models.check_unchanged(event, self._decode(data))
-        else:
-            data = self._encode(event)
-            self._decode(data)
-        return data
+        if self._encrypted is None and (name := models.find_encrypted_field(cls)):
+            raise EventDefinitionError(f"{cls.__name__}: {models.describe_plaintext(name)}")
 
     def decode_current(self, data: bytes | msgspec.Raw) -> Event:
         """Decodes an event. Raises EventDataError for a missing or invalid field, and JsonError for invalid JSON."""
@@ -134,7 +180,7 @@ class JsonCodec:
         except msgspec.ValidationError as error:
             raise to_data_error(error) from None
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise JsonError(f"not valid JSON: {error}") from error
+            raise _syntax_error(error, data) from error
         except RecursionError as error:
             raise JsonError(_TOO_DEEP) from error
 

@@ -1,7 +1,9 @@
 """The adapter for models: dataclasses and pydantic models, as events, as fields and as table rows.
 
-The codecs work with msgspec. This module gives them the fields of a model, converts it from and to plain data, and
-reports failed validation as `msgspec.ValidationError`. It imports pydantic only after it has seen a pydantic class.
+`list_fields` describes the fields of each kind of class, for all codecs.
+
+The codecs work with msgspec. This module converts a model from and to plain data, and reports failed validation as
+`msgspec.ValidationError`. It imports pydantic only after it has seen a pydantic class.
 
 A model can be changed after its validation, and its validators can change a value again. So a codec decodes each model
 that it encodes, and rejects it if the result differs (`check_unchanged`).
@@ -9,11 +11,14 @@ that it encodes, and rejects it if the result differs (`check_unchanged`).
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import datetime
+import dis
 import enum
 import functools
+import inspect
 import re
 import types
 import typing
@@ -22,6 +27,7 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 
+from sixfold_events import type_hints
 from sixfold_events.event import EventDefinitionError, Field
 
 T = TypeVar("T")
@@ -54,18 +60,54 @@ class UnresolvedTypeError(EventDefinitionError):
     """An annotation of a model names a type that is not defined, or not yet."""
 
 
-class FieldInfo(NamedTuple):
-    """A field of a Struct or a model."""
+@dataclasses.dataclass(frozen=True)
+class FieldInfo:
+    """A field of a user's class."""
 
     name: str
     encode_name: str
     """The name in records. For pydantic, it is the name that validation reads."""
     type: Any
+    """With all annotations."""
     get_default: Callable[[], Any] | None
     """None if the field is required, or if its default depends on other fields."""
+    factory: Callable[..., Any] | None = None
+    """The `default_factory`, unless it is a built-in type such as `list`."""
     other_names: tuple[str, ...] = ()
     """Further names that pydantic's validation reads."""
     examples: Sequence[Any] = ()
+
+    @functools.cached_property
+    def has_computed_default(self) -> bool:
+        """Whether the default can differ between two calls or processes, as a new id or the time does."""
+        if self.factory is None:
+            return False
+        if self.get_default is None:
+            return True
+        if has_fields(self.factory) and any(field.has_computed_default for field in list_fields(self.factory)):
+            return True
+        first = self.get_default()
+        second = self.get_default()
+        if first is second:  # Python has only one object for a small number, such as the current hour
+            return _has_calls(self.factory)
+        return _is_computed(first, second)
+
+
+def _has_calls(factory: Callable[..., Any]) -> bool:
+    if not isinstance(factory, types.FunctionType):
+        return True
+    return any(instruction.opname.startswith("CALL") for instruction in dis.get_instructions(factory))
+
+
+def _is_computed(first: Any, second: Any) -> bool:
+    """Compares two results of a factory. An equal time, number or text is computed too if it is a new object."""
+    if first is second:
+        return False
+    first_parts = _index_parts(first)
+    second_parts = _index_parts(second)
+    if first_parts and first_parts.keys() == second_parts.keys():
+        return any(map(_is_computed, first_parts.values(), second_parts.values()))
+    return first != second or isinstance(first, datetime.date | datetime.time | int | float | str | bytes)
 
 
 def is_pydantic(hint: Any) -> bool:
@@ -91,11 +133,13 @@ def has_fields(hint: Any) -> bool:
 @_cache
 def has_models(cls: Any) -> bool:
     """Whether `cls` is a model, or has one in a field at any depth."""
-    return _contains_model(cls)
+    return contains_model(cls)
 
 
-def _contains_model(hint: Any) -> bool:
-    return any(is_model(part.hint) for part in _walk(hint))
+def contains_model(hint: Any) -> bool:
+    """As `has_models`, for any type."""
+    parts = list(_walk(hint))  # all, so that each class has resolved annotations before msgspec reads them
+    return any(is_model(typing.get_origin(part.hint) or part.hint) for part in parts)
 
 
 def has_pydantic(hint: Any) -> bool:
@@ -153,21 +197,41 @@ def list_fields(cls: Any) -> tuple[FieldInfo, ...]:
     if is_pydantic(cls):
         return _list_pydantic_fields(cls)
     try:
-        hints = typing.get_type_hints(cls, include_extras=True)
+        hints = type_hints.resolve(cls)
     except NameError as error:
         raise UnresolvedTypeError(f"{cls.__name__}: {error}; define this type at the top level of a module") from None
     fields: Sequence[Any] = dataclasses.fields(cls) if is_model(cls) else msgspec.structs.fields(cls)
-    return tuple(
-        FieldInfo(field.name, getattr(field, "encode_name", field.name), hints[field.name], _find_default(field))
-        for field in fields
-    )
+    return tuple(_describe_field(field, hints[field.name]) for field in fields)
 
 
-def _find_default(field: Any) -> Callable[[], Any] | None:
+def _describe_field(field: Any, hint: Any) -> FieldInfo:
+    encode_name = getattr(field, "encode_name", field.name)
     missing = dataclasses.MISSING if isinstance(field, dataclasses.Field) else msgspec.NODEFAULT
     if field.default_factory is not missing:
-        return typing.cast("Callable[[], Any]", field.default_factory)
-    return None if field.default is missing else lambda: field.default
+        return FieldInfo(field.name, encode_name, hint, field.default_factory, _get_own_factory(field))
+    return FieldInfo(field.name, encode_name, hint, None if field.default is missing else lambda: field.default)
+
+
+def _get_own_factory(field: Any) -> Any:
+    factory = field.default_factory
+    cls = typing.get_origin(factory) or factory
+    return None if isinstance(cls, type) and cls.__module__ == "builtins" else factory
+
+
+def list_declared_fields(cls: Any) -> tuple[FieldInfo, ...]:
+    """As `list_fields`, for any type. Named tuples, typed dicts and classes of attrs have fields without defaults."""
+    if has_fields(cls):
+        return list_fields(cls)
+    if not isinstance(cls, type):
+        return ()
+    is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
+    if not is_named_tuple and not hasattr(cls, "__total__") and not hasattr(cls, "__attrs_attrs__"):
+        return ()
+    hints = {}
+    with contextlib.suppress(NameError):
+        hints = type_hints.resolve(cls)
+    names = getattr(cls, "_fields", hints)
+    return tuple(FieldInfo(name, name, hints.get(name, Any), None) for name in names)
 
 
 def _list_pydantic_fields(cls: Any) -> tuple[FieldInfo, ...]:
@@ -199,6 +263,7 @@ def _list_pydantic_fields(cls: Any) -> tuple[FieldInfo, ...]:
                 names[0],
                 Annotated[field.annotation, *field.metadata] if field.metadata else field.annotation,
                 functools.partial(field.get_default, call_default_factory=True) if has_default else None,
+                _get_own_factory(field),
                 tuple(names[1:]),
                 field.examples or (),
             )
@@ -238,19 +303,84 @@ def _walk(hint: Any) -> Iterator[_Part]:
         inner_hints = list(typing.get_args(part.hint))
         if (id(cls), part.in_pydantic) not in visited:
             visited.add((id(cls), part.in_pydantic))
-            if has_fields(cls):
+            if fields := list_declared_fields(cls):
                 in_pydantic = part.in_pydantic or is_pydantic(cls)
-                pending += [
-                    _Part(field.type, f"{cls.__name__}.{field.name}", in_pydantic) for field in list_fields(cls)
-                ]
+                pending += [_Part(field.type, f"{cls.__name__}.{field.name}", in_pydantic) for field in fields]
             elif not isinstance(cls, type):  # a NewType or a `type` statement
                 inner_hints += [getattr(cls, name) for name in ("__supertype__", "__value__") if hasattr(cls, name)]
         pending += [part._replace(hint=inner_hint) for inner_hint in inner_hints]
 
 
-def has_times(hint: Any) -> bool:
-    """Whether a value of the type `hint` can contain a datetime or a time."""
-    return any(part.hint in (datetime.datetime, datetime.time) for part in _walk(hint))
+def contains(hint: Any, *classes: type) -> bool:
+    """Whether the type `hint` is one of `classes`, or has one at any depth."""
+    return any(get_plain_type(part.hint) in classes for part in _walk(hint))
+
+
+def find_encrypted_field(hint: Any) -> str:
+    """Returns `CLASS.FIELD` of an encrypted field at any depth of the type `hint`; empty if there is none."""
+    for part in _walk(hint):
+        if isinstance(part.hint, Field) and part.hint.encrypted:
+            return part.field or "value"
+    return ""
+
+
+find_encrypted_class_field = _cache(find_encrypted_field)
+"""The same for a class, with a cache."""
+
+
+def find_encrypted_value(value: Any) -> str:
+    """As `find_encrypted_field`, for the classes of `value` and its parts. So it also looks behind `Any`."""
+    for _, part in walk_value(value):
+        if isinstance(part, msgspec.Struct):
+            with contextlib.suppress(TypeError):  # a class with invalid annotations is no event
+                if name := find_encrypted_class_field(type(part)):
+                    return name
+    return ""
+
+
+def check_no_plaintext(value: Any) -> None:
+    """Raises msgspec.ValidationError if `value` or a part of it has an encrypted field."""
+    if name := find_encrypted_value(value):
+        raise msgspec.ValidationError(describe_plaintext(name))
+
+
+def describe_plaintext(field_name: str) -> str:
+    """Returns the reason why a value with this encrypted field is not stored."""
+    return f"it would hold the encrypted field {field_name} as plaintext; use a type without this field"
+
+
+def walk_value(value: Any) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    """Yields `value` and the objects within it, except for texts and integers, each once and after its location."""
+    pending: list[tuple[tuple[Any, ...], Any]] = [((), value)]
+    visited = set()
+    while pending:
+        location, value = pending.pop()
+        yield location, value
+        for step, part in _index_parts(value).items():
+            if type(part) is not str and type(part) is not int and id(part) not in visited:
+                visited.add(id(part))
+                pending.append(((*location, step), part))
+
+
+def _index_parts(value: Any) -> dict[Any, Any]:
+    """Returns the fields or elements of `value` by name, key or index. Keys that can have fields are parts too."""
+    cls: Any = type(value)
+    if cls in _SCALARS:
+        return {}
+    if names := _list_part_names(cls):
+        return {name: getattr(value, name, None) for name in names}
+    if isinstance(value, dict):
+        return {**value, **{("key", index): key for index, key in enumerate(value) if type(key) not in _SCALARS}}
+    if isinstance(value, list | tuple | set | frozenset):
+        return dict(enumerate(value))
+    return {}
+
+
+@_cache
+def _list_part_names(cls: Any) -> tuple[str, ...]:
+    if has_fields(cls):
+        return list_field_names(cls)
+    return tuple(field.name for field in getattr(cls, "__attrs_attrs__", ()))
 
 
 def check(hint: Any) -> None:
@@ -353,7 +483,9 @@ def _list_attribute_names(cls: Any) -> tuple[list[str], set[str]]:
 
 def to_typed_data(value: Any, builtin_types: Iterable[type]) -> Any:
     """Converts `value` to dicts, lists and scalars, without pydantic's serializers. Keeps `builtin_types`."""
-    if isinstance(value, msgspec.Struct) and not has_models(type(value)):
+    if type(value) in (str, int, float):
+        return value
+    if isinstance(value, msgspec.Struct) and _is_complete_in_msgspec(type(value)):
         return msgspec.to_builtins(value, builtin_types=builtin_types)
     if is_root_model(value):
         return to_typed_data(value.root, builtin_types)
@@ -366,17 +498,46 @@ def to_typed_data(value: Any, builtin_types: Iterable[type]) -> Any:
     return msgspec.to_builtins(value, builtin_types=builtin_types, enc_hook=str)
 
 
+@_cache
+def _is_complete_in_msgspec(cls: Any) -> bool:
+    return not has_models(cls) and not omits_defaults(cls)
+
+
+def omits_defaults(hint: Any) -> bool:
+    """Whether the type `hint` is or contains a Struct with `omit_defaults`."""
+    structs = [part.hint for part in _walk(hint) if isinstance(part.hint, msgspec.StructMeta)]
+    return any(struct.__struct_config__.omit_defaults for struct in structs)
+
+
 def to_json_data(value: Any, *, str_keys: bool = False) -> Any:
     """Converts `value` to JSON types, as in a JSON record. Raises TypeError or ValueError if that is impossible."""
     return msgspec.to_builtins(dump(value), str_keys=str_keys, enc_hook=enc_hook)
 
 
 def dump(value: Any, *, by_name: bool = False) -> Any:
-    """Prepares `value` for an encoder of msgspec with `enc_hook`, which would take pydantic's dataclasses for plain."""
+    """Prepares `value` for an encoder of msgspec with `enc_hook`. Each value that can contain a model needs this."""
+    for _, part in walk_value(value):
+        if hasattr(type(part), "__dataclass_fields__") and hasattr(part, "__dict__"):
+            _store_defaults(part)
+    return _dump_pydantic(value, by_name=by_name)
+
+
+def _store_defaults(instance: Any) -> None:
+    """msgspec encodes only the attributes of the instance, and its decoders leave a default in the class."""
+    cls = type(instance)
+    for name in _list_part_names(cls):
+        if name not in vars(instance):
+            default = inspect.getattr_static(cls, name, dataclasses.MISSING)
+            if default is not dataclasses.MISSING and not inspect.isdatadescriptor(default):
+                vars(instance)[name] = default
+
+
+def _dump_pydantic(value: Any, *, by_name: bool) -> Any:
+    """msgspec would take pydantic's dataclasses for plain ones, and not call `enc_hook`."""
     if type(value) is list or type(value) is tuple:
-        return [dump(element, by_name=by_name) for element in value]
+        return [_dump_pydantic(element, by_name=by_name) for element in value]
     if type(value) is dict:
-        return {name: dump(element, by_name=by_name) for name, element in value.items()}
+        return {name: _dump_pydantic(element, by_name=by_name) for name, element in value.items()}
     return enc_hook(value, by_name=by_name) if is_pydantic(type(value)) else value
 
 
@@ -413,13 +574,13 @@ def build_json_decoder(hint: Any) -> Callable[[Any], Any]:
     """Returns a function that decodes and validates JSON text of the type `hint`. It raises msgspec.DecodeError."""
     if (validator := _find_validator(hint)) is not None:
         return _report_errors(lambda text: validator.validate_json(bytes(text)))
-    if not _contains_model(hint):
+    if not contains_model(hint):
         return msgspec.json.Decoder(hint).decode
     return _report_errors(msgspec.json.Decoder(hint, dec_hook=_to_dec_hook(_validate_json_data)).decode)
 
 
 def encode_row(value: Any) -> bytes:
-    """Encodes a value with pydantic's classes as MessagePack. They get the types of JSON, and no aliases."""
+    """Encodes a value with models as MessagePack. pydantic's classes get the types of JSON, and no aliases."""
     return msgspec.msgpack.encode(dump(value, by_name=True), enc_hook=functools.partial(enc_hook, by_name=True))
 
 
@@ -428,7 +589,7 @@ def build_row_decoder(hint: Any) -> Callable[[bytes], Any]:
     _check_readable_by_name(hint)
     if (validator := _find_validator(hint)) is not None:
         return _report_errors(lambda data: _validate_by_name(validator, msgspec.msgpack.decode(data)))
-    if not _contains_model(hint):
+    if not contains_model(hint):
         return msgspec.msgpack.Decoder(hint).decode
     dec_hook = _to_dec_hook(lambda cls, data: _validate_by_name(cls.__pydantic_validator__, data))
     return _report_errors(msgspec.msgpack.Decoder(hint, dec_hook=dec_hook).decode)
@@ -529,10 +690,10 @@ def _to_decode_error(error: Exception) -> msgspec.DecodeError:
         return msgspec.DecodeError(first["ctx"]["error"])
     message = _describe_problem(first)
     for problem in others[: ERRORS_MAX - 1]:
-        message += f"; field {_format_path(problem['loc']).removeprefix('.')}: {_describe_problem(problem)}"
+        message += f"; field {format_path(problem['loc']).removeprefix('.')}: {_describe_problem(problem)}"
     if len(others) >= ERRORS_MAX:
         message += f"; and {len(others) - ERRORS_MAX + 1} more"
-    return msgspec.ValidationError(f"{message} - at `${_format_path(first['loc'])}`")
+    return msgspec.ValidationError(f"{message} - at `${format_path(first['loc'])}`")
 
 
 def _describe_problem(problem: dict[str, Any]) -> str:
@@ -544,7 +705,8 @@ def _describe_problem(problem: dict[str, Any]) -> str:
     return message[:1].lower() + message[1:]
 
 
-def _format_path(location: Iterable[Any]) -> str:
+def format_path(location: Iterable[Any]) -> str:
+    """Returns the names and indexes in `location` as text, such as `.lines[0].price`."""
     return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in location)
 
 
@@ -561,7 +723,7 @@ def check_unchanged(written: Any, read: Any, location: tuple[Any, ...] = ()) -> 
     elif _is_same_value(written, read):
         return
     else:
-        raise msgspec.ValidationError(f"{_describe_change(written, read)} - at `${_format_path(location)}`")
+        raise msgspec.ValidationError(f"{_describe_change(written, read)} - at `${format_path(location)}`")
     for step in steps:
         value = written[step]
         read_value = read[step]

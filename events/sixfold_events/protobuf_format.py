@@ -95,7 +95,8 @@ class ProtobufCodec:
         """Encodes an event, without a schema id. Raises EventDataError, which names the field."""
         from google.protobuf import json_format
 
-        fields = msgspec.to_builtins(event)
+        models.check_no_plaintext(event)
+        fields = models.to_json_data(event)
         message = self._message()
         try:
             json_format.ParseDict(fields, message)

@@ -44,7 +44,6 @@ _SCALARS: dict[str, Any] = {
     "time-micros": datetime.time,
     "uuid": uuid.UUID,
 }
-_PLAIN_FACTORIES = (None, msgspec.NODEFAULT, dataclasses.MISSING, list, dict, tuple)
 _NEUTRAL_CONFIG = {"frozen", "extra", "title", "populate_by_name", "validate_by_name", "validate_by_alias"}
 """The settings of a pydantic model that neither reject nor change the value of a field."""
 
@@ -90,7 +89,6 @@ class _Inspector:
     def __init__(self, cls: type[Event]) -> None:
         self.defaults: dict[str, Any] = {}
         self._visited: set[type] = set()
-        self._is_json = cls.__event__.format != "avro"
         self._scalars = {*_SCALARS.values(), decimal.Decimal, types.NoneType, ...}
         if models.has_pydantic(cls):  # which reads or writes these types differently
             self._scalars -= {bytes, decimal.Decimal, datetime.time, datetime.datetime}
@@ -118,12 +116,9 @@ class _Inspector:
         self._visited.add(cls)
         if _has_own_behavior(cls):
             raise EventDefinitionError(f"{cls.__name__} has validators or settings that can change or reject a value")
-        if self._is_json and hasattr(cls, "__dataclass_fields__"):  # msgspec writes only the attributes of the instance
-            raise EventDefinitionError(f"{models.get_name(cls)} is a dataclass in JSON")
-        factories = _list_factories(cls)
         for info in models.list_fields(cls):
             self.visit(info.type, f"{cls.__name__}.{info.name}")
-            if info.get_default is not None and factories[info.name] in _PLAIN_FACTORIES:
+            if info.get_default is not None and info.factory is None:
                 self.defaults[f"{models.get_name(cls)}.{info.encode_name}"] = models.to_json_data(info.get_default())
 
 
@@ -143,14 +138,6 @@ def _has_own_behavior(cls: Any) -> bool:
         or any(field.exclude or getattr(field, "exclude_if", None) for field in cls.__pydantic_fields__.values())
         or not _NEUTRAL_CONFIG.issuperset(models.get_config(cls))
     )
-
-
-def _list_factories(cls: Any) -> dict[str, Any]:
-    """Returns the `default_factory` of each field."""
-    if models.is_pydantic(cls):
-        return {name: field.default_factory for name, field in cls.__pydantic_fields__.items()}
-    fields: Any = dataclasses.fields(cls) if models.is_model(cls) else msgspec.structs.fields(cls)
-    return {field.name: field.default_factory for field in fields}
 
 
 def rebuild(stored: StoredType) -> type[Event]:

@@ -14,14 +14,14 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
 from sixfold import capability, errors, extras
 from sixfold.declaration import filters
-from sixfold_events import EncryptedValue, Event, Field, models
+from sixfold_events import EncryptedValue, Event, Field, json_format, models
 from sixfold_events.errors import EventDataError
 from sixfold_events.event import get_encrypted_fields
 
@@ -126,10 +126,7 @@ class FieldEncryptor:
 
     async def _encrypt_field(self, cls: type[Event], name: str, field: Field, value: Any) -> EncryptedValue:
         try:
-            text = msgspec.json.encode(value, enc_hook=models.enc_hook)
-            read = _get_field_decoder(cls, name)(text)
-            if models.has_models(cls):
-                models.check_unchanged(value, read)
+            text = _get_field_codec(cls, name).encode(value)
         except (msgspec.ValidationError, TypeError, ValueError):
             # The error may quote the value.
             raise EventDataError("expected a value of its declared type, found another", field=name) from None
@@ -143,9 +140,9 @@ class FieldEncryptor:
     async def _decrypt_field(self, cls: type[Event], name: str, field: Field, data: bytes) -> Any:
         info = _get_field_info(cls, name)
         if not data:  # the event was written without this field: use the type's default
-            if info.required:
+            if info.get_default is None:
                 raise _tampered_error(cls, name, "no value")
-            return info.default_factory() if info.default_factory is not msgspec.NODEFAULT else info.default
+            return info.get_default()
         start = 3 + int.from_bytes(data[1:3], "big")
         if data[0] != VERSION or len(data) < start + _NONCE_BYTES + _TAG_BYTES:
             raise _tampered_error(cls, name, f"{len(data)} bytes that are not an encrypted field of version {VERSION}")
@@ -157,7 +154,7 @@ class FieldEncryptor:
 
         try:
             plaintext = cipher.decrypt(nonce, text, _build_associated_data(cls, name, data[:start]))
-            return _get_field_decoder(cls, name)(plaintext)
+            return _get_field_codec(cls, name).decode(plaintext)
         except InvalidTag as error:
             raise _tampered_error(cls, name, "ciphertext of another field, or changed ciphertext") from error
         except msgspec.ValidationError:
@@ -269,13 +266,13 @@ async def decrypt(process: Process, function: AnyFunction, event: Event) -> Even
 
 
 @functools.cache
-def _get_field_info(cls: type[Event], name: str) -> msgspec.structs.FieldInfo:
-    return next(info for info in msgspec.structs.fields(cls) if info.name == name)
+def _get_field_info(cls: type[Event], name: str) -> models.FieldInfo:
+    return next(info for info in models.list_fields(cls) if info.name == name)
 
 
 @functools.cache
-def _get_field_decoder(cls: type[Event], name: str) -> Callable[[bytes], Any]:
-    return models.build_json_decoder(_get_field_info(cls, name).type)
+def _get_field_codec(cls: type[Event], name: str) -> json_format.ValueCodec:
+    return json_format.ValueCodec(_get_field_info(cls, name).type)
 
 
 def _build_associated_data(cls: type[Event], name: str, head: bytes) -> bytes:

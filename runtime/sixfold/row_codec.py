@@ -11,7 +11,7 @@ import datetime
 import decimal
 import functools
 import reprlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -38,11 +38,13 @@ class Codec(Generic[T]):
     """Converts between values of one type and bytes. `Any` stands for the types that MessagePack has itself."""
 
     def __init__(self, value_type: Any) -> None:
-        """Raises RowTypeError if msgspec cannot decode `value_type`."""
+        """Raises RowTypeError if msgspec cannot decode `value_type`, or if it has an encrypted field."""
         self.value_type = value_type
         try:
+            if name := models.find_encrypted_field(value_type):
+                raise RowTypeError(models.describe_plaintext(name))
             models.check(value_type)
-            self._has_pydantic = models.has_pydantic(value_type)
+            self._has_models = models.contains_model(value_type)
             self._decode = models.build_row_decoder(value_type)
         except EventDefinitionError as error:
             raise RowTypeError(str(error)) from None
@@ -59,16 +61,16 @@ class Codec(Generic[T]):
             data = self.encode_unchecked(value)
             difference = _find_difference(value, self._decode(data))
         except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
-            raise self._value_error(f"cannot store {_describe(value)}: {error}") from error
+            raise self._value_error(value, f"cannot store {_describe(value)}: {error}") from error
         if difference is not None:
             raise self._value_error(
-                f"{_describe(difference.written)} would be read back as {_describe(difference.read)}"
+                value, f"{_describe(difference.written)} would be read back as {_describe(difference.read)}"
             )
         return data
 
     def encode_unchecked(self, value: T) -> bytes:
         """As `encode`, but does not decode the result. Raises the errors of msgspec."""
-        return models.encode_row(value) if self._has_pydantic else _encode(value)
+        return models.encode_row(value) if self._has_models else _encode(value)
 
     def decode(self, data: bytes) -> T:
         """Returns the value of `data`. Raises RowTypeError if it does not have the declared type."""
@@ -82,23 +84,16 @@ class Codec(Generic[T]):
         return value
 
     def decode_checked(self, data: bytes) -> T:
-        """As `decode`, but also raises RowTypeError if a field of the stored value seems to have been renamed."""
+        """As `decode`, but also raises RowTypeError if a field seems to have been renamed, or has no stable value."""
         value = self.decode(data)
-        if type(value) not in _SCALARS and (problem := self.find_renamed_field(value, data)):
-            raise RowTypeError(
-                f"the stored value {problem}. Keep the old field beside the new one, or use a table with another name"
-            )
-        return value
-
-    def find_renamed_field(self, value: T, data: bytes) -> str:
-        """Describes a part of `data` that has an unknown field and also lacks one; empty if there is none.
-
-        `value` is the result of `decode` for `data`.
-        """
+        if type(value) in _SCALARS:
+            return value
         with contextlib.suppress(msgspec.MsgspecError, TypeError, ValueError):  # such as a dict whose keys have fields
             if self.encode_unchecked(value) != data:
-                return _find_renamed_field(value, msgspec.msgpack.decode(data))
-        return ""
+                stored = msgspec.msgpack.decode(data)
+                _check_names(value, stored)
+                check_defaults(value, stored)
+        return value
 
     def _is_flat_struct(self, value: Any) -> bool:
         """Whether `value` is a Struct whose fields are scalars of exactly their declared types."""
@@ -106,7 +101,9 @@ class Codec(Generic[T]):
             return False
         return list(map(type, msgspec.structs.astuple(value))) == self._scalar_fields
 
-    def _value_error(self, problem: str) -> RowValueError:
+    def _value_error(self, value: object, problem: str) -> RowValueError:
+        if name := models.find_encrypted_value(value):
+            return RowValueError(models.describe_plaintext(name))
         if self.value_type is Any:
             return RowValueError(f"{problem}; convert the value, or declare its type, as in tables={{NAME: TYPE}}")
         return RowValueError(
@@ -130,7 +127,7 @@ def _list_scalar_fields(value_type: Any) -> list[Any]:
     is_struct = isinstance(value_type, type) and issubclass(value_type, msgspec.Struct)
     if not is_struct or hasattr(value_type, "__post_init__") or value_type.__struct_config__.dict:
         return []
-    types = [field.type for field in msgspec.structs.fields(value_type)]
+    types = [field.type for field in models.list_fields(value_type)]
     return types if all(isinstance(kind, type) and kind in _SCALARS for kind in types) else []
 
 
@@ -225,30 +222,64 @@ def _compute_sort_key(value: Any) -> str:
     return repr(value) if parts is None else repr([_compute_sort_key(part) for part in parts])
 
 
-def _find_renamed_field(value: Any, stored: Any) -> str:
-    """Describes the first part of `stored` that has an unknown field and also lacks one; empty if there is none."""
+class _Mismatch(NamedTuple):
+    """How the fields of a stored object differ from those of its class."""
+
+    class_name: str
+    unknown: list[str]
+    missing: dict[str, models.FieldInfo]
+
+
+def _check_names(value: Any, stored: Any) -> None:
+    for mismatch in _compare_fields(value, stored):
+        if mismatch.unknown and mismatch.missing:
+            raise RowTypeError(
+                f"the stored value has the field {', '.join(mismatch.unknown)}, which {mismatch.class_name} lacks, and "
+                f"lacks its field {', '.join(mismatch.missing)}; a renamed field would lose its value. Keep the old "
+                "field beside the new one, or use a table with another name"
+            )
+
+
+def check_defaults(value: Any, stored: Any, changed_names: Collection[str] = ()) -> None:
+    """Raises RowTypeError if `value`, which was decoded from the plain data `stored`, got an unstable default.
+
+    That is a computed one, or that of a field in `changed_names`.
+    """
+    for mismatch in _compare_fields(value, stored):
+        for name, field in mismatch.missing.items():
+            if name in changed_names:
+                raise RowTypeError(
+                    f"the stored value lacks the field {mismatch.class_name}.{field.name}, so it would change with this "
+                    "field's default. Keep the old default, and pass the new value where you create the object"
+                )
+            if field.get_default is not None and field.has_computed_default:
+                raise RowTypeError(
+                    f"the stored value lacks the field {mismatch.class_name}.{field.name}, whose default factory would "
+                    "give each read another value. Give this field a constant default, such as None"
+                )
+
+
+def _compare_fields(value: Any, stored: Any) -> Iterator[_Mismatch]:
+    """Yields a result for each object with fields in `value`."""
     cls: Any = type(value)
     parts: Iterable[tuple[Any, Any]] = ()
     if models.is_root_model(cls):
         parts = [(value.root, stored)]
     elif isinstance(stored, dict) and models.has_fields(cls):
         is_pydantic = models.is_pydantic(cls)  # its rows have no aliases
-        names = {field.name if is_pydantic else field.encode_name: field.name for field in models.list_fields(cls)}
+        names = {field.name if is_pydantic else field.encode_name: field for field in models.list_fields(cls)}
         tag_field = cls.__struct_config__.tag_field if isinstance(value, msgspec.Struct) else None
         unknown = [str(key) for key in stored if key not in names and key != tag_field]
-        missing = [key for key in names if key not in stored]
-        if unknown and missing:
-            return (
-                f"has the field {', '.join(unknown)}, which {cls.__name__} lacks, and lacks its field "
-                f"{', '.join(missing)}; a renamed field would lose its value"
-            )
-        parts = [(getattr(value, name), stored[key]) for key, name in names.items() if key in stored]
+        yield _Mismatch(cls.__name__, unknown, {key: field for key, field in names.items() if key not in stored})
+        parts = [(getattr(value, field.name), stored[key]) for key, field in names.items() if key in stored]
     elif isinstance(stored, dict) and isinstance(value, dict):
         has_same_keys = value.keys() <= stored.keys()  # otherwise the keys were converted, and kept their order
         parts = zip(value.values(), map(stored.get, value) if has_same_keys else stored.values(), strict=False)
     elif isinstance(stored, list) and isinstance(value, msgspec.Struct):
-        fields = msgspec.structs.astuple(value)
-        parts = zip(fields, stored[value.__struct_config__.tag is not None :], strict=False)
+        elements = stored[value.__struct_config__.tag is not None :]
+        yield _Mismatch(cls.__name__, [], {field.name: field for field in models.list_fields(cls)[len(elements) :]})
+        parts = zip(msgspec.structs.astuple(value), elements, strict=False)
     elif isinstance(stored, list) and isinstance(value, list | tuple | set | frozenset):
         parts = zip(value, stored, strict=False)
-    return next(filter(None, (_find_renamed_field(*part) for part in parts)), "")
+    for part in parts:
+        yield from _compare_fields(*part)

@@ -8,7 +8,6 @@ import enum
 import itertools
 import json
 import sys
-import uuid
 from decimal import Decimal
 from pathlib import Path
 from types import GenericAlias
@@ -45,7 +44,6 @@ class Line(msgspec.Struct, frozen=True):
     mark: bytes = b"\x00\xff"
 
 
-MOMENT = datetime.datetime(2014, 11, 12, 17, 0, 0, 123456, tzinfo=datetime.UTC)
 Money = Annotated[Decimal, Field(precision=4, scale=2)]
 
 
@@ -64,38 +62,6 @@ def make_event_class(hint: Any, *default: Any, **options: Any) -> Any:
     return type("Odd", (Event,), body, **options)
 
 
-@pytest.mark.parametrize(
-    ("hint", "value"),
-    [
-        (str, "ü"),
-        (int, -(2**63)),
-        (float, 1.5),
-        (bool, True),
-        (bytes, b"\x00\xff"),
-        (datetime.datetime, MOMENT),
-        (datetime.date, MOMENT.date()),
-        (datetime.time, MOMENT.time()),
-        (uuid.UUID, uuid.UUID(int=7)),
-        (Money, Decimal("-1.50")),
-        (Colour, Colour.BLUE),
-        (Literal["fast", "slow"], "slow"),
-        (Annotated[bytes, Field(name="Digest", size=2)], b"\1\2"),
-        (Line, Line(MOMENT)),
-        (Line | None, None),
-        (list[datetime.datetime], [MOMENT]),
-        (tuple[Money, ...], (Decimal("0.65"),)),
-        (dict[str, Money], {"a": Decimal("0.65")}),
-        (Price, Price(Decimal("0.65"))),
-    ],
-)
-def test_each_kind_of_field_is_read_as_it_was_written_or_as_its_default(hint: Any, value: Any) -> None:
-    cls = make_event_class(hint, msgspec.field(default_factory=lambda: value))
-    registry = TypeRegistry([cls])
-    assert registry.decode_as(cls, avro.codec(cls).encode(cls())) == cls()
-    registry.add_schema(7, {**json.loads(json.dumps(avro.codec(cls).schema)), "fields": []})
-    assert registry.decode_as(cls, avro.build_id_prefix(7).prefix) == cls()
-
-
 def test_a_decimal_inside_a_default_is_written_with_its_scale() -> None:
     cls = make_event_class(
         dict[str, tuple[Price, ...]], msgspec.field(default_factory=lambda: {"a": (Price(Decimal("0.65")),)})
@@ -107,14 +73,6 @@ def test_a_decimal_inside_a_default_is_written_with_its_scale() -> None:
 def test_an_optional_tuple_is_read_as_it_was_written(value: tuple[str, ...]) -> None:
     cls = make_event_class(tuple[str, ...] | None)
     assert avro.codec(cls).decode(avro.codec(cls).encode(cls(odd=value))) == cls(odd=value)
-
-
-def test_a_default_that_differs_each_time_is_not_in_the_schema() -> None:
-    cls = make_event_class(uuid.UUID, msgspec.field(default_factory=uuid.uuid4))
-    codec = avro.codec(cls)
-    assert "default" not in codec.schema["fields"][0]
-    older = codec.decode(codec.prefix, codec.resolve_schemas({**codec.schema, "fields": []}))
-    assert isinstance(msgspec.structs.astuple(older)[0], uuid.UUID), "an event from before the field is still read"
 
 
 def test_an_alias_can_stand_inside_an_optional_type() -> None:

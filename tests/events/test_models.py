@@ -231,7 +231,7 @@ def test_a_time_in_the_repeated_hour_keeps_its_instant(event_format: str) -> Non
         ("avro json", int, 1.9, "field value: input should be a valid integer"),
         ("avro json", list[Dog], [Puppy()], r"field value\[0\]: has the type Puppy, but would be read back as Dog"),
         ("avro", datetime.datetime, NAIVE, "field value: has no time zone"),
-        ("json", float | None, float("inf"), "field value: has the type float"),
+        ("json", float | None, float("inf"), "field value: expected a finite number, found inf"),
         ("json", Any, uuid.UUID(int=1), "field value: has the type UUID, but would be read back as str"),
         ("json", bytes, b"\xff", "cannot be written as json"),
     ],

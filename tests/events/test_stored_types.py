@@ -93,6 +93,10 @@ class Stamped(Event):
     id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
 
 
+class Dated(Event):
+    day: datetime.date = msgspec.field(default_factory=datetime.date.today)
+
+
 def rebuild(cls: Any) -> type[Event]:
     return stored_types.rebuild(msgspec.json.decode(msgspec.json.encode(stored_types.describe(cls)), type=StoredType))
 
@@ -111,6 +115,8 @@ def encode(cls: Any, data: Any) -> cloudevents.Message:
         (JsonSignup, {"score": 1, "userId": 7}),
         (Signup, {"userId": 7}),
         (Ping, {"host": "ä"}),
+        (JsonPing, {"host": "ä"}),
+        (Dated, {"day": "2030-01-02"}),
         (Stamped, {"id": "A" * 32}),
     ],
 )
@@ -139,8 +145,8 @@ class Secret(Event):
     card: Annotated[str, Field(encrypted=True)]
 
 
-class Dated(Event):
-    day: datetime.date = msgspec.field(default_factory=datetime.date.today)
+class Tagged(Event):
+    tags: list[str] = msgspec.field(default_factory=lambda: ["new"])
 
 
 class Positive(Event):
@@ -182,11 +188,10 @@ class Stripped(pydantic.BaseModel, str_strip_whitespace=True):
     ("cls", "reason"),
     [
         (Secret, "encrypted fields"),
-        (Dated, "computes a default"),
+        (Tagged, "computes a default"),
         (Positive, "Positive.counts has a constraint"),
         (Checked, "validators"),
         (Free, "Any in Free.data"),
-        (JsonPing, "dataclass in JSON"),
         (Tree, "recursive"),
         (KeyedByLine, "its key"),
         (Lowered, "validators"),

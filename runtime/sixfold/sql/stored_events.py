@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from sixfold import publisher
+from sixfold import errors, publisher
 from sixfold_events import Event, Tombstone, avro, cloudevents, json_format, models
 from sixfold_events.errors import EventDataError
 from sixfold_events.event import get_encrypted_fields, require_event
@@ -29,11 +29,19 @@ class StoredEvent(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def store(event: Any) -> StoredEvent:
-    """Raises EventDefinitionError, and EventDataError if the event could not be published unchanged later."""
+    """Raises EventDefinitionError, and EventDataError if the event could not be published unchanged later.
+
+    Raises DeclarationError for an event with an encrypted field: a transaction cannot wait for keys.
+    """
     if isinstance(event, Tombstone):
         return StoredEvent(event.__event__.type, event.__event__.version, deleted_key=event.key)
     cls: type[Event] = type(require_event(event))
     declaration = cls.__event__
+    if encrypted := get_encrypted_fields(cls):
+        raise errors.DeclarationError(
+            f"an outbox or an inbox would hold the encrypted field {cls.__name__}.{next(iter(encrypted))} as plaintext; "
+            f"use an event without this field, and let a function without an inbox emit {cls.__name__} for it"
+        )
     expected = _encode(event)
     with contextlib.suppress(ValueError, TypeError):
         encoded = msgspec.json.encode(models.to_json_data(event))
@@ -41,7 +49,7 @@ def store(event: Any) -> StoredEvent:
         loaded = load(stored, [cls])
         if loaded == event or _encode(loaded) == expected:  # a time in a repeated hour equals no other
             return stored
-    if get_encrypted_fields(cls) or declaration.format != "avro":
+    if declaration.format != "avro":
         raise EventDataError(
             f"expected a {declaration.type} that JSON keeps unchanged, found a value of the wrong type, or one like NaN"
         )
@@ -59,8 +67,6 @@ def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombsto
 
 def _encode(event: Any) -> object:
     """Returns what the topic would get. Raises EventDataError."""
-    if get_encrypted_fields(event.__class__):  # these can be encoded only after their encryption
-        return msgspec.to_builtins(event)
     return publisher.to_record(event, cloudevents.Attributes(id="0", type=event.__event__.type, source="/")).value
 
 

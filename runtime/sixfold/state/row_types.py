@@ -20,6 +20,7 @@ from sixfold_events import models
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 """It differs in each process, for example in the text of a validator."""
+_ENCODER = msgspec.json.Encoder(order="sorted", decimal_format="number")
 _ANY_FIELD = "*"
 _ADVICE = "Keep the old field beside the new one, or use a table with another name"
 
@@ -35,6 +36,8 @@ class RowType(msgspec.Struct, frozen=True, kw_only=True):
     """What a row does not say about a part, by its path: for example, which field of a tuple is the first."""
     defaults: dict[str, str] = {}
     """How it reads the fields that an earlier type has omitted. The keys are those of its `conventions`."""
+    default_values: dict[str, str] = {}
+    """A checksum of each constant default, by the field's path. Rows from before the field was added have this value."""
 
 
 class _Part(NamedTuple):
@@ -45,14 +48,21 @@ class _Part(NamedTuple):
     default: str = ""
 
 
+class _Default(NamedTuple):
+    path: str
+    checksum: str
+
+
 def describe(value_type: Any) -> RowType:
     """Returns the description of a type that `row_codec.get_codec` accepts."""
-    parts = list(_walk(value_type, "row", ()))
+    items = list(_walk(value_type, "row", ()))
+    parts = [item for item in items if isinstance(item, _Part)]
     return RowType(
         digest=hashlib.blake2s(repr(parts).encode(), digest_size=8).hexdigest(),
         fields=tuple(sorted({part.path for part in parts if part.is_field})),
         conventions={part.path: part.convention for part in parts if part.convention},
         defaults={part.path: part.default for part in parts if part.default},
+        default_values={item.path: item.checksum for item in items if isinstance(item, _Default)},
     )
 
 
@@ -75,7 +85,14 @@ class RowCheck:
         self._stored = stored
         old_paths = () if stored is None else stored.fields
         self._old_names = {path.rpartition(".")[2] for path in old_paths}
-        self._added = sorted(set(describe(value_type).fields).difference(old_paths))
+        declared = describe(value_type)
+        self._added = sorted(set(declared.fields).difference(old_paths))
+        old_defaults = {} if stored is None else stored.default_values
+        self._changed_defaults = {
+            path.rpartition(".")[2]
+            for path, checksum in declared.default_values.items()
+            if old_defaults.get(path, checksum) != checksum
+        }
 
     def check(self, data: bytes) -> None:
         """Raises RowTypeError if the row `data` cannot be decoded, would change, or seems to have a renamed field."""
@@ -85,7 +102,9 @@ class RowCheck:
         value = self._codec.decode(data)
         with contextlib.suppress(msgspec.MsgspecError, TypeError, ValueError):  # such as a dict whose keys have fields
             if (encoded := self._codec.encode_unchecked(value)) != data:
-                self._compare(msgspec.msgpack.decode(data), msgspec.msgpack.decode(encoded))
+                stored = msgspec.msgpack.decode(data)
+                self._compare(stored, msgspec.msgpack.decode(encoded))
+                row_codec.check_defaults(value, stored, self._changed_defaults)
 
     def _compare(self, stored: Any, read: Any) -> None:
         if isinstance(stored, dict) and isinstance(read, dict):
@@ -126,7 +145,7 @@ def _is_same_scalar(stored: Any, read: Any) -> bool:
     return isinstance(text, str) and other == text.encode()
 
 
-def _walk(hint: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
+def _walk(hint: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part | _Default]:
     origin = typing.get_origin(hint) or hint
     arguments = typing.get_args(hint)
     yield _Part(path, _ADDRESS.sub("", repr(hint)))
@@ -146,7 +165,7 @@ def _walk(hint: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
             yield from _walk(argument, f"{path}[{index}]", ancestors)
 
 
-def _walk_union(members: tuple[Any, ...], path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
+def _walk_union(members: tuple[Any, ...], path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part | _Default]:
     for member in members:
         yield from _walk(member, path, ancestors)
     if sum(_get_tag(member) is not None for member in members) > 1:
@@ -161,9 +180,9 @@ def _walk_members(cls: Any, path: str) -> Iterator[_Part]:
         yield _Part(f"{member.name} in {path}", convention=convention)
 
 
-def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
+def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part | _Default]:
     config = getattr(cls, "__struct_config__", None)
-    fields = _list_fields(cls)
+    fields = models.list_declared_fields(cls)
     is_tuple = issubclass(cls, tuple) or bool(config and config.array_like)
     if cls in (Any, object) or (issubclass(cls, Mapping) and not fields):
         yield _Part(f"{path}.{_ANY_FIELD}", is_field=True)
@@ -179,9 +198,22 @@ def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_P
         field_path = f"{path}.{name}"
         convention = f"number {index}" if is_tuple else ""
         yield _Part(field_path, str(field.get_default is None), is_field=not is_tuple, convention=convention)
+        if field.get_default is not None and not field.has_computed_default:
+            yield _Default(field_path, _compute_checksum(field.get_default()))
         yield from _walk(field.type, field_path, ancestors)
     if config is not None:
         yield from _walk_struct(cls, path, omits_defaults=config.omit_defaults)
+
+
+def _compute_checksum(default: Any) -> str:
+    """Returns the same text in each process; empty for a default that contains objects, whose classes can change."""
+    if any(models.has_fields(type(part)) for _, part in models.walk_value(default)):
+        return ""
+    try:
+        data = _ENCODER.encode(default)
+    except (TypeError, ValueError):
+        return ""
+    return hashlib.blake2s(data.removesuffix(b".0"), digest_size=8).hexdigest()  # an int can become a float
 
 
 def _walk_struct(cls: Any, path: str, *, omits_defaults: bool) -> Iterator[_Part]:
@@ -205,14 +237,3 @@ def _is_chosen_by_order(cls: Any) -> bool:
 
 def _get_tag(cls: Any) -> Any:
     return cls.__struct_config__.tag if isinstance(cls, msgspec.StructMeta) else None
-
-
-def _list_fields(cls: Any) -> tuple[models.FieldInfo, ...]:
-    if models.has_fields(cls):
-        return models.list_fields(cls)
-    hints = {}
-    if typing.is_typeddict(cls) or hasattr(cls, "_fields") or hasattr(cls, "__attrs_attrs__"):
-        with contextlib.suppress(NameError):
-            hints = typing.get_type_hints(cls, include_extras=True)
-    names = getattr(cls, "_fields", hints)
-    return tuple(models.FieldInfo(name, name, hints.get(name, Any), None) for name in names)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import logging
 import os
@@ -26,6 +27,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.telemetry import log_limit
+from sixfold_events import models
 
 # Reading log files: the last lines of several processes sorted by time, and new lines.
 
@@ -222,6 +224,8 @@ def _redact_value(name: str, value: Any, depth: int) -> Any:
         return value
     if isinstance(value, list | tuple | set):
         return [_redact_value("", item, depth + 1) for item in value]
+    if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value):
+        return repr(value) if models.find_encrypted_value(value) else value  # the text of an event hides such fields
     # Last, because the first check of a type writes to every subclass of Mapping, whose memory forked processes share.
     if isinstance(value, Mapping):
         return {str(key): _redact_value(str(key), item, depth + 1) for key, item in value.items()}

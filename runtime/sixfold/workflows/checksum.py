@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold.workflows import stored_values
-from sixfold_events import is_event_class, models
+from sixfold.workflows import value_types
+from sixfold_events import instances, is_event_class, models
 from sixfold_events.event import get_encrypted_fields
 
 _SCALARS = frozenset({type(None), bool, str, bytes})
@@ -125,7 +125,20 @@ def _list_compared_fields(cls: type) -> list[_Field]:
         if info.get_default is None:
             fields.append(_Field(info.name, _REQUIRED))
         else:
-            fields.append(
-                _Field(info.name, _VOLATILE if stored_values.has_volatile_default(info) else info.get_default())
-            )
+            default = info.get_default()
+            fields.append(_Field(info.name, _VOLATILE if _is_volatile(default, info.get_default()) else default))
     return fields
+
+
+def _is_volatile(first: Any, second: Any) -> bool:
+    """Whether two results of a default factory show that it returns a new id or the time.
+
+    Stored checksums depend on this rule, so it cannot follow `FieldInfo.has_computed_default`.
+    """
+    if first is second:
+        return False
+    cls: Any = type(first)
+    if type(first) is type(second) and instances.is_record(cls):
+        names = value_types.index_fields(cls)
+        return any(_is_volatile(getattr(first, name), getattr(second, name)) for name in names)
+    return first != second or isinstance(first, datetime.date | float) or (type(first) in (int, str) and bool(first))

@@ -28,7 +28,7 @@ from sixfold.workflows.declaration import AnyStep, AnyWorkflow, Step, Workflow
 from sixfold.workflows.functions import list_functions
 from sixfold.workflows.stored_values import Codec
 from sixfold_events import AnyEvent, Event, EventDefinitionError, is_event_class, models
-from sixfold_events.event import EVENT_CLASS_HINT, get_encrypted_fields
+from sixfold_events.event import EVENT_CLASS_HINT
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -229,9 +229,9 @@ def _find_type_problem(hint: Any, visited: set[type]) -> str:
         return f"a history has no {cls.__name__}; use a dict or a list"
     if isinstance(hint, type) and hint not in visited:
         visited.add(hint)
-        if is_event_class(hint) and (encrypted := get_encrypted_fields(hint)):
+        if name := models.find_encrypted_field(hint):
             return (
-                f"a history would hold the encrypted field {hint.__name__}.{next(iter(encrypted))} as plaintext; use a "
+                f"a history would hold the encrypted field {name} as plaintext; use a "
                 "type without it, and read the value in a step"
             )
         if models.has_fields(hint) and not models.is_pydantic(hint):

@@ -227,6 +227,8 @@ class Run:
         if self._loop.is_closing:
             return
         state = self._operations.state
+        if field_name := models.find_encrypted_value(value):
+            self._loop.fail(f"the state {name!r} cannot be stored: {models.describe_plaintext(field_name)}")
         try:
             state[escape_surrogates(str(name))] = msgspec.msgpack.encode(models.to_json_data(value, str_keys=True))
         except (TypeError, ValueError, OverflowError) as error:

@@ -24,8 +24,7 @@ from sixfold import row_codec
 from sixfold.row_codec import RowTypeError, RowValueError
 from sixfold.workflows import value_types
 from sixfold.workflows.value_types import Types
-from sixfold_events import instances, is_event_class, models
-from sixfold_events.event import get_encrypted_fields
+from sixfold_events import instances, models
 
 T = TypeVar("T")
 
@@ -212,10 +211,9 @@ def _compute_checksum(attribute: Any) -> int:
 
 
 def _check_secrets(value: Any) -> None:
-    cls = type(value)
-    if is_event_class(cls) and (encrypted := get_encrypted_fields(cls)):
+    if name := models.find_encrypted_class_field(type(value)):
         raise RowValueError(
-            f"a history would hold the encrypted field {cls.__name__}.{next(iter(encrypted))} as plaintext; use a type "
+            f"a history would hold the encrypted field {name} as plaintext; use a type "
             "without it, and read the value in a step"
         )
 
@@ -349,29 +347,12 @@ def _sort(data: Any) -> Any:
 def _get_stable_default(cls: type, field: models.FieldInfo) -> Any:
     if field.get_default is None:
         raise RowTypeError(f"it lacks the field {cls.__name__}.{field.name}; give new fields a constant default")
-    default = field.get_default()
-    if _is_volatile(default, field.get_default()):
+    if field.has_computed_default:
         raise RowTypeError(
             f"it lacks the field {cls.__name__}.{field.name}, whose default factory would give each replay another "
             "value; give this field a constant default, such as None, while older runs are open"
         )
-    return default
-
-
-def _is_volatile(first: Any, second: Any) -> bool:
-    """Whether two results of a default factory show that it returns a new id or the time."""
-    if first is second:
-        return False
-    cls: Any = type(first)
-    if type(first) is type(second) and instances.is_record(cls):
-        names = value_types.index_fields(cls)
-        return any(_is_volatile(getattr(first, name), getattr(second, name)) for name in names)
-    return first != second or isinstance(first, datetime.date | float) or (type(first) in (int, str) and bool(first))
-
-
-def has_volatile_default(field: models.FieldInfo) -> bool:
-    """Whether a replay could get another default for `field`."""
-    return field.get_default is not None and _is_volatile(field.get_default(), field.get_default())
+    return field.get_default()
 
 
 def to_json_data(data: bytes) -> Any:
