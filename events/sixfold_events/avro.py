@@ -291,7 +291,9 @@ def _convert_default_to_json(datum: Any, hint: Any) -> Any:
     if isinstance(datum, datetime.time):
         return (datetime.datetime.combine(_EPOCH, datum) - _EPOCH.replace(tzinfo=None)) // _MICROSECOND
     if isinstance(datum, decimal.Decimal):
-        options = get_options(_without_none(hint))
+        options = get_options(_without_none(_unwrap(hint)))
+        if not options.precision:
+            options = get_options(hint)
         if not options.precision:
             raise EventDefinitionError(f"expected a default of type {hint}, found {datum!r}; change one of them")
         numerator, denominator = _fit_decimal(datum, options.precision, options.scale, "$").as_integer_ratio()

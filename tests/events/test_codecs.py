@@ -12,7 +12,6 @@ import datetime
 import enum
 import functools
 import io
-import itertools
 import json
 import math
 import uuid
@@ -295,9 +294,11 @@ class Codec(NamedTuple):
 
 def run(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Returns the result of a coroutine that does not wait."""
-    with pytest.raises(StopIteration) as stop:
+    try:
         coroutine.send(None)
-    return stop.value.value
+    except StopIteration as stop:
+        return stop.value
+    pytest.fail("the coroutine waits")
 
 
 def write_avro(version: Version, value: Any) -> Any:
@@ -405,8 +406,9 @@ def check_all_paths(example: Example, old: Version, new: Version) -> None:
     sources = [construct, functools.partial(read_record, old, foreign_json)]
     sources += [functools.partial(codec.read, old, codec.write(old, construct())) for codec in example.codecs.values()]
 
-    for source, (name, codec) in itertools.product(sources, example.codecs.items()):
-        data = codec.write(old, source())
+    outputs = [(name, codec.write(old, source())) for name, codec in example.codecs.items() for source in sources]
+    for name, data in dict.fromkeys(outputs):
+        codec = CODECS[name]
         check_has_all_fields(record, codec.read_without_class(old, data))
         assert to_plain(record, codec.read(old, data)) == expected, name
         if example.added.default_style not in FACTORIES:

@@ -48,7 +48,7 @@ Money = Annotated[Decimal, Field(precision=4, scale=2)]
 
 
 class Price(msgspec.Struct, frozen=True, rename="upper"):
-    net: Money | None
+    net: Annotated[Money | None, Field(aliases=("amount",))]
 
 
 class Order(Event, type="wire.order", key="order_id"):
