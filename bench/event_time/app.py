@@ -51,6 +51,7 @@ DAYS = Tumbling(
     name="days",
     size_s=DAY_MS / 1000,
     grace_s=DAY_MS / 1000,
+    idle_s=0,
     initial=0,
     add=operator.add,
     result=lambda window: DayTotal(region=window.key, start_ms=window.start_ms, cents=window.value),

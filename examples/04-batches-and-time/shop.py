@@ -59,7 +59,7 @@ def to_takings(minute: ClosedWindow) -> TakingsClosed:
     return TakingsClosed(shop=minute.key, minute_ms=minute.start_ms, total_cents=minute.value)
 
 
-TAKINGS = Tumbling(name="takings", size_s=60, grace_s=5, initial=0, add=operator.add, result=to_takings)
+TAKINGS = Tumbling(name="takings", size_s=60, grace_s=5, idle_s=0, initial=0, add=operator.add, result=to_takings)
 
 
 @function(

@@ -91,7 +91,7 @@ async def book(sold: Sold, ctx: Context) -> None:
     ctx.emit(Booked(shop=sold.shop))
 
 
-DAYS = Tumbling(name="days", size_s=86400, initial=0, add=operator.add)
+DAYS = Tumbling(name="days", size_s=86400, grace_s=0, initial=0, add=operator.add)
 
 
 @function(on=Booked, windows=DAYS, delay_s=0.05)

@@ -280,13 +280,16 @@ class Cluster:
             return f"expected no straggler, found {stragglers}"
         if has_stragglers and (difference := _compare_origins(outcomes["total"], self._expected["total"])):
             return difference
+        closes_all = self._options.idle_ms is not None
         if has_stragglers or kind is Kind.TABLES:
             return (
                 _compare_events(outcomes["total"], self._expected["total"])
-                or _find_open_window(outcomes)
+                or (_find_open_window(outcomes) if closes_all else "")
                 or _compare_order(outcomes["total"], self._application.rekeyed)
             )
         sorted_stages = {Kind.IMPORT: ["total"], Kind.BACKFILL: ["total", "grand"]}.get(kind, [])
+        if self._options.idle_ms != 0:  # the results of a quiet key come later, so the input of "grand" is not sorted
+            del sorted_stages[1:]
         if late := [name for stage in sorted_stages for name in outcomes[stage].late]:
             return f"sorted input has late events: {late}"
         differences = (_compare_outcomes(name, outcomes[name], self._expected[name]) for name in outcomes)

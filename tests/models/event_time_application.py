@@ -120,7 +120,10 @@ class Application:
         initial: list[str] = []
         size_s = history.SIZE_MS / 1000
         grace_s = history.GRACE_MS / 1000
-        return Tumbling(name="windows", size_s=size_s, grace_s=grace_s, initial=initial, add=add, result=to_result)
+        idle_s = None if self._options.idle_ms is None else self._options.idle_ms / 1000
+        return Tumbling(
+            name="windows", size_s=size_s, grace_s=grace_s, idle_s=idle_s, initial=initial, add=add, result=to_result
+        )
 
     async def _clean(self, sale: Event, ctx: Context) -> None:
         await self._take_time()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 import itertools
+import operator
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -22,7 +23,7 @@ DELAY_MS = 4
 SIZE_MS = 10
 GRACE_MS = 6
 CLOSING_MS = 300
-"""All windows have closed this long after the last event."""
+"""No window closes later than this long after the last event."""
 PAST_MS = -1_000_000
 """Where the events of an import begin."""
 
@@ -78,6 +79,7 @@ class Options:
     upstream_concurrency: int
     buffer_bytes_max: int
     round_ms: int
+    idle_ms: int | None
 
 
 class History(NamedTuple):
@@ -99,6 +101,7 @@ def generate(seed: int) -> History:
         upstream_concurrency=rng.choice([1, 4]),
         buffer_bytes_max=rng.choice([1, 2_000, 10**8, 10**8]),
         round_ms=rng.choice([3, 6, 12]),
+        idle_ms=(0, None, 15)[seed % 3],
     )
     keys = [str(key) for key in rng.sample(range(6), rng.randint(1, 6))]  # few keys leave partitions idle
     inputs = []
@@ -192,18 +195,20 @@ class _Partition:
         self._windows: dict[tuple[str, int], list[str]] = {}
         self._reminders: list[_Message] = []
         self._now_ms = PAST_MS - 1
-        self._window_time_ms: int | None = None
-        """The latest `at_ms`, continued with the clock, as of the start of this millisecond."""
-        self._latest_ms: int | None = None
-        """The same, with the events of this millisecond."""
+        self._latest_ms = 2 * PAST_MS
+        """The latest `at_ms`. One from the future counts as the time of its arrival."""
+        self._added_ms = 0
+        """When the last value was added."""
+        self._closing_ms: dict[str, int] = {}
+        """By key: the latest time of the events of this millisecond that close a window."""
+        self._closed_starts_ms: dict[str | None, int] = {}
+        """The start of the last closed window of each key. None stands for all keys."""
 
     def advance(self, until_ms: int) -> None:
         while self._now_ms < until_ms:
-            step_ms = 1 if self._windows or self._reminders else until_ms - self._now_ms
-            self._now_ms += step_ms
-            if self._latest_ms is not None:
-                self._window_time_ms = self._latest_ms = self._latest_ms + step_ms
-            for key, start_ms in [window for window in self._windows if self._has_closed(window[1])]:
+            is_waiting = self._closing_ms or self._reminders or (self._windows and self._options.idle_ms is not None)
+            self._now_ms = self._now_ms + 1 if is_waiting else until_ms
+            for key, start_ms in self._mark_closed():
                 result = summarize(key, start_ms, self._windows.pop((key, start_ms)))
                 self._outcome.results.add(result.name)
                 self.results.append(_Message(self._now_ms * 1000, "totals", result))
@@ -218,12 +223,15 @@ class _Partition:
             self._rates[payload.region] = payload.amount
         elif message.topic == "reminders":
             self._rates[payload.region] = rate + 1
-        elif self._has_closed(start_ms := payload.at_ms - payload.at_ms % SIZE_MS):
+        elif self._has_closed(payload.region, start_ms := payload.at_ms - payload.at_ms % SIZE_MS):
             self._outcome.late.add(payload.name)
             return
         else:
             at_ms = min(payload.at_ms, self._now_ms)
-            self._latest_ms = at_ms if self._latest_ms is None else max(self._latest_ms, at_ms)
+            self._latest_ms = max(self._latest_ms, at_ms)
+            self._added_ms = self._now_ms
+            if any(key == payload.region and start + SIZE_MS + GRACE_MS <= at_ms for key, start in self._windows):
+                self._closing_ms[payload.region] = max(at_ms, self._closing_ms.get(payload.region, at_ms))
             parts = self._windows.setdefault((payload.region, start_ms), [])
             if message.topic == "totals":
                 parts[:] = sorted([*parts, payload.name])
@@ -233,8 +241,20 @@ class _Partition:
                     self._reminders.append(_Message((self._now_ms + delay_ms) * 1000, "reminders", payload))
         self._calls.append(Call(message.time_us, message.topic, payload.name))
 
-    def _has_closed(self, start_ms: int) -> bool:
-        return self._window_time_ms is not None and start_ms + SIZE_MS + GRACE_MS <= self._window_time_ms
+    def _mark_closed(self) -> list[tuple[str, int]]:
+        """Returns the windows that close in this millisecond."""
+        idle_ms = self._options.idle_ms
+        for key, start_ms in sorted(self._windows, key=operator.itemgetter(1)):
+            needed_ms = start_ms + SIZE_MS + GRACE_MS
+            if key in self._closing_ms and needed_ms <= self._closing_ms[key]:
+                self._closed_starts_ms[key] = start_ms
+            elif idle_ms is not None and needed_ms + idle_ms <= self._latest_ms + self._now_ms - self._added_ms:
+                self._closed_starts_ms[None] = start_ms
+        self._closing_ms = {}
+        return [window for window in self._windows if self._has_closed(*window)]
+
+    def _has_closed(self, key: str, start_ms: int) -> bool:
+        return any(start_ms <= closed_ms for owner, closed_ms in self._closed_starts_ms.items() if owner in (key, None))
 
 
 def compute_sequentially(history: History) -> dict[str, Outcome]:
@@ -263,5 +283,6 @@ def compute_sequentially(history: History) -> dict[str, Outcome]:
                 receiver.handle(message)
         for receiver in partitions:
             receiver.advance(history.inputs[-1].published_ms + CLOSING_MS)
-        messages = sorted(result for receiver in partitions for result in receiver.results)
+        results = [result for receiver in partitions for result in receiver.results]
+        messages = sorted(results, key=lambda result: (result.time_us, result.payload.at_ms))
     return outcomes

@@ -54,7 +54,7 @@ INTERNAL = re.compile(
       .*\.(__post_init__|__repr__|__str__)
     | .*\.(Function|LambdaFunction|Service|Workflow|step\(\))\.(?!(name|__call__)$)\w+  # what a decorator returns
     | .*(\(\)|Context|Client|Run|RunHandle|Table|Run\w*Error|StepError|ChildError)\.__init__  # Sixfold creates these
-    | .*\.(Hopping|Session|Sliding|Tumbling)\.(aggregate_\w+|compute_starts|has_result|\w+_ms)
+    | .*\.(Hopping|Session|Sliding|Tumbling)\.(aggregate_\w+|has_result|\w+_ms)
     | .*\.(Table|table\(\)|window\(\))\.(checks_fields|codec|event_key|end_attempt|reopen|writes|find_row|list_rows)
     | .*\.(App\.event_classes|Retry\.validation_error|RunHandle\.(read|sent|start)|Faults\.draw|LocalKeys\.get_\w+)
     | .*\.(service|boot_time|bus|process|commands|LIMITS|ALL)\(\)

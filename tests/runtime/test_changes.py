@@ -86,7 +86,7 @@ async def test_a_renamed_field_stops_the_function(
 
 async def test_the_aggregates_of_windows_are_checked(tmp_path: Path) -> None:
     def declare_windows(initial: Any) -> AnyFunction:
-        sums = Tumbling(name="sums", size_s=10**9, initial=initial, add=lambda aggregate, _: aggregate)
+        sums = Tumbling(name="sums", size_s=10**9, grace_s=0, initial=initial, add=lambda aggregate, _: aggregate)
 
         async def keep(sale: Any, ctx: Context) -> None:
             await ctx.window(sums).add(sale.shop, ctx.record.timestamp_ms, 1)
@@ -253,7 +253,7 @@ async def test_a_crash_leaves_no_second_copy_that_a_later_table_would_count() ->
 
 async def test_removed_windows_are_reported(tmp_path: Path) -> None:
     def declare_windows(name: str) -> AnyFunction:
-        sums = Tumbling(name=name, size_s=10**9, initial=0, add=lambda total, value: total + value)
+        sums = Tumbling(name=name, size_s=10**9, grace_s=0, initial=0, add=lambda total, value: total + value)
 
         async def keep(sale: Any, ctx: Context) -> None:
             await ctx.window(sums).add(sale.shop, ctx.record.timestamp_ms, 1)

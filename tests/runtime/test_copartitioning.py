@@ -32,7 +32,7 @@ def topic_pair(orders: int, payments: int) -> list[TopicSpec]:
     return [TopicSpec(name="shop.orders", partitions=orders), TopicSpec(name="shop.payments", partitions=payments)]
 
 
-WINDOW = Tumbling(name="windows", size_s=60, initial=0, add=lambda count, _: count + 1)
+WINDOW = Tumbling(name="windows", size_s=60, grace_s=0, initial=0, add=lambda count, _: count + 1)
 
 
 async def join(event: Any, ctx: Context) -> None:

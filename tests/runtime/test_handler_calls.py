@@ -50,7 +50,7 @@ class Noted(Event, topic="calls.noted"):
     pass
 
 
-HOURS = Tumbling(name="hours", size_s=3600, initial=0, add=operator.add)
+HOURS = Tumbling(name="hours", size_s=3600, grace_s=0, initial=0, add=operator.add)
 ONCE = Retry(attempts_max=1)
 
 

@@ -39,7 +39,7 @@ class Copied(Event, topic="shop.copies", key="number"):
         (lambda ctx: ctx.schedule(datetime.timedelta(1), Bill(number=1)), None, "add it to emits="),
         (lambda ctx: ctx.schedule(datetime.datetime(2026, 11, 25), Order(number=1)), None, "no time zone"),  # noqa: DTZ001
         (lambda ctx: ctx.table("rows"), None, "add it to tables="),
-        (lambda ctx: ctx.window(Tumbling(name="w", size_s=1, add=max)), None, "object to windows="),
+        (lambda ctx: ctx.window(Tumbling(name="w", size_s=1, grace_s=0, add=max)), None, "object to windows="),
     ],
 )
 async def test_a_handler_that_emits_what_it_did_not_declare_stops_its_function_and_loses_nothing(

@@ -85,7 +85,7 @@ async def test_a_batch_that_has_ended_rejects_failures_and_changes_of_unused_rec
 
 
 async def test_a_task_that_the_handler_did_not_await_cannot_add_to_a_window() -> None:
-    sums = Tumbling(name="sums", size_s=60, initial=0, add=operator.add)
+    sums = Tumbling(name="sums", size_s=60, grace_s=0, initial=0, add=operator.add)
     tasks: list[asyncio.Task[Any]] = []
 
     @function(on=Order, windows=[sums])

@@ -111,7 +111,7 @@ async def test_a_window_aggregates_into_a_model_and_emits_one() -> None:
         total.amount += count
         return total
 
-    totals = Tumbling(name="totals", size_s=60, initial=Total(), add=add_count, result=to_shipment)
+    totals = Tumbling(name="totals", size_s=60, grace_s=0, idle_s=0, initial=Total(), add=add_count, result=to_shipment)
 
     @function(emits=Shipment, windows=[totals])
     async def add(order: Order, ctx: Context) -> None:

@@ -227,7 +227,7 @@ async def test_a_rewind_rebuilds_or_keeps_the_state_on_every_machine(
     bus: Bus, bus_location: buses.BusLocation, names: naming.Names, tmp_path: Path, kind: str
 ) -> None:
     """Machine b is down during the rewinds, and has an outdated copy of all rows."""
-    window = Tumbling(name="days", size_s=86400, initial=0, add=operator.add)
+    window = Tumbling(name="days", size_s=86400, grace_s=0, initial=0, add=operator.add)
     options: dict[str, dict[str, Any]] = {
         "default": {},
         "exactly-once": {"delivery": "exactly-once"},

@@ -140,7 +140,7 @@ async def test_a_wrong_name_type_or_key_is_rejected() -> None:
         with pytest.raises(errors.UsageError, match="holds windows"):
             client.table(total, "hours")
         with pytest.raises(errors.UsageError, match="hours, recent"):
-            client.window(total, Hopping(name="hours", size_s=2, step_s=1, add=operator.add))
+            client.window(total, Hopping(name="hours", size_s=2, step_s=1, grace_s=0, add=operator.add))
         with pytest.raises(errors.UsageError, match="expected text as a key, found 7"):
             await client.table(store, "totals").get(7)  # type: ignore[call-overload]
 

@@ -126,6 +126,8 @@ def summing_minutes(*, factor: int = 1) -> Function[..., Any]:
     minutes = Tumbling(
         name="minutes",
         size_s=60,
+        grace_s=0,
+        idle_s=0,
         initial=0,
         add=operator.add,
         result=lambda window: Summed(who=window.key, cents=window.value * factor),

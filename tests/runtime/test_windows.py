@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import datetime
@@ -34,6 +35,7 @@ from sixfold.worker.partition import OutputValidator, PartitionState
 
 NOW_MS = 1_700_000_000_000
 LATE = "late"
+IDLE_TIMES_S = (None, 0, 0.008)
 
 
 class Arrival(NamedTuple):
@@ -107,6 +109,10 @@ class Partition:
         return sorted(open_windows, key=lambda window: (window.key, window.start_ms))
 
 
+def cap_time(event: Arrival) -> int:
+    return min(event.at_ms, event.origin_ms)
+
+
 class Model:
     """The rules of the guide, one millisecond at a time. It remembers everything, and computes windows from events."""
 
@@ -115,15 +121,36 @@ class Model:
         self.accepted: list[Arrival] = []
         self.closed: list[tuple[int, ClosedWindow]] = []
         self.closed_ms = -1
+        """The last end that the time of the partition has closed."""
+        self._closing: list[tuple[str, int]] = []
+        """Each key and end up to which an event of this millisecond closes windows."""
+        self._forgotten_ends_ms: list[int] = []
+        """When the partition forgets each session that its time has closed."""
 
     def tick(self, now_ms: int) -> None:
-        """Starts the millisecond `now_ms`. The time of each event continues with the clock, and never passes it."""
-        times = [min(now_ms, event.at_ms + now_ms - event.origin_ms) for event in self.accepted]
-        if times:
-            self.closed_ms = max(times) - self.spec.grace_ms
-        if not isinstance(self.spec, Sliding):
-            ended = [window for window in self.list_open() if window.end_ms <= self.closed_ms]
-            self.closed += [(now_ms, ClosedWindow(*window)) for window in ended]
+        """Starts the millisecond `now_ms`."""
+        spec = self.spec
+        for key, end_ms in self._closing:
+            self._close(now_ms, [window for window in self.list_open() if window.key == key], end_ms)
+        self._closing = []
+        if spec.idle_ms is None or not self.accepted:
+            return
+        time_ms = max(map(cap_time, self.accepted)) + now_ms - self.accepted[-1].origin_ms
+        limit_ms = time_ms - spec.grace_ms - spec.idle_ms
+        if isinstance(spec, Sliding):
+            by_time = sorted(self.accepted, key=operator.attrgetter("at_ms"))
+            ends_ms = list({event.key: event.at_ms + 2 * spec.size_ms for event in by_time}.values())
+        else:
+            ends_ms = self._close(now_ms, self.list_open(), limit_ms)
+        if isinstance(spec, Session):
+            self._forgotten_ends_ms += [end_ms + spec.gap_ms for end_ms in ends_ms]
+        passed_ms = [end_ms for end_ms in ends_ms + self._forgotten_ends_ms if end_ms <= limit_ms]
+        self.closed_ms = max([self.closed_ms, *passed_ms])
+
+    def _close(self, now_ms: int, candidates: list[OpenWindow], end_ms: int) -> list[int]:
+        ended = [window for window in candidates if window.end_ms <= end_ms]
+        self.closed += [(now_ms, ClosedWindow(*window)) for window in ended]
+        return [window.end_ms for window in ended]
 
     def list_open(self) -> list[OpenWindow]:
         spans = {(event.key, *span) for event in self.accepted for span in self._find_spans(event)}
@@ -134,14 +161,20 @@ class Model:
         if self._is_late(event):
             return LATE
         self.accepted.append(event)
+        closing_ms = cap_time(event) - self.spec.grace_ms
+        closable = [] if isinstance(self.spec, Sliding) else self.list_open()
+        if any(window.key == event.key and window.end_ms <= closing_ms for window in closable):
+            self._closing.append((event.key, closing_ms))
         return self._sum(event.key, *self._find_spans(event)[0])
 
     def _is_late(self, event: Arrival) -> bool:
         start_ms, end_ms = self._find_spans(event)[0]
         if isinstance(self.spec, Sliding):
-            return event.at_ms + end_ms - start_ms <= self.closed_ms
+            times_ms = [cap_time(other) - self.spec.grace_ms for other in self.accepted if other.key == event.key]
+            return event.at_ms + end_ms - start_ms <= max([self.closed_ms, *times_ms])
         if not isinstance(self.spec, Session):
-            return end_ms <= self.closed_ms
+            ends_ms = [window.end_ms for _, window in self.closed if window.key == event.key]
+            return end_ms <= max([self.closed_ms, *ends_ms])
         if any(window.key == event.key and event.at_ms < window.end_ms for _, window in self.closed):
             return True
         sessions = [window for window in self.list_open() if window.key == event.key]
@@ -171,7 +204,7 @@ class Model:
         return sum(event.value for event in self.accepted if event.key == key and start_ms <= event.at_ms < end_ms)
 
 
-SUM: dict[str, Any] = {"name": "sums", "initial": Decimal(0), "add": operator.add}
+SUM: dict[str, Any] = {"name": "sums", "grace_s": 0, "idle_s": 0, "initial": Decimal(0), "add": operator.add}
 SPECS: dict[str, Spec] = {
     "tumbling": Tumbling(size_s=0.01, **SUM),
     "hopping": Hopping(size_s=0.01, step_s=0.004, **SUM),
@@ -198,7 +231,7 @@ def generate_arrivals(rng: random.Random) -> list[Arrival]:
 async def test_windows_agree_with_a_sequential_computation(spec: Spec) -> None:
     for seed in range(40):
         rng = random.Random(seed)
-        spec = dataclasses.replace(spec, grace_s=rng.choice([0, 0.003, 0.015]))
+        spec = dataclasses.replace(spec, grace_s=rng.choice([0, 0.003, 0.015]), idle_s=rng.choice(IDLE_TIMES_S))
         partition = Partition(spec, limit=rng.choice([1, 2, 100]))
         model = Model(spec)
         arrivals = generate_arrivals(rng)
@@ -217,7 +250,7 @@ async def test_windows_agree_with_a_sequential_computation(spec: Spec) -> None:
                     assert await partition.list_open("a") == [window for window in expected if window.key == "a"]
         await partition.advance(NOW_MS + 1000)
         assert sorted(partition.closed) == sorted(model.closed), seed
-        assert [row for row, data in partition.stored.rows.items() if data is not None] == [b"progress"], seed
+        assert spec.idle_s is None or list(partition.list_rows()) == [b"progress"], seed
 
 
 class Reading(Event, topic="windows.readings", key="meter"):
@@ -242,6 +275,7 @@ def to_usage(window: ClosedWindow) -> Usage:
 async def test_a_worker_agrees_with_a_sequential_computation(spec: Spec, seed: int) -> None:
     if not isinstance(spec, Sliding):
         spec = dataclasses.replace(spec, result=to_usage)
+    spec = dataclasses.replace(spec, idle_s=IDLE_TIMES_S[seed % len(IDLE_TIMES_S)])
     aggregates: list[Any] = []
 
     @function(on=Reading, windows=spec, emits=Usage)
@@ -273,7 +307,7 @@ async def test_a_worker_agrees_with_a_sequential_computation(spec: Spec, seed: i
 async def test_stragglers_never_reopen_a_window_and_are_never_lost(spec: Spec) -> None:
     for seed in range(60):
         rng = random.Random(seed)
-        partition = Partition(spec)
+        partition = Partition(dataclasses.replace(spec, idle_s=rng.choice([0, 0.1])))
         accepted = []
         for event in generate_arrivals(rng):
             await partition.advance(event.origin_ms)
@@ -299,19 +333,64 @@ async def test_an_event_from_the_future_makes_no_other_event_late(spec: Spec) ->
     assert {window.value for window in await partition.list_open("a")} == {1}
 
 
+MINUTE_MS = 60_000
+DELAYS_MINUTES = {
+    "a constant delay": [10] * 30,
+    "a growing delay": list(range(30)),
+    "a pause of a year": [0] * 7 + [525_600] * 23,
+}
+
+
+@each_kind
+@pytest.mark.parametrize("delays", DELAYS_MINUTES.values(), ids=DELAYS_MINUTES)
+async def test_an_ordered_feed_loses_nothing_beside_a_punctual_key(spec: Spec, delays: list[int]) -> None:
+    partition = Partition(dataclasses.replace(spec, idle_s=None))
+    model = Model(partition.spec)
+    for index, delay in enumerate(delays):
+        at_ms = NOW_MS + index
+        origin_ms = at_ms + delay * MINUTE_MS
+        await partition.add(origin_ms, "punctual", origin_ms, Decimal(1))
+        event = Arrival(origin_ms, "a", at_ms, Decimal(1))
+        assert await partition.add(*event) == model.add(event)
+
+
+@pytest.mark.parametrize("idle_s", [None, 3600])
+async def test_one_early_event_makes_no_later_window_of_a_delayed_feed_late(idle_s: float | None) -> None:
+    partition = Partition(Tumbling(name="w", size_s=60, grace_s=60, idle_s=idle_s, initial=0, add=operator.add))
+    for minute in range(30):
+        origin_ms = NOW_MS + minute * MINUTE_MS
+        await partition.add(origin_ms, "a", origin_ms - 10 * MINUTE_MS, 1)
+        if minute == 5:
+            await partition.add(origin_ms, "a", origin_ms, 1)
+    assert [window.value for _, window in partition.closed] == [1] * 15 + [2] + [1] * 11
+
+
+async def test_only_the_windows_of_version_0_1_0_close_by_the_clock() -> None:
+    partition = Partition(Tumbling(name="w", size_s=1, grace_s=0, initial=0, add=operator.add))
+    end_ms = NOW_MS + 1000
+    row = f"window/a/{NOW_MS}/{end_ms}"
+    rows = {"progress": [NOW_MS, None, 0, NOW_MS, -1, end_ms], row: 1, f"due/{end_ms:016d}/{row}": None}
+    partition.stored.rows.update({key.encode(): msgspec.msgpack.encode(value) for key, value in rows.items()})
+    assert await partition.add(NOW_MS + 1, "a", NOW_MS + 1, 2) == 3
+    await partition.add(NOW_MS + 2, "a", end_ms, 4)
+    partition.reload()
+    await partition.advance(NOW_MS + MINUTE_MS)
+    assert partition.closed == [(end_ms, ClosedWindow("a", NOW_MS, end_ms, 3))]
+
+
 async def test_a_longer_grace_period_reopens_no_window() -> None:
     partition = Partition(Tumbling(size_s=60, **SUM))
     await partition.add(NOW_MS, "oslo", NOW_MS, Decimal(1))
     await partition.advance(NOW_MS + 40_000)
-    partition.spec = Tumbling(size_s=60, grace_s=3600, **SUM)
+    partition.spec = dataclasses.replace(partition.spec, grace_s=3600)
     partition.reload()
     message = r"'sums'.* 'oslo' at 2023-11-14T22:13:20.000Z is late.* ended at 2023-11-14T22:14:00.000Z.*grace_s=3600"
-    with pytest.raises(LateEventError, match=message + r".*origin="):
+    with pytest.raises(LateEventError, match=message + r".*idle_s=0.*origin="):
         await partition.add(NOW_MS + 50_000, "oslo", NOW_MS, Decimal(1))
 
 
 async def test_joined_sessions_are_merged_in_the_order_of_their_times() -> None:
-    partition = Partition(Session(name="w", gap_s=10, initial="", add=operator.add, merge=operator.add))
+    partition = Partition(Session(name="w", gap_s=10, grace_s=0, initial="", add=operator.add, merge=operator.add))
     await partition.add(NOW_MS, "a", 15_000, "second ")
     await partition.add(NOW_MS, "a", 0, "first ")
     assert await partition.add(NOW_MS, "a", 8000, "joining") == "first second joining"
@@ -422,6 +501,7 @@ async def test_the_cache_changes_no_result_and_no_stored_row(spec: Spec, monkeyp
         rng = random.Random(seed)
         monkeypatch.setattr(window_store, "INDEX_KEYS_MAX", rng.choice([1, 3, 512]))
         spec = to_baskets(spec, grace_s=rng.choice([0, 0.003, 0.015]))
+        spec = dataclasses.replace(spec, idle_s=rng.choice(IDLE_TIMES_S))
         budget = WindowBudget(rng.choice([0, 500, 10**6]))
         partition = Partition(spec, rng.choice([1, 2, 100]), budget=budget, stored=StoredRows(now=rng.random() < 0.5))
         partition.commits_each_call = False
@@ -456,8 +536,9 @@ async def test_the_cache_changes_no_result_and_no_stored_row(spec: Spec, monkeyp
         await check_commit(partition, uncached, model)
         assert sorted((due_ms, sum_prices(window)) for due_ms, window in partition.closed) == sorted(model.closed), seed
         assert partition.closed == uncached.closed, seed
-        assert list(partition.list_rows()) == [b"progress"], seed
-        assert budget.used_bytes == 0, seed
+        if spec.idle_s is not None:
+            assert list(partition.list_rows()) == [b"progress"], seed
+            assert budget.used_bytes == 0, seed
 
 
 async def test_a_window_key_follows_the_rule_for_row_keys() -> None:
@@ -485,7 +566,7 @@ class WaitingRows(StoredRows):
 
 
 async def test_concurrent_calls_of_add_run_in_order_also_if_they_must_read() -> None:
-    partition = Partition(Tumbling(name="w", size_s=1, initial="", add=operator.add), stored=WaitingRows())
+    partition = Partition(Tumbling(name="w", size_s=1, grace_s=0, initial="", add=operator.add), stored=WaitingRows())
     await partition.add(NOW_MS, "a", NOW_MS, "0")
     partition.reload()
     window = Window(WindowChanges(partition.store), NOW_MS)
@@ -569,6 +650,10 @@ def to_bill(window: ClosedWindow) -> Bill:
         (Tumbling, {"size_s": float("inf")}, "size_s=inf"),
         (Tumbling, {"size_s": datetime.timedelta(days=1)}, "expected seconds"),
         (Tumbling, {"size_s": 1, "grace_s": -1}, "grace_s=-1"),
+        (Tumbling, {"size_s": 1, "idle_s": -1}, "idle_s=-1"),
+        (Tumbling, {"size_s": 1, "initial": collections.Counter()}, "found initial=Counter.*value_type=dict"),
+        (Tumbling, {"size_s": 1, "initial": collections.Counter(), "value_type": dict[str, int]}, "plain dict"),
+        (Sliding, {"size_s": 1, "initial": collections.defaultdict(int)}, "plain dict"),
         (Hopping, {"size_s": 1, "step_s": 2}, "leaves gaps between windows"),
         (Hopping, {"size_s": 3600, "step_s": 1}, "would belong to 3600 windows"),
         (Session, {"gap_s": -1, "merge": operator.add}, "gap_s=-1"),
@@ -577,7 +662,14 @@ def to_bill(window: ClosedWindow) -> Bill:
 )
 def test_an_invalid_window_is_rejected(kind: Any, options: dict[str, Any], message: str) -> None:
     with pytest.raises(WindowError, match=message):
-        kind(**SUM, **options)
+        kind(**SUM | options)
+
+
+@each_kind
+def test_a_window_without_a_grace_period_is_rejected(spec: Spec) -> None:
+    options = {field.name: getattr(spec, field.name) for field in dataclasses.fields(spec) if field.name != "grace_s"}
+    with pytest.raises(WindowError, match="expected grace_s="):
+        type(spec)(**options)
 
 
 async def ignore(order: Order, ctx: Context) -> None: ...
@@ -591,7 +683,10 @@ def test_windows_imply_time_order_a_table_and_deduplication() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"windows": Tumbling(size_s=1, value_type=list[int] | set[int], **SUM)}, "msgspec can decode"),
+        (
+            {"windows": Tumbling(size_s=1, value_type=list[int] | set[int], **SUM | {"initial": None})},
+            "msgspec can decode",
+        ),
         ({"windows": "sums"}, "expected Tumbling"),
         ({"windows": SPECS["session"], "ordering": "partition"}, 'need ordering="time"'),
         ({"windows": SPECS["session"], "tables": "sums"}, "declared twice"),

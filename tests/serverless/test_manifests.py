@@ -45,7 +45,9 @@ async def bill(event: Placed, ctx: Context) -> None: ...
 
 
 @function(
-    on=[Placed, Billed], key_by={Placed: "customer"}, windows=Tumbling(name="hours", size_s=60, add=max, initial=0)
+    on=[Placed, Billed],
+    key_by={Placed: "customer"},
+    windows=Tumbling(name="hours", size_s=60, grace_s=0, add=max, initial=0),
 )
 async def count(event: Placed | Billed, ctx: Context) -> None: ...
 

@@ -100,7 +100,15 @@ class Cached(Job, topic="cached", key="name"): ...
 class Item(Job, topic="feed.first", key="name", format="json"): ...
 
 
-WINDOW = Tumbling(name="sums", size_s=WAIT_S, initial=0, add=operator.add, result=lambda window: Total(name=window.key))
+WINDOW = Tumbling(
+    name="sums",
+    size_s=WAIT_S,
+    grace_s=0,
+    idle_s=0,
+    initial=0,
+    add=operator.add,
+    result=lambda window: Total(name=window.key),
+)
 
 
 def build_functions(note: Callable[[str], None]) -> tuple[AnyFunction, ...]:

@@ -112,7 +112,7 @@ async def delete_records(event: Any, ctx: Context) -> None:
     await emit(event, ctx)
 
 
-WINDOW = Tumbling(name="seconds", size_s=1, initial=0, add=operator.add)
+WINDOW = Tumbling(name="seconds", size_s=1, grace_s=0, idle_s=0, initial=0, add=operator.add)
 
 
 async def add_to_window(event: Any, ctx: Context) -> None:

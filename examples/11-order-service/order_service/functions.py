@@ -26,6 +26,7 @@ HOURS = Tumbling(
     name="hours",
     size_s=3600,
     grace_s=300,
+    idle_s=600,
     initial=Decimal(0),
     add=operator.add,
     result=lambda window: HourlyRevenue(country=window.key, start_ms=window.start_ms, total=window.value),

@@ -8,10 +8,10 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from sixfold import errors
-from sixfold.row_codec import Codec, get_codec
+from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold_events import AnyEvent
 
 WINDOWS_PER_EVENT_MAX = 1_000
@@ -19,6 +19,9 @@ WINDOWS_PER_EVENT_MAX = 1_000
 WINDOW_END_HEADER = "sixfold_window_end"
 """A header of each result, in Unix milliseconds. Its causation id has the window's name, start and key."""
 _DURATION_MAX_S = 100 * 366 * 86400
+_CLOSING_INTERVAL_MS_MAX = 1_000
+_REQUIRED: Any = None
+"""The default of an option that must be given. Python's own error would not say how to choose it."""
 
 
 class WindowError(errors.SixfoldError, ValueError):
@@ -52,20 +55,45 @@ class _Spec:
     """Initial aggregate. Each window gets its own copy."""
     value_type: Any = None
     """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`."""
-    grace_s: float = 0.0
-    """How long a window stays open after its end, for events that arrive out of order."""
+    grace_s: float = _REQUIRED
+    """Required: how far the events of a key can be out of order. An event this long after a window's end closes it."""
+    idle_s: float | None = None
+    """How much longer a window waits for that event. Then the clock, or an event of another key, closes it.
+
+    By default it waits without a limit, so a pause loses nothing, and the last window of each key stays open.
+    """
     result: Callable[[ClosedWindow], AnyEvent | None] = _omit_result
     """Returns the event that the function emits when a window closes, or None. List its type in `emits=`."""
 
     def __post_init__(self) -> None:
+        if self.grace_s is _REQUIRED:
+            raise WindowError(
+                f"{self.name}: expected grace_s=, found none. Pass the seconds by which the events of a key can be out "
+                "of order, such as grace_s=60, or grace_s=0 if they never are. A window closes at the first event of "
+                "its key that long after its end; add idle_s= to close it also without one"
+            )
         self._check_duration("grace_s", self.grace_s, minimum_s=0)
+        if self.idle_s is not None:
+            self._check_duration("idle_s", self.idle_s, minimum_s=0)
         for option in ("add", "result"):
             if not callable(getattr(self, option)):
                 raise WindowError(f"{self.name}: {option}={getattr(self, option)!r}, expected a function")
+        self._check_initial()
 
     @functools.cached_property
     def grace_ms(self) -> int:
         return _to_ms(self.grace_s)
+
+    @functools.cached_property
+    def idle_ms(self) -> int | None:
+        return None if self.idle_s is None else _to_ms(self.idle_s)
+
+    @functools.cached_property
+    def closing_interval_ms(self) -> int:
+        """Events close windows at multiples of this origin time, because many at once take less CPU time."""
+        spec = cast("Spec", self)
+        length_ms = spec.gap_ms if isinstance(spec, Session) else spec.size_ms
+        return max(1, min(length_ms // 10, _CLOSING_INTERVAL_MS_MAX))
 
     @property
     def has_result(self) -> bool:
@@ -82,6 +110,18 @@ class _Spec:
     @functools.cached_property
     def aggregate_codec(self) -> Codec[Any]:
         return get_codec(self.aggregate_type)
+
+    def _check_initial(self) -> None:
+        """Rejects an aggregate that no event could store. `add` may turn None or a number into another type."""
+        if self.initial is None or isinstance(self.initial, int | float):
+            return
+        try:
+            self.aggregate_codec.encode(self.initial)
+        except (RowTypeError, RowValueError) as error:
+            raise WindowError(
+                f"{self.name}: expected an aggregate that can be stored, found initial={self.initial!r}: {error}. Use a "
+                "plain dict, list or class with fields, and declare its type, as in initial={}, value_type=dict[str, int]"
+            ) from None
 
     def _check_duration(self, option: str, seconds: float, *, minimum_s: float = 0.001) -> None:
         if not (isinstance(seconds, int | float) and minimum_s <= seconds <= _DURATION_MAX_S):
@@ -102,10 +142,9 @@ class Tumbling(_Spec):
     def size_ms(self) -> int:
         return _to_ms(self.size_s)
 
-    def compute_starts(self, at_ms: int) -> range:
-        """Start times of the windows that contain `at_ms`."""
-        start_ms = at_ms - at_ms % self.size_ms
-        return range(start_ms, start_ms + 1)
+    @functools.cached_property
+    def step_ms(self) -> int:
+        return self.size_ms
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,18 +180,13 @@ class Hopping(_Spec):
     def step_ms(self) -> int:
         return _to_ms(self.step_s)
 
-    def compute_starts(self, at_ms: int) -> range:
-        """Start times of the windows that contain `at_ms`, in ascending order."""
-        ended_steps = (at_ms - self.size_ms) // self.step_ms
-        return range((ended_steps + 1) * self.step_ms, at_ms + 1, self.step_ms)
-
 
 @dataclass(frozen=True, kw_only=True)
 class Sliding(_Spec):
     """Sliding windows: each event at time t has its own window, from t - `size_s` (exclusive) to t.
 
     `Window.add` returns the aggregate of this window, over the events that have arrived. There is no `result`. An event
-    is late if it is older than `size_s` plus `grace_s`, because the last window that contains it has then closed.
+    is late if it is `size_s` plus `grace_s` older than its key's latest: its last window has then closed.
     """
 
     size_s: float
@@ -165,6 +199,10 @@ class Sliding(_Spec):
         if self.has_result:
             raise WindowError(f"{self.name}: sliding windows have no result=; emit what `add` returns in the handler")
 
+    def _check_initial(self) -> None:
+        if self.input_type is None:  # otherwise nothing of the aggregate's type is stored
+            super()._check_initial()
+
     @functools.cached_property
     def size_ms(self) -> int:
         return _to_ms(self.size_s)
@@ -175,7 +213,7 @@ class Session(_Spec):
     """Session windows: the events of a key are in one session while they are less than `gap_s` seconds apart.
 
     A session ends `gap_s` seconds after its last event. An event is late if it is before the end of a closed session of
-    its key, or if it is in no open session and a session of only this event would have closed.
+    its key, or if it is in no open session and `idle_s` has closed the sessions up to its own end.
     """
 
     gap_s: float

@@ -89,7 +89,7 @@ def _rebuild(stored: StoredFunction, classes: dict[tuple[str, str], type[Event]]
         "retry": Retry(mode=stored.retry_mode),
         "start": stored.start,
         "tables": stored.tables,
-        "windows": tuple(Tumbling(name=name, size_s=1, add=_ignore) for name in stored.windows),
+        "windows": tuple(Tumbling(name=name, size_s=1, grace_s=0, add=_ignore) for name in stored.windows),
         "every": schedule.parse(datetime.timedelta(days=1)) if stored.has_schedule else None,
         "on_failure": stored.on_failure,
     }

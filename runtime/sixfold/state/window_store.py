@@ -24,6 +24,8 @@ from sixfold.state.row_cache import Tables
 PROGRESS_ROW = b"progress"
 DUE_RANGE = (b"due/", b"due0")
 """The keys of the index. It is empty if no window is open."""
+CLOSING_END_MS = 0
+"""The end under which the index lists a key whose event closes windows. It sorts before all windows."""
 INDEX_KEYS_MAX = 512
 """Number of the first keys of the index that a store keeps in memory."""
 ROW_OVERHEAD_BYTES = 150
@@ -32,51 +34,56 @@ _DUE_START, _DUE_END = DUE_RANGE
 
 
 class Progress(msgspec.Struct, array_like=True, gc=False):
-    """The times of a partition's windows, in Unix milliseconds."""
+    """The times of a partition's windows, in Unix milliseconds. Version 0.1.0 reads and writes the first six."""
 
     now_ms: int = -1
     """The latest origin at which a value was added or a window was closed."""
-    lead_ms: int | None = None
-    """The lead that applies at `now_ms`; None in the millisecond of the first event."""
-    next_lead_ms: int | None = None
-    """The lead that applies after `now_ms`."""
-    lead_changed_ms: int = -1
-    """The origin at which `next_lead_ms` last changed."""
+    legacy_lead_ms: int | None = None
+    """A copy of `lead_ms`, which only version 0.1.0 uses."""
+    lead_ms: int = 0
+    """The partition's time minus the origin time. It is never positive."""
+    added_ms: int = -1
+    """The latest origin at which a value was added."""
     closed_ms: int = -1
-    """Windows that end at or before this event time are closed. It never decreases, even if `grace_s` is raised."""
+    """The last end that the partition's time has closed. The windows of all keys are closed up to it."""
     first_end_ms: int | None = None
     """No row of the index ends before this event time; None if the index is empty."""
+    legacy_end_ms: int | None = None
+    """The last end that version 0.1.0 left in the index; None in a row of that version.
 
-    def advance(self, now_ms: int, grace_ms: int) -> Progress:
-        """Returns a copy at the origin `now_ms`. An earlier origin, which a straggler has, changes nothing."""
-        progress = msgspec.structs.replace(self)
-        if now_ms > progress.now_ms:
-            progress.now_ms = now_ms
-            progress.lead_ms = progress.next_lead_ms
-        if progress.lead_ms is not None:
-            closed_ms = progress.now_ms + progress.lead_ms - grace_ms
-            if closed_ms > progress.closed_ms:
-                progress.closed_ms = closed_ms
-        return progress
+    It did not list the windows of a key, so only the partition's time can close them.
+    """
 
-    def observe(self, at_ms: int) -> None:
-        """Raises the lead to that of an event with the time `at_ms`."""
-        lead_ms = at_ms - self.now_ms if at_ms < self.now_ms else 0
-        if self.next_lead_ms is None or lead_ms > self.next_lead_ms:
-            self.next_lead_ms = lead_ms
-            self.lead_changed_ms = self.now_ms
+    def observe(self, now_ms: int, at_ms: int) -> Progress:
+        """Returns a copy after an event with the origin `now_ms`. A straggler counts at the latest origin."""
+        now_ms = now_ms if now_ms > self.now_ms else self.now_ms
+        latest_ms = self.added_ms + self.lead_ms
+        if at_ms > latest_ms:
+            latest_ms = at_ms if at_ms < now_ms else now_ms
+        lead_ms = latest_ms - now_ms
+        return Progress(now_ms, lead_ms, lead_ms, now_ms, self.closed_ms, self.first_end_ms, self.legacy_end_ms)
 
     def include_end(self, end_ms: int) -> None:
         """Notes that a row of the index ends at `end_ms`."""
         if self.first_end_ms is None or end_ms < self.first_end_ms:
             self.first_end_ms = end_ms
 
-    def compute_due_ms(self, grace_ms: int) -> int | None:
-        """Returns the origin time before which no row of the index is due; None if the index is empty."""
-        if self.first_end_ms is None or self.next_lead_ms is None:
+    def compute_due_ms(self, spec: Spec, end_ms: int | None) -> int | None:
+        """Returns the origin time at which the index is due up to `end_ms`; None if that needs another event."""
+        if end_ms is None:
             return None
-        due_ms = self.first_end_ms + grace_ms - self.next_lead_ms
-        return due_ms if due_ms > self.lead_changed_ms else self.lead_changed_ms + 1
+        if end_ms == CLOSING_END_MS:
+            return (self.added_ms // spec.closing_interval_ms + 1) * spec.closing_interval_ms
+        idle_ms = 0 if self.legacy_end_ms and end_ms <= self.legacy_end_ms else spec.idle_ms
+        if idle_ms is None:
+            return None
+        return max(end_ms + spec.grace_ms + idle_ms - self.lead_ms, self.added_ms + 1, self.now_ms)
+
+
+def parse_index_key(key: bytes) -> tuple[int, bytes]:
+    """Returns the end and the row that a key of the index names."""
+    _, end, row = key.split(b"/", 2)
+    return int(end), row
 
 
 class WindowBudget:
@@ -112,7 +119,7 @@ class WindowStore:
         self.progress: Progress | None = None
         """None until `load_progress` was called. It is replaced, and never mutated."""
         self.due_ms: int | None = None
-        """The origin time at which to call `windows.close_due` next; None if nothing is stored or loaded.
+        """The origin time at which to call `windows.close_due` next; None if nothing waits for a time.
 
         No window is due earlier. That call can return no window, for example if a session was extended.
         """
@@ -135,18 +142,37 @@ class WindowStore:
         self._version = 0
         """Counts the applied changes. A read may outlive its attempt, and its result is then outdated."""
 
+    @property
+    def is_closing(self) -> bool:
+        """Whether an event has made windows due, at `due_ms`."""
+        return self.progress is not None and self.progress.first_end_ms == CLOSING_END_MS
+
     async def load_progress(self) -> Progress:
         """Returns the progress. The first call reads it."""
         if self.progress is not None:
             return self.progress
         data = await self._reader.get_row(self.spec.name, self.partition, PROGRESS_ROW)
+        progress = Progress() if data is None else msgspec.msgpack.decode(data, type=Progress)
+        if progress.legacy_end_ms is None:
+            progress.legacy_end_ms = 0 if progress.first_end_ms is None else await self._read_last_end_ms()
         if self.progress is None:
-            self.progress = Progress() if data is None else msgspec.msgpack.decode(data, type=Progress)
-            self.due_ms = self.progress.compute_due_ms(self.spec.grace_ms)
-            if self.progress.first_end_ms is None:  # each other row has an entry in the index
+            self.progress = progress
+            self.due_ms = progress.compute_due_ms(self.spec, progress.first_end_ms)
+            if self.progress.first_end_ms is None:  # no other row is needed without an open window
                 self._has_all_rows = True
                 self._index_end = _DUE_END
         return self.progress
+
+    async def _read_last_end_ms(self) -> int:
+        """Returns the last end in the index; 0 if it is empty."""
+        end_ms = 0
+        start = _DUE_START
+        name = self.spec.name
+        while page := await self.scan_rows(name, self.partition, start=start, end=_DUE_END, limit=INDEX_KEYS_MAX):
+            last_key, _ = page[-1]
+            end_ms, _ = parse_index_key(last_key)
+            start = last_key + b"\0"
+        return end_ms
 
     def find(self, row: bytes) -> bytes | msgspec.UnsetType | None:
         """Returns the value of `row`; None if it does not exist, and UNSET if only `read` can tell."""
@@ -190,7 +216,7 @@ class WindowStore:
         if changes.progress is None:
             return
         self.progress = changes.progress
-        self.due_ms = changes.progress.compute_due_ms(self.spec.grace_ms)
+        self.due_ms = changes.progress.compute_due_ms(self.spec, changes.progress.first_end_ms)
         self.is_dirty = True
         self._version += 1
         changed = self._changed

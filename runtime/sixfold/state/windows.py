@@ -8,29 +8,35 @@ A spec (`window_specs.py`) names the table, how values are aggregated, and the e
     async def total(sale: Sale, ctx: Context) -> None:
         await ctx.window(MINUTES).add(sale.shop, sale.at_ms, sale.cents)
 
-Two times are involved: an event's own time `at_ms`, and its origin, which the worker passes as `now_ms`. The *lead* of
-a partition is the greatest `min(0, at_ms - now_ms)` so far, and the time of its windows is `now_ms + lead`. So this
-time follows the latest `at_ms`, continues with the clock, and never passes the clock. A window closes when the time
-reaches its end plus `grace_s`. A new lead applies from the next millisecond, so the events of one millisecond never
-make each other late. Nothing here reads a clock, so a replay gives the same windows.
+Two times are involved: an event's own time `at_ms`, and its origin, which the worker passes as `now_ms`. An event
+closes the windows of its key that ended `grace_s` before `min(at_ms, now_ms)`. That happens within a second of origin
+time. An event is late only if its window or a later one has closed, so an early event skips no windows.
+
+With `idle_s`, the time of the partition also closes windows, `grace_s + idle_s` after their end. It is the greatest
+`min(at_ms, now_ms)`, plus the origin time since the last event. Nothing here reads a clock, so a replay gives the same
+windows.
 
 Handlers use `Window`, and the worker uses `close_due`. Both write through a cache (`window_store.py`). Other readers use
 `list_open` and `scan_open`. The table has these rows:
 
     progress                the times of the partition; see `Progress`
     window/KEY/START/END    the aggregate of an open window
+    ends/KEY                the ends of a key's windows, unless they are sessions; see `_Ends`
     sessions/KEY            the spans of a key's sessions
     values/KEY              the values in a key's sliding windows
     due/END/ROW             an index of the rows above, by the time at which they end
+    due/0/ROW               the `ends` or `sessions` of a key whose event closes windows
 
 Model: Akidau et al., "The Dataflow Model" (VLDB 2015).
 """
 
 from __future__ import annotations
 
+import bisect
 import copy
 import datetime
 import functools
+import struct
 from typing import Any, NamedTuple
 
 import msgspec
@@ -42,7 +48,7 @@ from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner
 from sixfold.state.table import RowTooLargeError, Table
-from sixfold.state.window_store import DUE_RANGE, Progress, WindowChanges
+from sixfold.state.window_store import CLOSING_END_MS, DUE_RANGE, Progress, WindowChanges, parse_index_key
 
 __all__ = [
     "DUE_RANGE",
@@ -68,6 +74,8 @@ _VALUES = "values/"
 _WINDOW_PREFIX = _WINDOW.encode()
 _SPAN_SUFFIX = b"/%d/%d"
 _SESSIONS_PREFIX = b"sessions/"
+_ENDS_PREFIX = b"ends/"
+_END = struct.Struct(">q")
 _DUE_ROW = b"due/%016d/%b"
 _DUE_VALUE = msgspec.msgpack.encode(None)
 
@@ -100,6 +108,38 @@ class _Sessions(msgspec.Struct, array_like=True):
     open_spans: list[_Span] = []
     closed_end_ms: int = 0
     """The end of the last closed session. It is stored until every earlier event is late in any case."""
+    closing_ms: int = 0
+    """An event has closed the sessions up to this time, and `close_due` has yet to delete them; otherwise 0."""
+
+
+class _Ends(msgspec.Struct, array_like=True, gc=False):
+    """The ends of a key's tumbling or hopping windows. Sliding windows use only `closed_end_ms`."""
+
+    open_ends: bytes = b""
+    """In ascending order, each packed as `_END`. A long grace period has thousands, and most events need the first."""
+    closed_end_ms: int = 0
+    """The end of the last closed window."""
+    closing_ms: int = 0
+    """As for `_Sessions`."""
+
+    def has_ended(self, time_ms: int) -> bool:
+        """Whether an open window ends at or before `time_ms`."""
+        return bool(self.open_ends) and _END.unpack_from(self.open_ends)[0] <= time_ms
+
+    def insert(self, end_ms: int) -> None:
+        ends = self.open_ends
+        end = _END.pack(end_ms)
+        position = len(ends)
+        if end < ends[-_END.size :]:
+            positions = range(0, len(ends), _END.size)
+            position = _END.size * bisect.bisect(positions, end, key=lambda start: ends[start : start + _END.size])
+        self.open_ends = ends[:position] + end + ends[position:]
+
+    def close_first(self) -> int:
+        """Marks the first open window as closed, and returns its end."""
+        (self.closed_end_ms,) = _END.unpack_from(self.open_ends)
+        self.open_ends = self.open_ends[_END.size :]
+        return self.closed_end_ms
 
 
 class _TimedValue(NamedTuple):
@@ -108,6 +148,7 @@ class _TimedValue(NamedTuple):
 
 
 _SESSIONS_CODEC: Codec[_Sessions] = Codec(_Sessions)
+_decode_ends = msgspec.msgpack.Decoder(_Ends).decode
 
 
 def _build_values_type(spec: Sliding) -> Any:
@@ -127,8 +168,9 @@ def get_value_range(spec: Spec) -> tuple[bytes, bytes]:
 
 
 @functools.lru_cache(maxsize=32)
-def _format_spans(starts_ms: range, size_ms: int) -> tuple[tuple[bytes, int], ...]:
+def _format_spans(first_end_ms: int, last_start_ms: int, size_ms: int, step_ms: int) -> tuple[tuple[bytes, int], ...]:
     """Returns the last part of the row's key, and the end, for each window. Most events have those of the previous one."""
+    starts_ms = range(first_end_ms - size_ms, last_start_ms + 1, step_ms)
     return tuple((_SPAN_SUFFIX % (start_ms, start_ms + size_ms), start_ms + size_ms) for start_ms in starts_ms)
 
 
@@ -153,7 +195,7 @@ def _encode(spec: Spec, codec: Codec[Any], row: bytes, value: Any) -> bytes:
     try:
         data = codec.encode(value)
     except RowValueError as error:
-        advice = "A window declares the type of its aggregate with value_type="
+        advice = "A window declares the type of its aggregate with value_type=, such as float or list[Sale]"
         if isinstance(spec, Sliding):
             advice = "Sliding declares the type of its values with input_type="
         raise RowValueError(f"{_describe_row(spec, row)}: {error}. {advice}") from error
@@ -170,6 +212,28 @@ def _create_due(changes: WindowChanges, row: bytes, end_ms: int, progress: Progr
     """Adds `row` to the index, so that `close_due` visits it after `end_ms`."""
     changes.create(_DUE_ROW % (end_ms, row), _DUE_VALUE)
     progress.include_end(end_ms)
+
+
+def _write_key_row(changes: WindowChanges, row: bytes, state: _Ends | _Sessions, *, is_new: bool = False) -> None:
+    """Writes the list of a key's windows. Raises RowTooLargeError, and then changes nothing."""
+    data = msgspec.msgpack.encode(state)
+    if len(row) + len(data) > ROW_BYTES_MAX:
+        raise _row_too_large_error(changes.store.spec, row, len(row) + len(data))
+    if is_new:
+        changes.create(row, data)
+    else:
+        changes.rows[row] = data
+
+
+def _request_closing(
+    changes: WindowChanges, row: bytes, state: _Ends | _Sessions, closing_ms: int, progress: Progress
+) -> None:
+    """Makes `close_due` close the windows that `row` lists, up to the end `closing_ms`."""
+    is_requested = state.closing_ms and progress.first_end_ms == CLOSING_END_MS
+    state.closing_ms = max(state.closing_ms, closing_ms)
+    _write_key_row(changes, row, state)
+    if not is_requested:
+        _create_due(changes, row, CLOSING_END_MS, progress)
 
 
 class Window:
@@ -202,14 +266,14 @@ class Window:
             previous = changes.progress or store.progress or await store.load_progress()
             if changes.is_closed:
                 raise errors.AttemptEndedError
-            progress = previous.advance(self._now_ms, spec.grace_ms)
+            progress = previous.observe(self._now_ms, at_ms)
+            closing_ms = (at_ms if at_ms < progress.now_ms else progress.now_ms) - spec.grace_ms
             if isinstance(spec, (Tumbling, Hopping)):
-                aggregate = await self._add_to_fixed(spec, encoded_key, at_ms, value, progress)
+                aggregate = await self._add_to_fixed(spec, encoded_key, at_ms, value, closing_ms, progress)
             elif isinstance(spec, Session):
-                aggregate = await self._add_to_session(spec, encoded_key, at_ms, value, progress)
+                aggregate = await self._add_to_session(spec, encoded_key, at_ms, value, closing_ms, progress)
             else:
-                aggregate = await self._add_to_sliding(spec, encoded_key, at_ms, value, progress)
-            progress.observe(at_ms)
+                aggregate = await self._add_to_sliding(spec, encoded_key, at_ms, value, closing_ms, progress)
             changes.progress = progress
         finally:
             store.lock.release()
@@ -238,7 +302,7 @@ class Window:
         return encoded_key
 
     async def _add_to_fixed(
-        self, spec: Tumbling | Hopping, key: bytes, at_ms: int, value: Any, progress: Progress
+        self, spec: Tumbling | Hopping, key: bytes, at_ms: int, value: Any, closing_ms: int, progress: Progress
     ) -> Any:
         changes = self._changes
         codec = spec.aggregate_codec
@@ -246,9 +310,10 @@ class Window:
         aggregates = []
         rows = {}
         new_windows = []
-        for suffix, end_ms in _format_spans(spec.compute_starts(at_ms), spec.size_ms):
-            if end_ms <= progress.closed_ms:
-                raise _late_event_error(spec, key, at_ms, end_ms, progress)
+        size_ms = spec.size_ms
+        step_ms = spec.step_ms
+        first_end_ms = at_ms + step_ms - (at_ms - size_ms) % step_ms
+        for suffix, end_ms in _format_spans(first_end_ms, at_ms - at_ms % step_ms, size_ms, step_ms):
             row = prefix + suffix
             data = changes.find(row)
             if data is msgspec.UNSET:
@@ -261,13 +326,29 @@ class Window:
             rows[row] = _encode(spec, codec, row, aggregate)
             aggregates.append(aggregate)
 
-        for row, end_ms in new_windows:
-            changes.create(row, rows[row])
-            _create_due(changes, row, end_ms, progress)
+        if new_windows or (progress.first_end_ms or 0) <= closing_ms:
+            ends_row = _ENDS_PREFIX + key
+            data = changes.find(ends_row)
+            if data is msgspec.UNSET:
+                data = await changes.get(ends_row)
+            ends = _Ends() if data is None else _decode_ends(data)
+            if new_windows:
+                if first_end_ms <= ends.closed_end_ms or first_end_ms <= progress.closed_ms:
+                    raise _late_event_error(spec, key, at_ms, first_end_ms, ends.closed_end_ms, progress)
+                for _, end_ms in new_windows:
+                    ends.insert(end_ms)
+                _write_key_row(changes, ends_row, ends, is_new=data is None)
+                for row, end_ms in new_windows:
+                    changes.create(row, rows[row])
+                    _create_due(changes, row, end_ms, progress)
+            if ends.has_ended(closing_ms):
+                _request_closing(changes, ends_row, ends, closing_ms, progress)
         changes.rows.update(rows)
         return aggregates[0]
 
-    async def _add_to_session(self, spec: Session, key: bytes, at_ms: int, value: Any, progress: Progress) -> Any:
+    async def _add_to_session(
+        self, spec: Session, key: bytes, at_ms: int, value: Any, closing_ms: int, progress: Progress
+    ) -> Any:
         changes = self._changes
         codec = spec.aggregate_codec
         own = _Span(at_ms, at_ms + spec.gap_ms)
@@ -275,10 +356,10 @@ class Window:
         stored = await changes.get(sessions_row)
         sessions = _Sessions() if stored is None else _SESSIONS_CODEC.decode(stored)
         if at_ms < sessions.closed_end_ms:
-            raise _late_event_error(spec, key, at_ms, sessions.closed_end_ms, progress)
+            raise _late_event_error(spec, key, at_ms, sessions.closed_end_ms, sessions.closed_end_ms, progress)
         joined = [span for span in sessions.open_spans if span.start_ms < own.end_ms and at_ms < span.end_ms]
         if own.end_ms <= progress.closed_ms and not any(span.start_ms <= at_ms for span in joined):
-            raise _late_event_error(spec, key, at_ms, own.end_ms, progress)
+            raise _late_event_error(spec, key, at_ms, own.end_ms, sessions.closed_end_ms, progress)
 
         prefix = _WINDOW_PREFIX + key
         joined_rows = [prefix + _SPAN_SUFFIX % span for span in joined]
@@ -293,38 +374,41 @@ class Window:
         data = _encode(spec, codec, row, aggregate)
         if merged in joined:
             changes.rows[row] = data
-            return aggregate
-
-        others = [span for span in sessions.open_spans if span not in joined]
-        sessions.open_spans = sorted([*others, merged])
-        sessions_data = _SESSIONS_CODEC.encode_unchecked(sessions)
-        if len(sessions_row) + len(sessions_data) > ROW_BYTES_MAX:
-            raise _row_too_large_error(spec, sessions_row, len(sessions_row) + len(sessions_data))
-        for span, joined_row in zip(joined, joined_rows, strict=True):
-            changes.rows[joined_row] = None
-            changes.rows[_DUE_ROW % (span.end_ms, joined_row)] = None
-        if stored is None:
-            changes.create(sessions_row, sessions_data)
         else:
-            changes.rows[sessions_row] = sessions_data
-        changes.create(row, data)
-        _create_due(changes, row, merged.end_ms, progress)
+            others = [span for span in sessions.open_spans if span not in joined]
+            sessions.open_spans = sorted([*others, merged])
+            _write_key_row(changes, sessions_row, sessions, is_new=stored is None)
+            for span, joined_row in zip(joined, joined_rows, strict=True):
+                changes.rows[joined_row] = None
+                changes.rows[_DUE_ROW % (span.end_ms, joined_row)] = None
+            changes.create(row, data)
+            _create_due(changes, row, merged.end_ms, progress)
+        if sessions.open_spans[0].end_ms <= closing_ms:
+            _request_closing(changes, sessions_row, sessions, closing_ms, progress)
         return aggregate
 
-    async def _add_to_sliding(self, spec: Sliding, key: bytes, at_ms: int, value: Any, progress: Progress) -> Any:
-        if at_ms + spec.size_ms <= progress.closed_ms:
-            raise _late_event_error(spec, key, at_ms, at_ms + spec.size_ms, progress)
+    async def _add_to_sliding(
+        self, spec: Sliding, key: bytes, at_ms: int, value: Any, closing_ms: int, progress: Progress
+    ) -> Any:
         changes = self._changes
+        ends_row = _ENDS_PREFIX + key
+        ends = await _get_ends(changes, ends_row)
+        closed_ms = max(ends.closed_end_ms, progress.closed_ms)
+        if at_ms + spec.size_ms <= closed_ms:
+            raise _late_event_error(spec, key, at_ms, at_ms + spec.size_ms, ends.closed_end_ms, progress)
+
         codec = get_codec(_build_values_type(spec))
         retention_ms = 2 * spec.size_ms  # an event may be one size old, and its window reaches back another
         row = _VALUES.encode() + key
         data = await changes.get(row)
         stored = [] if data is None else [_TimedValue(*pair) for pair in _decode(spec, codec, row, data)]
-        retained = [earlier for earlier in stored if earlier.at_ms + retention_ms > progress.closed_ms]
+        retained = [earlier for earlier in stored if earlier.at_ms + retention_ms > closed_ms]
         values = sorted([*retained, _TimedValue(at_ms, value)], key=lambda entry: entry.at_ms)
         data = _encode(spec, codec, row, [tuple(timed) for timed in values])
         window = _compute_sliding_window(spec, key.decode(), values, at_ms)
 
+        ends.closed_end_ms = max(ends.closed_end_ms, closing_ms)
+        _write_key_row(changes, ends_row, ends, is_new=not stored)
         if stored:
             changes.rows[row] = data
             changes.rows[_DUE_ROW % (stored[-1].at_ms + retention_ms, row)] = None
@@ -385,46 +469,114 @@ async def scan_open(spec: Spec | None, table: Table[Any], prefix: str, limit: in
 
 
 async def close_due(changes: WindowChanges, due_ms: int, limit: int) -> list[ClosedWindow]:
-    """Deletes up to `limit` windows that are due at the origin time `due_ms`, and returns them in the order of ends.
+    """Deletes up to `limit` windows that are due at the origin time `due_ms`, and returns those of a key in order.
 
     Call it with empty `changes` and the `due_ms` of their store, before any event with this or a later origin is
     handled. It also deletes other rows that have ended, and these count toward `limit`.
     """
     store = changes.store
-    progress = (await store.load_progress()).advance(due_ms, store.spec.grace_ms)
-    progress.first_end_ms = None
-    closed = []
+    spec = store.spec
+    previous = store.progress or await store.load_progress()
+    progress = msgspec.structs.replace(previous, now_ms=max(previous.now_ms, due_ms), first_end_ms=None)
+    closed: list[ClosedWindow] = []
     for count, due_row in enumerate(await store.list_index(limit + 1)):
-        _, end, row = due_row.split(b"/", 2)
-        end_ms = int(end)
-        if end_ms > progress.closed_ms or count == limit:
+        end_ms, row = parse_index_key(due_row)
+        row_due_ms = progress.compute_due_ms(spec, end_ms)
+        if row_due_ms is None or row_due_ms > due_ms or count == limit or len(closed) == limit:
             progress.include_end(end_ms)
             break
-        changes.rows[due_row] = None
-        if row.startswith(_WINDOW_PREFIX):
-            closed.append(await _close_window(changes, row, progress))
-        elif row.startswith(_SESSIONS_PREFIX):
-            sessions = await _get_sessions(changes, row)
-            if not sessions.open_spans and sessions.closed_end_ms < end_ms:  # no later session needs the row
-                changes.rows[row] = None
-        else:
-            changes.rows[row] = None
+        if end_ms == CLOSING_END_MS:
+            close = _close_sessions if isinstance(spec, Session) else _close_fixed
+            closed += await close(changes, row, limit - len(closed), progress)
+        elif due_row not in changes.rows:  # otherwise an event of its key has just closed it
+            changes.rows[due_row] = None
+            progress.closed_ms = max(progress.closed_ms, end_ms)
+            closed += await _close_idle(changes, row, end_ms, progress)
     changes.progress = progress
     return closed
 
 
-async def _close_window(changes: WindowChanges, row: bytes, progress: Progress) -> ClosedWindow:
+async def _close_fixed(changes: WindowChanges, row: bytes, limit: int, progress: Progress) -> list[ClosedWindow]:
+    """Closes up to `limit` of the windows for which `_request_closing` was called."""
     spec = changes.store.spec
-    key, start_ms, end_ms = _parse_window_row(row.decode())
+    assert not isinstance(spec, Session)
+    key = row.removeprefix(_ENDS_PREFIX)
+    ends = await _get_ends(changes, row)
+    closed: list[ClosedWindow] = []
+    while ends.has_ended(ends.closing_ms):
+        if len(closed) == limit:
+            progress.include_end(CLOSING_END_MS)
+            break
+        end_ms = ends.close_first()
+        if end_ms > progress.closed_ms:  # version 0.1.0 closes a window and leaves it in the list
+            closed.append(await _pop_window(changes, key, end_ms - spec.size_ms, end_ms))
+    else:
+        ends.closing_ms = 0
+        changes.rows[_DUE_ROW % (CLOSING_END_MS, row)] = None
+    _write_key_row(changes, row, ends)
+    return closed
+
+
+async def _close_sessions(changes: WindowChanges, row: bytes, limit: int, progress: Progress) -> list[ClosedWindow]:
+    """Does the same as `_close_fixed` for sessions."""
+    key = row.removeprefix(_SESSIONS_PREFIX)
+    sessions = await _get_sessions(changes, row)
+    ended = [span for span in sessions.open_spans if span.end_ms <= sessions.closing_ms]
+    closed = [await _pop_window(changes, key, *span) for span in ended[:limit]]
+    if closed:
+        del sessions.open_spans[: len(closed)]
+        sessions.closed_end_ms = closed[-1].end_ms
+    if len(ended) > limit:
+        progress.include_end(CLOSING_END_MS)
+    else:
+        sessions.closing_ms = 0
+        changes.rows[_DUE_ROW % (CLOSING_END_MS, row)] = None
+    _write_key_row(changes, row, sessions)
+    return closed
+
+
+async def _close_idle(changes: WindowChanges, row: bytes, end_ms: int, progress: Progress) -> list[ClosedWindow]:
+    """Deletes a row whose end the partition's time has passed. Returns its window, if it is one."""
+    spec = changes.store.spec
+    if isinstance(spec, Sliding):
+        changes.rows[row] = None
+        changes.rows[_ENDS_PREFIX + row.removeprefix(_VALUES.encode())] = None
+        return []
+    if row.startswith(_SESSIONS_PREFIX):
+        sessions = await _get_sessions(changes, row)
+        if not sessions.open_spans and sessions.closed_end_ms < end_ms:  # no later session needs the row
+            changes.rows[row] = None
+        return []
+
+    key, start_ms, _ = _parse_window_row(row.decode())
+    if isinstance(spec, Session):
+        key_row = _SESSIONS_PREFIX + key.encode()
+        sessions = await _get_sessions(changes, key_row)
+        open_spans = [span for span in sessions.open_spans if span != (start_ms, end_ms)]
+        _write_key_row(changes, key_row, _Sessions(open_spans, closed_end_ms=end_ms))
+        _create_due(changes, key_row, end_ms + spec.gap_ms, progress)
+    else:
+        key_row = _ENDS_PREFIX + key.encode()
+        ends = await _get_ends(changes, key_row)
+        while ends.has_ended(end_ms):
+            ends.close_first()
+        changes.rows[key_row] = msgspec.msgpack.encode(ends) if ends.open_ends else None
+    return [await _pop_window(changes, key.encode(), start_ms, end_ms)]
+
+
+async def _pop_window(changes: WindowChanges, key: bytes, start_ms: int, end_ms: int) -> ClosedWindow:
+    """Deletes a window and its entry in the index, and returns it."""
+    spec = changes.store.spec
+    row = _WINDOW_PREFIX + key + _SPAN_SUFFIX % (start_ms, end_ms)
     aggregate = _decode(spec, spec.aggregate_codec, row, await changes.get(row))
     changes.rows[row] = None
-    if isinstance(spec, Session):
-        sessions_row = _SESSIONS_PREFIX + key.encode()
-        sessions = await _get_sessions(changes, sessions_row)
-        open_spans = [span for span in sessions.open_spans if span != (start_ms, end_ms)]
-        changes.rows[sessions_row] = _SESSIONS_CODEC.encode_unchecked(_Sessions(open_spans, closed_end_ms=end_ms))
-        _create_due(changes, sessions_row, end_ms + spec.gap_ms, progress)
-    return ClosedWindow(key, start_ms, end_ms, aggregate)
+    changes.rows[_DUE_ROW % (end_ms, row)] = None
+    return ClosedWindow(key.decode(), start_ms, end_ms, aggregate)
+
+
+async def _get_ends(changes: WindowChanges, row: bytes) -> _Ends:
+    data = await changes.get(row)
+    return _Ends() if data is None else _decode_ends(data)
 
 
 async def _get_sessions(changes: WindowChanges, row: bytes) -> _Sessions:
@@ -456,10 +608,19 @@ def _row_too_large_error(spec: Spec, row: bytes, size_bytes: int) -> RowTooLarge
     )
 
 
-def _late_event_error(spec: Spec, key: bytes, at_ms: int, end_ms: int, progress: Progress) -> LateEventError:
+def _late_event_error(
+    spec: Spec, key: bytes, at_ms: int, end_ms: int, key_closed_ms: int, progress: Progress
+) -> LateEventError:
+    closed_ms = max(key_closed_ms, progress.closed_ms)
+    at, end, closed = (times.format_time(time_ms, "milliseconds") for time_ms in (at_ms, end_ms, closed_ms))
+    advice = (
+        "Raise grace_s if the events of a key are this far out of order. If they are the results of other windows, also "
+        "give those a shorter idle_s"
+    )
+    if spec.idle_s is not None and end_ms <= progress.closed_ms:
+        advice += f". If a producer has paused or is behind others, raise idle_s={spec.idle_s:g} or remove it"
     return LateEventError(
-        f"window {spec.name!r}: the event of key {key.decode()!r} at {times.format_time(at_ms, 'milliseconds')} is late. Its window ended at "
-        f"{times.format_time(end_ms, 'milliseconds')}, and with grace_s={spec.grace_s:g} all windows up to "
-        f"{times.format_time(progress.closed_ms, 'milliseconds')} are closed. Raise grace_s if events arrive this late. To import history, "
-        "publish it in the order of its times with origin=, to empty topics, before the function first starts"
+        f"window {spec.name!r}: the event of key {key.decode()!r} at {at} is late. Its window ended at {end}, and with "
+        f"grace_s={spec.grace_s:g} the key's windows up to {closed} are closed. {advice}. To import history, publish it "
+        "in the order of its times with origin=, to empty topics, before the function first starts"
     )

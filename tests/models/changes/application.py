@@ -94,7 +94,9 @@ class Application:
     def declare(self, version: Version, run: int, on_call: Callable[[], None] = lambda: None) -> AnyFunction:
         """Returns the function. Its outputs have the number of the `run`."""
         row_type = ROW_TYPES.get(version.row_type or "")
-        sums = version.window_s and Tumbling(name="sums", size_s=version.window_s, initial=0, add=operator.add)
+        sums = version.window_s and Tumbling(
+            name="sums", size_s=version.window_s, grace_s=0, idle_s=0, initial=0, add=operator.add
+        )
 
         async def handle(event: Any, ctx: Context) -> None:
             on_call()

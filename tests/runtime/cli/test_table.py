@@ -41,8 +41,8 @@ async def book(sale: Sale, ctx: Context) -> None:
     ctx.emit(Booked(shop=sale.shop, cents=sale.cents))
 
 
-DAYS = Tumbling(name="days", size_s=86400, initial=0, add=operator.add)
-RECENT = Sliding(name="recent", size_s=86400, initial=0, add=operator.add)
+DAYS = Tumbling(name="days", size_s=86400, grace_s=0, initial=0, add=operator.add)
+RECENT = Sliding(name="recent", size_s=86400, grace_s=0, initial=0, add=operator.add)
 
 
 @function(on=Booked, windows=[DAYS, RECENT], name="total", delay_s=0.05)

@@ -33,7 +33,7 @@ from sixfold.declaration.functions import DuplicateFunctionError
 from sixfold.errors import DeclarationError, UsageError
 from sixfold.testing import Harness, SyncHarness, UnexpectedDeadLetterError, simulation
 
-HOURS = Tumbling(name="hours", size_s=3600, initial=0, add=operator.add)
+HOURS = Tumbling(name="hours", size_s=3600, grace_s=0, initial=0, add=operator.add)
 
 
 class Paid(Event, key="customer"):

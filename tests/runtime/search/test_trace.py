@@ -61,7 +61,13 @@ async def quote(placed: Placed, ctx: Context) -> Totalled:
 
 
 HOURS = Tumbling(
-    name="hours", size_s=3600, initial=0, add=operator.add, result=lambda window: Totalled(count=window.value)
+    name="hours",
+    size_s=3600,
+    grace_s=0,
+    idle_s=0,
+    initial=0,
+    add=operator.add,
+    result=lambda window: Totalled(count=window.value),
 )
 
 

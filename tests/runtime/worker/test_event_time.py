@@ -57,7 +57,7 @@ def to_total(window: ClosedWindow) -> HourTotal:
     return HourTotal(region=window.key, start_ms=window.start_ms, cents=window.value)
 
 
-HOURS = Tumbling(name="hours", size_s=3600, grace_s=60, initial=0, add=operator.add, result=to_total)
+HOURS = Tumbling(name="hours", size_s=3600, grace_s=60, idle_s=0, initial=0, add=operator.add, result=to_total)
 
 
 @function(on=Purchase, emits=RegionalPurchase)

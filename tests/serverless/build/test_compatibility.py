@@ -273,7 +273,7 @@ async def test_a_rename_is_rejected_and_other_changes_are_counted(shop: Shop) ->
 
 @embedded_only
 async def test_open_windows_keep_their_definition(shop: Shop) -> None:
-    spec = "Tumbling(name='sums', size_s=1e9, initial=0, add=max)"
+    spec = "Tumbling(name='sums', size_s=1e9, grace_s=0, initial=0, add=max)"
     body = "await ctx.window(mail.windows[0]).add(order.id, ctx.record.timestamp_ms, 1)"
     live = shop.load_mail(f"windows={spec}", body=body)
     await shop.handle("mail", "o-1")

@@ -181,10 +181,12 @@ class TimeCoordinator:
         return ""
 
     def list_due_times_s(self) -> list[float]:
-        """Returns when the clock allows the first waiting record of each partition number, on the monotonic clock."""
+        """Returns when the monotonic clock allows each first waiting record, and the windows that records have closed."""
         mark_ms = self._read_mark_ms()
         now_s = self._process.clock.monotonic()
         times_ms = [sequencer.find_first_record_ms() for sequencer in self._sequencers.values()]
+        for sequencer in self._sequencers.values():
+            times_ms += [store.due_ms for store in sequencer.window_stores if store.is_closing]
         return [
             now_s + (time_ms + 1 - mark_ms) / 1000 for time_ms in times_ms if time_ms is not None and time_ms > mark_ms
         ]
