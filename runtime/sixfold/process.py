@@ -116,6 +116,8 @@ class Process:
     """Reports to the supervisor that the process is ready to serve. Later calls have no effect."""
     report_worker_state: Callable[[WorkerState], None] = lambda state: None
     """Reports the state of the process's workers to the supervisor."""
+    published_until_ms: int = 0
+    """Set by a `Harness`: all outside events before this Unix time are on the bus, so time order need not wait for them."""
     finished: bool = False
     """Set by a service whose work is complete, so that the supervisor does not restart it."""
     replace: Callable[[str], None] | None = None

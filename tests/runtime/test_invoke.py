@@ -192,6 +192,27 @@ async def test_invoke_handles_stored_records_like_a_worker_without_effects() -> 
         assert len(await harness.records("invoking.thanked")) == 3
 
 
+async def test_invoke_applies_key_by_to_a_record_of_the_input_topic() -> None:
+    large = {"value": {"cents": [100]}}
+
+    @function(on=Bought, key_by={Bought: "cents"}, tables="counts", emits=Thanked, filter=large)
+    async def count(bought: Bought, ctx: Context) -> None:
+        counts = ctx.table("counts", int)
+        counts.put(str(bought.cents), await counts.get(str(bought.cents), 0) + 1)
+        ctx.emit(Thanked(who=bought.who, total_cents=bought.cents))
+
+    async with Harness(count, events=[Returned]) as harness:
+        await deliver(harness, Bought(who="ada", cents=100), Bought(who="ada", cents=1), Returned(who="ada"))
+        records = await harness.records("invoking.bought")
+        (emitted,) = await harness.records("invoking.thanked")
+        handled, filtered, other = await invoke_from(count, records, process=harness.process)
+    assert handled.position == f"invoking.bought:{records[0].partition}:0"
+    assert handled.tables["counts"] == {"100": 2}
+    assert handled.outputs[0]["id"] == parse_attributes(emitted.headers).id
+    assert filtered.skipped
+    assert other.skipped
+
+
 async def test_invoke_passes_records_to_a_batch_function_as_one_batch() -> None:
     @function(on=Bought, emits=[Thanked], batch=Batch(size=10))
     async def both(events: list[Bought], ctx: BatchContext) -> int:

@@ -44,8 +44,8 @@ store_without_key = function(on=Written, name="store-without-key", tables={"tota
     store.handler
 )
 
-HOURS = Tumbling(name="hours", size_s=3600, grace_s=86400, initial=Decimal(0), add=operator.add)
-RECENT = Sliding(name="recent", size_s=3600, grace_s=86400, initial=0, add=operator.add)
+HOURS = Tumbling(name="hours", size_s=3600, grace_s=86400, idle_s=0, initial=Decimal(0), add=operator.add)
+RECENT = Sliding(name="recent", size_s=3600, grace_s=86400, idle_s=0, initial=0, add=operator.add)
 
 
 class Sold(Event, topic="queries.sold", key="shop"):

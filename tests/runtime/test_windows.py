@@ -365,6 +365,24 @@ async def test_one_early_event_makes_no_later_window_of_a_delayed_feed_late(idle
     assert [window.value for _, window in partition.closed] == [1] * 15 + [2] + [1] * 11
 
 
+async def test_a_harness_advances_by_the_given_time_and_then_awaits_closed_windows() -> None:
+    spec = Tumbling(name="w", size_s=60, grace_s=0, initial=0, add=operator.add, result=to_usage)
+    totals = []
+
+    @function(on=Reading, windows=spec, emits=Usage)
+    async def measure(reading: Reading, ctx: Context) -> None:
+        totals.append(await ctx.window(spec).add(reading.meter, reading.at_ms, reading.amount))
+
+    async with Harness(measure) as harness:
+        for at_ms in (0, 1, MINUTE_MS):
+            await harness.publish(Reading(meter="a", at_ms=at_ms, amount=1))
+            await harness.advance(0.002)
+        assert harness.clock.monotonic() == pytest.approx(0.006)
+        assert totals == [1, 2, 1]
+        await harness.until_idle()
+        assert await harness.emitted(Usage) == [Usage(meter="a", start_ms=0, end_ms=MINUTE_MS, amount=2)]
+
+
 async def test_only_the_windows_of_version_0_1_0_close_by_the_clock() -> None:
     partition = Partition(Tumbling(name="w", size_s=1, grace_s=0, initial=0, add=operator.add))
     end_ms = NOW_MS + 1000

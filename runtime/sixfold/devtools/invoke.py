@@ -19,11 +19,14 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
 from sixfold.bus import binding, partitioner
 from sixfold.bus.base import NewRecord, Record, TopicPartition
+from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state.table import TableReader
+from sixfold.telemetry.skipped_records import SkipReason
+from sixfold.worker.decoder import create_decoder
 from sixfold_events import AnyEvent, DecodeError, Event, cloudevents, is_event, json_format
 from sixfold_events.errors import EventDataError
 from sixfold_events.event import get_key
@@ -116,28 +119,65 @@ async def invoke_from(
     bus = process.require_bus()
     # A Lambda handler without a configuration has no topics, and accepts records of any topic.
     accepts_any_topic = not function.topics and not function.topic_patterns
-    sources = function.resolve_sources(await bus.topics())
+    copied_topics = [cls.__event__.topic for cls in function.key_by]
+    sources = dict.fromkeys([*function.resolve_sources(await bus.topics()), *copied_topics])
     for record in records:
         if record.topic not in sources and not accepts_any_topic:
             consumed = ", ".join(sources) or "none"
             raise errors.UsageError(f"{function.name} does not consume topic {record.topic}; it consumes {consumed}")
     for cls in function.emits if emit else ():
         await resolver.get_schema_prefix(process, cls)
+    inputs = [await _apply_key_by(function, record, process) for record in records]
+    delivered = [record for record in inputs if record is not None]
+    results = iter(await _call(function, delivered, process, emit=emit, is_decoded=accepts_any_topic))
+    invocations = []
+    for record, input_record in zip(records, inputs, strict=True):
+        if input_record is None:
+            event_id = cloudevents.parse_attributes(record.headers).id
+            result = dry_run.DryRunResult(record=record, event_id=event_id, skipped=True)
+        else:
+            result = next(results)
+        invocation = _to_invocation(function, result, result.outputs, emitted=emit and bool(result.outputs))
+        position = invocation.position or f"{record.topic}:{record.partition}:{record.offset}"  # a copy has none
+        invocations.append(msgspec.structs.replace(invocation, position=position))
+    return invocations
+
+
+async def _call(
+    function: AnyFunction, records: Sequence[Record], process: Process, *, emit: bool, is_decoded: bool
+) -> list[dry_run.DryRunResult]:
+    """Calls `function` with `records` and its stored tables. Returns a result for each record."""
+    all_results = []
     async with open_tables(function, records, process) as rows:
         dry_runner = dry_run.DryRun(function, process, rows)
         calls = [records] if function.batch is not None else [[record] for record in records]
-        invocations: list[Invocation] = []
         for call in calls:
-            results = await dry_runner.call(call, events=call if accepts_any_topic else None)
+            results = await dry_runner.call(call, events=call if is_decoded else None)
             dry_runner.commit(results)
             outputs = [output for result in results for output in result.outputs]
             if emit and outputs:
-                await bus.publish(outputs)
-            invocations += [
-                _to_invocation(function, result, result.outputs, emitted=emit and bool(result.outputs))
-                for result in results
-            ]
-        return invocations
+                await process.require_bus().publish(outputs)
+            all_results += results
+    return all_results
+
+
+async def _apply_key_by(function: AnyFunction, record: Record, process: Process) -> Record | None:
+    """Returns what `function` would read: `record`, its copy under another key, or nothing. Raises DecodeError.
+
+    Of the copies for `ALL`, it returns that of partition 0.
+    """
+    if not any(cls.__event__.topic == record.topic for cls in function.key_by):
+        return record
+    _, companion = key_by.expand([function])
+    verified = binding.verify(record)
+    decoder = create_decoder(companion, process.registry)
+    event = await resolver.decode_with_lookup(process, lambda: decoder.decode(verified))
+    if isinstance(event, SkipReason):
+        return record if record.topic in function.topics else None
+    topic = function.by_key_topic
+    partitions = (await process.require_bus().count_partitions([topic])).get(topic, 1)
+    copy, *_ = key_by.copy_record(function, verified, event, partitions=partitions, now_ms=record.timestamp_ms)
+    return Record(topic, copy.partition or 0, -1, record.timestamp_ms, copy.key, copy.value, copy.headers)
 
 
 def read_event(

@@ -322,8 +322,9 @@ class _Replayer:
 
 
 async def _find_next_due_ms(spec: windows.Spec, number: int, rows: dry_run.OverlayTables) -> int | None:
-    progress = await open_store(spec, number, rows).load_progress()
-    return progress.compute_due_ms(spec.grace_ms)
+    store = open_store(spec, number, rows)
+    await store.load_progress()
+    return store.due_ms
 
 
 def _get_time_ms(record: Record) -> int:

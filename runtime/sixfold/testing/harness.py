@@ -80,6 +80,7 @@ LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, round_s=0.002, drain_s=2.0
 
 
 POLL_INTERVAL_S = 0.1
+_IDLE_TIMEOUT_S = 30.0
 _REQUEST_POLL_INTERVAL_S = 0.01
 _TRACEBACKS_MAX = 3
 """Number of different tracebacks that are shown for unexpected dead letters."""
@@ -523,12 +524,11 @@ class Harness:
     async def advance(self, seconds: float | datetime.timedelta) -> None:
         """Moves the clock by `seconds`, then waits until all due work is done. Needs the default clock.
 
-        Time-ordered functions stay `delay_s` behind the clock, so the clock moves by the longest of these in addition.
+        Time-ordered functions catch up with the clock, without waiting for `delay_s`.
         The clock stops at each timer of a workflow on the way. After `stop`, it only moves the clock.
         """
         if isinstance(seconds, datetime.timedelta):
             seconds = seconds.total_seconds()
-        seconds += max((run.function.delay_s for run in self._runners if run.function.ordering == "time"), default=0.0)
         if isinstance(self.clock, simulation.VirtualClock):
             await self.clock.sleep(seconds)
         else:
@@ -545,8 +545,11 @@ class Harness:
                     break
                 self.clock.advance(timer_s - self.clock.monotonic())
             self.clock.advance(seconds)
+        self.process.published_until_ms = clocks.now_ms(self.clock)
         if not self.process.stopping.is_set():
-            await self.until_idle()
+            for worker in filter(None, (run.worker for run in self._runners)):
+                worker.wake_time_order()
+            await self._wait_until_idle(_IDLE_TIMEOUT_S, awaits_windows=False)
 
     def _list_timer_times_s(self) -> list[float]:
         """Returns future times at which a timer of a workflow may be due, on the monotonic clock."""
@@ -556,13 +559,16 @@ class Harness:
         times_ms = [time_ms for activity in activities for time_ms in activity.timers_ms]
         return [now_s + (time_ms - now_ms) / 1000 for time_ms in times_ms if time_ms > now_ms]
 
-    async def until_idle(self, within_s: float = 30.0) -> None:
+    async def until_idle(self, within_s: float = _IDLE_TIMEOUT_S) -> None:
         """Returns once all records are handled, including those emitted meanwhile.
 
         Raises DeclarationError if a function's code contradicts its declaration. If a worker crashed, raises the
         worker's exception. Raises NotIdleError after `within_s` seconds of real time, or of virtual time in a
         simulation. The wait for a retry does not count there. Raises UsageError after `stop`.
         """
+        await self._wait_until_idle(within_s, awaits_windows=True)
+
+    async def _wait_until_idle(self, within_s: float, *, awaits_windows: bool) -> None:
         deadline = asyncio.get_running_loop().time() + within_s
         while True:
             self._changed.clear()
@@ -575,7 +581,7 @@ class Harness:
                 raise errors.UsageError(
                     "until_idle() expected running functions, but the harness is stopped; call harness.start() first"
                 )
-            is_waiting = self._advance_to_next_due()
+            is_waiting = self._advance_to_next_due(awaits_windows=awaits_windows)
             if not is_waiting and await self._is_idle():
                 return
             if is_waiting and isinstance(self.clock, simulation.VirtualClock):
@@ -669,13 +675,15 @@ class Harness:
         self._changes += 1
         self._changed.set()
 
-    def _advance_to_next_due(self) -> bool:
+    def _advance_to_next_due(self, *, awaits_windows: bool = False) -> bool:
         """Returns whether a worker waits for a future time, for example for a retry.
 
         If so, and no worker is busy, moves the test's clock to the earliest such time, if it is a `ManualClock`.
         """
         activities = [run.worker.get_activity() for run in self._runners if run.worker is not None]
         due = [due_s for activity in activities for due_s in activity.due_s]
+        if awaits_windows:
+            due += [closing_s for activity in activities for closing_s in activity.closings_s]
         if not due:
             return False
         if isinstance(self.clock, ManualClock) and not any(activity.busy for activity in activities):

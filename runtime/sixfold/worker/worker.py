@@ -161,6 +161,8 @@ class Activity(NamedTuple):
     """Whether time order or a timer has work that is due. It may wait for an upstream function, and so for that one's retry."""
     timers_ms: tuple[int, ...] = ()
     """For a workflow: the earliest time at which a timer may be due in each partition, in Unix milliseconds."""
+    closings_s: tuple[float, ...] = ()
+    """When the windows close that handled records have made due, on the process's monotonic clock."""
 
 
 class Demand(NamedTuple):
@@ -459,7 +461,13 @@ class Worker:
             return Activity(busy or self._extension.is_busy, due_s, is_held, timers_ms=tuple(timers_ms))
         if self._time is None:
             return Activity(busy, due_s)
-        return Activity(busy, (*due_s, *self._time.list_due_times_s()), self._time.is_overdue)
+        due_s = (*due_s, *self._time.list_due_times_s())
+        return Activity(busy, due_s, self._time.is_overdue, closings_s=tuple(self._time.list_closing_times_s()))
+
+    def wake_time_order(self) -> None:
+        """Makes a time-ordered function notice a new `Process.published_until_ms`."""
+        if self._time is not None:
+            self._time.wake()
 
     @property
     def is_idle(self) -> bool:

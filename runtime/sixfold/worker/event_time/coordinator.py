@@ -181,15 +181,22 @@ class TimeCoordinator:
         return ""
 
     def list_due_times_s(self) -> list[float]:
-        """Returns when the monotonic clock allows each first waiting record, and the windows that records have closed."""
+        """Returns when the clock allows the first waiting record of each partition number, on the monotonic clock."""
+        return self._to_future_times_s([sequencer.find_first_record_ms() for sequencer in self._sequencers.values()])
+
+    def list_closing_times_s(self) -> list[float]:
+        """Returns the same for the windows that handled records have made due."""
+        stores = [store for sequencer in self._sequencers.values() for store in sequencer.window_stores]
+        return self._to_future_times_s([store.due_ms for store in stores if store.is_closing])
+
+    def _to_future_times_s(self, times_ms: list[int | None]) -> list[float]:
         mark_ms = self._read_mark_ms()
         now_s = self._process.clock.monotonic()
-        times_ms = [sequencer.find_first_record_ms() for sequencer in self._sequencers.values()]
-        for sequencer in self._sequencers.values():
-            times_ms += [store.due_ms for store in sequencer.window_stores if store.is_closing]
-        return [
-            now_s + (time_ms + 1 - mark_ms) / 1000 for time_ms in times_ms if time_ms is not None and time_ms > mark_ms
-        ]
+        future_ms = [time_ms for time_ms in times_ms if time_ms is not None and time_ms > mark_ms]
+        return [now_s + self._compute_wait_s(time_ms + 1) for time_ms in future_ms]
+
+    def _compute_wait_s(self, mark_ms: int) -> float:
+        return (mark_ms + self.delay_ms - clocks.now_ms(self._process.clock)) / 1000
 
     def find_next_due_ms(self) -> int | None:
         """Returns when the clock allows the next window, timer or deletion of a row. Unknown while `is_overdue`."""
@@ -199,7 +206,8 @@ class TimeCoordinator:
         return min((time_ms + self.delay_ms for time_ms in times_ms if time_ms is not None), default=None)
 
     def _read_mark_ms(self) -> int:
-        return clocks.now_ms(self._process.clock) - self.delay_ms
+        now_ms = clocks.now_ms(self._process.clock)
+        return max(now_ms - self.delay_ms, min(now_ms, self._process.published_until_ms))
 
     def _find_needed_mark_ms(self) -> int | None:
         """Returns the earliest mark that would let a partition continue; None if none waits for a round."""
@@ -225,7 +233,7 @@ class TimeCoordinator:
             mark_ms = self._read_mark_ms()
             if needed_ms is None or needed_ms > mark_ms:
                 if self._bus_clock.monotonic() - self._round_started_s < IDLE_CHECK_S:
-                    await self._sleep(SLEEP_S_MAX if needed_ms is None else (needed_ms - mark_ms) / 1000)
+                    await self._sleep(SLEEP_S_MAX if needed_ms is None else self._compute_wait_s(needed_ms))
                     continue
                 # Nothing waits here, but the events may wait in an upstream function, and that must be reported.
                 with contextlib.suppress(BusUnavailableError):
