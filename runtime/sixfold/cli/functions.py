@@ -200,13 +200,14 @@ def list_functions(
 async def read_latest_reports(process: Process, *, include_ended: bool = False) -> dict[str, list[FunctionReport]]:
     """Returns, by function name, the latest metrics report from each process that runs the function, oldest first.
 
-    With `include_ended`, also returns the last reports of processes that have ended.
+    With `include_ended`, also returns the last reports of processes that have ended. Otherwise it has such a report only
+    for a function that has halted within a day, and that no process runs.
     """
     bus = process.require_bus()
     topic = ProcessMetricsReported.__event__.topic
     if topic not in await bus.topics([topic]) or not (await bus.offsets(TopicPartition(topic, 0))).end:
         return {}
-    from sixfold.gateway.function_status import LOST_AFTER_S
+    from sixfold.gateway.function_status import FORGOTTEN_S, LOST_AFTER_S, find_halted
 
     newest: dict[str, ProcessMetricsReported] = {}
 
@@ -227,6 +228,9 @@ async def read_latest_reports(process: Process, *, include_ended: bool = False) 
             reports = by_name.setdefault(function.function, [])
             # Callers take the declaration from the last report. The host lacks it for a function that cannot start.
             reports.insert(len(reports) if function.timeout_s else 0, function)
+    for name, (report, function) in find_halted(newest.values()).items():
+        if clocks.now_ms(process.clock) - report.reported_at_ms <= FORGOTTEN_S * 1000:
+            by_name.setdefault(name, [function])
     return by_name
 
 

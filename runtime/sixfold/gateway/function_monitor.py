@@ -19,7 +19,14 @@ from sixfold.bus.base import Bus, TopicPartition
 from sixfold.catalog import Catalog
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.tasks import cancel_and_wait
-from sixfold.gateway.function_status import Backlog, FunctionStatus, ProcessReports, StallDetector, compute_statuses
+from sixfold.gateway.function_status import (
+    Backlog,
+    FunctionStatus,
+    ProcessReports,
+    StallDetector,
+    compute_statuses,
+    find_halted,
+)
 from sixfold.gateway.oldest_records import OldestRecordTimes
 from sixfold.process import Process
 from sixfold.worker.pause import PauseReader
@@ -162,10 +169,11 @@ class FunctionMonitor:
         return lags, backlogs
 
     async def _list_sources(self, event_bus: Bus) -> list[tuple[str, tuple[str, ...], str]]:
-        """Returns (name, consumed topics, start position) for each function that is installed or running."""
+        """Returns (name, consumed topics, start position) for each function that is installed, running or halted."""
         topics: set[str] | None = None
         sources_by_function: dict[str, tuple[tuple[str, ...], str]] = {}
-        for report in self.reports.get_alive(self._process.clock.monotonic()):
+        halted = [report for report, _ in find_halted(self.reports.newest.values()).values()]
+        for report in (*halted, *self.reports.get_alive(self._process.clock.monotonic())):
             for function_report in report.functions:
                 if function_report.topics:
                     sources_by_function[function_report.function] = tuple(function_report.topics), function_report.start

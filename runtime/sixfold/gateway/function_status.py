@@ -167,6 +167,20 @@ class ProcessReports:
         return now_s - self._received_at_s[report.process]
 
 
+def find_halted(reports: Iterable[ProcessMetricsReported]) -> dict[str, tuple[ProcessMetricsReported, FunctionReport]]:
+    """Returns, by name, the functions whose latest report says that they have halted. Their process usually has ended.
+
+    It leaves out the workers of released functions. The host reports these, and knows whether they are still wanted.
+    """
+    by_time = sorted(reports, key=lambda report: report.reported_at_ms)
+    latest = {function.function: (report, function) for report in by_time for function in report.functions}
+    return {
+        name: (report, function)
+        for name, (report, function) in latest.items()
+        if function.halted and not report.released_version
+    }
+
+
 class StallDetector:
     """Remembers since when each function has made no progress."""
 
@@ -184,7 +198,7 @@ class StallDetector:
 
 
 def compute_statuses(
-    names: Iterable[str],
+    names: Collection[str],
     reports: ProcessReports,
     backlogs: Mapping[str, Backlog],
     detector: StallDetector,
@@ -198,11 +212,17 @@ def compute_statuses(
     for report in live_reports:
         for function_report in report.functions:
             running.setdefault(function_report.function, []).append((report, function_report))
+    halt_reasons = {
+        name: function_report.halted
+        for name, (report, function_report) in find_halted(reports.newest.values()).items()
+        if name in names or reports.get_report_age_s(report, now_s) <= FORGOTTEN_S
+    }
     statuses = []
     for name in sorted(
         {
             *names,
             *running,
+            *halt_reasons,
             *(function_report.function for report in lost_reports for function_report in report.functions),
         }
     ):
@@ -218,6 +238,8 @@ def compute_statuses(
         status = _compute_status(name, instances, lost, backlog, detector, now_s)
         if name in paused and status.status != "halted":
             status = msgspec.structs.replace(status, status="paused", reason=describe_pause(name))
+        elif name in halt_reasons and not instances:
+            status = msgspec.structs.replace(status, status="halted", reason=halt_reasons[name])
         recent = [reports.compute_recent(report, function_report, now_s) for report, function_report in instances]
         bounds = instances[0][0].duration_bounds_s if instances else []
         counts = _sum_histograms([counts for _, counts in recent])

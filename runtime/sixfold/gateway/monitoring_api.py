@@ -276,6 +276,8 @@ class MonitoringApi:
                 samples.append(metrics.Sample(metrics.AGE.name, labels, round(function.age_s, 3)))
             samples.append(metrics.Sample(metrics.STALLED.name, labels, 1 if function.status == "stalled" else 0))
             samples.append(metrics.Sample(metrics.PAUSED.name, labels, 1 if function.status == "paused" else 0))
+            if function.status == "halted" and not function.processes:  # no process reports it any more
+                samples.append(metrics.Sample(metrics.HALTED.name, labels, 1))
         return samples
 
 

@@ -125,6 +125,8 @@ def count_failures_after(policy: RestartPolicy, failures: int, ran_s: float) -> 
     return 1 if ran_s >= policy.steady_s else failures + 1
 
 
+_FINISH_LINES = 20
+"""Number of the last lines of a log that are searched for the error that has ended the process."""
 _TAIL_BYTES = 4096
 _REASON_CHARS = 300
 """Real-time signals have no name."""
@@ -326,7 +328,7 @@ class Child:
                 self._reason = "stopped"
                 self.failures = 0
             elif code == entrypoint.FINISHED_CODE:
-                self._reason = "stopped for good; see its log"
+                self._reason = self._describe_finish()
                 self.failures = 0
                 end_event = ChildEvent.FINISHED
             else:
@@ -419,6 +421,18 @@ class Child:
         if self._is_unresponsive:
             return f"killed: its event loop was blocked for {supervisor_channel.HEARTBEAT_TIMEOUT_S:g} s"
         return self._explain(code) or describe_exit(code, self._read_last_log_line())
+
+    def _describe_finish(self) -> str:
+        """Describes a process that must not be restarted, with the error that it has logged."""
+        if self._log is not None:
+            with contextlib.suppress(OSError):
+                for line in reversed(logs.read_last_lines(self.spec.name, self._log, _FINISH_LINES, lambda _: True)):
+                    fields = line.fields or {}
+                    if fields.get("action") == "starts":
+                        break
+                    if fields.get("action") == "failed":
+                        return f"stopped for good: {str(fields.get('error'))[:_TAIL_BYTES]}"
+        return "stopped for good; see its log"
 
     def _read_last_log_line(self) -> str:
         """The last line of the process's log; empty if it writes to the terminal."""

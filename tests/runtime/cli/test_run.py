@@ -78,6 +78,39 @@ def test_detached_functions_are_replaced_by_a_working_version_and_stopped_by_dow
     assert "no system runs" in sixfold.run_failing("status", code=2)
 
 
+HALTING = """
+from sixfold import Event, function
+
+class Asked(Event, key="name"):
+    name: str
+
+@function(on=Asked)
+async def halting(event, ctx):
+    ctx.table("undeclared")
+
+@function(on=Asked)
+async def healthy(event, ctx): ...
+"""
+
+
+@pytest.mark.slow
+def test_status_has_the_reason_of_a_function_whose_process_has_ended(sixfold: Sixfold) -> None:
+    def list_reasons() -> list[str]:
+        return [process["reason"] for process in sixfold.json("status")["processes"] if process["state"] == "stopped"]
+
+    sixfold.app.write_text(HALTING)
+    try:
+        sixfold.spawn("run", "--detach", str(sixfold.app)).check_returncode()
+        sixfold.run_ok("--app", str(sixfold.app), "publish", "asked", "--data", '{"name": "ada"}')
+        [reason] = eventually_sync(list_reasons, "its process has ended")
+        [function] = [function for function in sixfold.json("status")["functions"] if function["name"] == "halting"]
+    finally:
+        sixfold.spawn("down")
+    assert (function["status"], function["lag"]) == ("halted", 1)
+    assert "undeclared" in function["reason"]
+    assert function["reason"] in reason
+
+
 @pytest.mark.slow
 def test_status_follows_a_detached_module_until_its_parent_is_killed(
     sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch

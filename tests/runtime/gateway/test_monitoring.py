@@ -135,6 +135,23 @@ async def test_metrics_contain_lag_counters_and_requests(gateway: RunningGateway
     assert 3600 <= float(age_s) < 3700
 
 
+def test_a_function_stays_halted_after_its_process_until_it_has_run_again() -> None:
+    reports = ProcessReports()
+
+    def describe(names: list[str], now_s: float) -> list[tuple[str, str]]:
+        return [
+            (status.status, status.reason) for status in compute_statuses(names, reports, {}, StallDetector(), now_s)
+        ]
+
+    reports.add(report(stopped=True, halted="a wrong key"), 0, NOW_MS)
+    assert describe([], 3600) == describe(["f"], 10**6) == [("halted", "a wrong key")]
+    assert describe([], 10**6) == []
+    reports.add(report("fixed", at_ms=NOW_MS + 1), 0, NOW_MS + 1)
+    assert describe(["f"], 0) == [("ok", "")]
+    reports.add(report("fixed", stopped=True, at_ms=NOW_MS + 2), 0, NOW_MS + 2)
+    assert describe(["f"], 0) == [("idle", "")]
+
+
 async def test_a_halted_function_degrades_the_health(gateway: RunningGateway, clock: LateClock) -> None:
     """Only operators see the details."""
     name = next(iter(load_catalog().functions))
