@@ -6,6 +6,7 @@ import asyncio
 import datetime
 import operator
 from pathlib import Path
+from typing import Any, cast
 from unittest import mock
 
 import pytest
@@ -19,7 +20,7 @@ from tests.support.waiting import eventually
 
 from sixfold import Context, Event, PermanentError, Publisher, Tumbling, function
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
-from sixfold.dashboard import panels
+from sixfold.dashboard import panels, records
 from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.declaration.topology import Topology
 from sixfold.process import Process
@@ -121,6 +122,49 @@ async def test_open_windows_and_the_awaited_function_are_shown(tmp_path: Path, m
             cause = "for function book, which has committed dashboard.sold:"
             await eventually(lambda: shows("overview", cause), "the overview names the cause", 60)
             assert await shows("functions?name=total", f"stands still. It waits {cause}")
+
+
+@pytest.mark.slow
+async def test_all_dead_letters_are_counted_and_grouped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    @function(on=Sold)
+    async def reject(sold: Sold, ctx: Context) -> None:
+        raise PermanentError(f"shop {sold.shop!r} is unknown" if sold.shop else "no shop")
+
+    monkeypatch.setattr(records, "LETTERS_MAX", 2)
+    monkeypatch.setattr(panels, "CACHE_TTL_S", 0.1)
+    location = buses.BusLocation("embedded:", tmp_path)
+    async with run_kms(location) as system, buses.open_bus(location) as bus:
+        await runner.create_topics(bus, [reject])
+        own = Process(name="reject", data_dir=tmp_path, registry=TypeRegistry([Sold]), bus=bus)
+        publisher = Publisher(bus, source="/test")
+        token = sign_token(system)
+
+        async def shows(page: str, text: str) -> bool:
+            return text in str(await fetch_page(system, page, token))
+
+        async with run_workers(own, [reject]):
+            await publisher.publish(*(Sold(shop=name) for name in "abc"))
+            await eventually(lambda: shows("overview", "3 could not be handled"), "they are counted", 60)
+            await publisher.publish(Sold(shop=""))
+            await eventually(lambda: shows("overview", "4 could not be handled"), "a new one is counted", 60)
+            assert await shows("dead-letters", "[3, 'PermanentError: shop … is unknown'")
+            assert await shows("dead-letters", "[1, 'PermanentError: no shop'")
+            assert await shows("dead-letters?function=reject&number=3", "Stack trace")
+            actions = find_actions(await fetch_page(system, "dead-letters", token))
+            await send(system, "POST", "pages/dead-letters", token, {"action": actions["Discard the oldest 2"]})
+            assert await shows("overview", "2 could not be handled")
+
+
+async def test_the_key_and_the_type_of_another_programs_avro_are_shown(tmp_path: Path) -> None:
+    registry = TypeRegistry([])
+    registry.add_schema(1, cast("Any", "string"))
+    registry.add_schema(2, {"type": "record", "name": "Flight", "fields": [{"name": "number", "type": "int"}]})
+    process = Process(name="gateway", data_dir=tmp_path, registry=registry)
+    flight = b"\0\0\0\0\2\x0e"
+    keys = {b"\0\0\0\0\1\6JFK": "JFK", flight: '{"number":7}', b"JFK": "JFK", b"\0\7": r"\u0000\u0007"}
+    for key, text in keys.items():
+        event = await records.record_to_json(process, Record("flights", 0, 0, 0, key, flight, ()))
+        assert (event["type"], records.format_key(event)) == ("Flight", text)
 
 
 async def test_an_old_snapshot_expires_while_the_bus_is_down(monkeypatch: pytest.MonkeyPatch) -> None:

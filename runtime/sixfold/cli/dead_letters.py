@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import collections
 import contextlib
 from typing import Annotated, Any
 
@@ -19,6 +20,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.worker import dead_letters
+from sixfold.worker.error_groups import ErrorGroups
 from sixfold.worker.handled_letters import Mark
 from sixfold_events import cloudevents
 
@@ -46,7 +48,7 @@ def list_dead_letters(
     include_all: Annotated[bool, typer.Option("--all", help="Include redriven and discarded ones.")] = False,
     as_json: output.JsonOption = False,
 ) -> None:
-    """List dead letters, oldest first, with their errors.
+    """List dead letters, oldest first, and then their number for each error.
 
     Example:  sixfold dlq list pipeline.source
     """
@@ -205,19 +207,27 @@ async def _list(ctx: typer.Context, name: str | None, *, include_all: bool, as_j
         else:
             unlisted = await dead_letters.find_unknown_functions(event_bus, catalog.functions.values())
             functions = [*catalog.functions.values(), *unlisted.values()]
+        groups: dict[str, ErrorGroups] = collections.defaultdict(ErrorGroups)
         with output.open_row_printer(as_json=as_json, render=_render_table) as rows:
             for function in functions:
                 if function.dead_letter_topic not in topics:
                     continue
                 async with dead_letters.DeadLetters(event_bus, function) as letters:
-                    async for stored_letter in letters.iter_letters(handled=include_all):
-                        rows.add(
-                            _build_row(
-                                stored_letter.number,
-                                stored_letter.letter,
-                                handled=letters.is_handled(stored_letter.mark),
-                            )
-                        )
+                    async for listed in letters.iter_letters(handled=include_all):
+                        letter = listed.letter
+                        rows.add(_build_row(listed.number, letter, handled=letters.is_handled(listed.mark)))
+                        groups[function.name].add(listed.number, letter.error_type, letter.error_message)
+    if not as_json and any(function_groups.count > 1 for function_groups in groups.values()):
+        output.console.print(_render_groups(groups))
+
+
+def _render_groups(groups: dict[str, ErrorGroups]) -> Table:
+    table = Table("Function", "Count", "Oldest", "Error")
+    for name, function_groups in groups.items():
+        for group in function_groups.list_by_count():
+            error = output.escape_markup(group.error)
+            table.add_row(output.escape_markup(name), f"{group.count:,}", str(group.first_number), error)
+    return table
 
 
 def _build_row(offset: int, letter: dead_letters.DeadLetter, *, handled: bool) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import os
 import sys
@@ -22,7 +23,7 @@ from rich.text import Text
 from sixfold import bus, times
 from sixfold.bus import binding
 from sixfold.errors import SixfoldError, UsageError
-from sixfold_events import DecodeError, cloudevents, models
+from sixfold_events import DecodeError, avro, cloudevents, models
 from sixfold_events.errors import EventDataError
 from sixfold_events.type_registry import TypeRegistry
 
@@ -40,7 +41,7 @@ def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]
     cloud_event: dict[str, Any] = {
         "specversion": "1.0",
         "id": attributes.id or f"{record.topic}-{record.partition}-{record.offset}",
-        "type": attributes.type or "unknown",
+        "type": attributes.type or _find_record_name(record, registry) or "unknown",
         "source": attributes.source or "unknown",
         "time": None if record.timestamp_ms < 0 else format_timestamp(record.timestamp_ms),
         "topic": record.topic,
@@ -48,7 +49,7 @@ def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]
         "offset": record.offset,
     }
     if record.key is not None:
-        cloud_event["partitionkey"] = _decode_text(record.key)
+        cloud_event["partitionkey"] = _format_key(record, registry)
     for name, value in (
         ("correlationid", attributes.correlation_id),
         ("causationid", attributes.causation_id),
@@ -77,7 +78,7 @@ def record_to_text(record: bus.Record, registry: TypeRegistry) -> Text:
     line.append(f"{cloud_event['time'] or '(no timestamp)'} ", style="dim")
     line.append(f"{record.topic}:{record.partition}:{record.offset} ", style="cyan")
     if record.key is not None:
-        line.append(f"{escape_control(_decode_text(record.key))} ", style="magenta")
+        line.append(f"{escape_control(cloud_event['partitionkey'])} ", style="magenta")
     line.append(f"{escape_control(cloud_event['type'])} ", style="bold")
     if "data" in cloud_event:
         line.append(escape_control(msgspec.json.encode(cloud_event["data"]).decode()))
@@ -98,8 +99,30 @@ def format_timestamp(time_ms: int) -> str:
     return times.format_time(time_ms, "milliseconds")
 
 
-def _decode_text(data: bytes) -> str:
-    return data.decode(errors="backslashreplace")
+def _find_record_name(record: bus.Record, registry: TypeRegistry) -> str:
+    """Returns the name in the Avro schema of the record's value; empty if it has none."""
+    schema = registry.get_record_schema(record.value or b"", record.headers)
+    return str(schema.get("name", "")) if isinstance(schema, dict) else ""
+
+
+def decode_key(record: bus.Record, registry: TypeRegistry) -> Any:
+    """Returns the data of a key in Avro; None for another key. Raises DecodeError and UnknownSchemaError.
+
+    A binary number also begins with a zero. So a key counts as Avro only if the record's value has a schema id, too.
+    """
+    key = record.key or b""
+    has_schema_id = record.value is None or avro.count_schema_id_bytes(record.value)
+    prefix_bytes = avro.count_schema_id_bytes(key)
+    if not has_schema_id or not 0 < prefix_bytes < len(key) or not any(key[:prefix_bytes]):
+        return None
+    return registry.decode_any(key, ())
+
+
+def _format_key(record: bus.Record, registry: TypeRegistry) -> str:
+    with contextlib.suppress(DecodeError):
+        if (data := decode_key(record, registry)) is not None:
+            return data if isinstance(data, str) else msgspec.json.encode(data).decode()
+    return (record.key or b"").decode(errors="backslashreplace")
 
 
 def escape_control(text: str) -> str:

@@ -117,7 +117,9 @@ async def resolve_schema_prefix(ctx: typer.Context, cls: type[Event]) -> avro.Sc
 
 
 async def load_record_schema(process: Process, record: bus.Record) -> None:
-    """Loads the schema that is needed to show `record`. If this fails, the record is shown raw."""
+    """Loads the schemas that are needed to show `record`. If this fails, the record is shown raw."""
+    with contextlib.suppress(DecodeError, errors.TemporaryError):
+        await resolver.decode_with_lookup(process, lambda: output.decode_key(record, process.registry))
     if record.value is not None:
         value = record.value
         headers = binding.verify(record).headers

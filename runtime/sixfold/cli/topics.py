@@ -176,7 +176,7 @@ async def _describe_topic(
 
 
 def _render_table(rows: list[dict[str, Any]]) -> Table:
-    table = Table("Topic", "Partitions", "Records", "Cleanup", "Lag of its functions")
+    table = Table("Topic", "Partitions", "Records,\nat most", "Cleanup", "Lag of its functions")
     table.columns[0].no_wrap = True
     table.columns[0].min_width = max((len(row["name"]) for row in rows), default=0)
     table.columns[1].justify = table.columns[2].justify = "right"

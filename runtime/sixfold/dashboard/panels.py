@@ -224,10 +224,6 @@ def _link_to_topic(name: str) -> Link:
     return link(name, "topics", name=name)
 
 
-def _format_count(letters: int) -> str:
-    return f"{letters}+" if letters >= records.LETTERS_MAX else str(letters)
-
-
 # The overview.
 
 
@@ -337,7 +333,8 @@ def _build_graph(
     ]
     topics = list(dict.fromkeys(name for entry in entries for name in (*entry.consumes, *entry.emits)))
     nodes = [
-        blocks.Node(_link_to_topic(name), f"{snapshot.sizes.get(name, 0):,} records", round=True) for name in topics
+        blocks.Node(_link_to_topic(name), f"up to {snapshot.sizes.get(name, 0):,} records", round=True)
+        for name in topics
     ]
     edges: list[tuple[int, int, bool]] = []
     for entry in entries:
@@ -349,7 +346,7 @@ def _build_graph(
             *(["at its rate limit"] if status.rate_limited else []),
         ]
         if letters:
-            parts.append(f"{_format_count(letters)} dead")
+            parts.append(f"{letters:,} dead")
         elif status.retrying:
             parts.append(f"{status.retrying:,} to retry")
         tone: blocks.Tone
@@ -387,7 +384,7 @@ async def _show_functions(view: View) -> Page:
             blocks.duration(status.age_s),
             blocks.duration(status.p99_s),
             status.failures,
-            _link_to_function(status.name, "dead-letters", _format_count(letter_counts[status.name]))
+            _link_to_function(status.name, "dead-letters", f"{letter_counts[status.name]:,}")
             if status.name in letter_counts
             else 0,
         )
@@ -411,7 +408,7 @@ async def _show_function(
         Tile(f"Failed of {status.attempts:,} attempts", status.failures, "warning" if status.retrying else ""),
         Tile(
             "Dead letters",
-            _link_to_function(status.name, "dead-letters", _format_count(letters)),
+            _link_to_function(status.name, "dead-letters", f"{letters:,}"),
             "bad" if letters else "",
         ),
     ]
@@ -431,7 +428,7 @@ async def _show_function(
         topics = [name for name in (*entry.consumes, f"{status.name}.retry") if name in snapshot.topics]
         page_blocks.append(await lag.build_table(view, status.name, topics))
     elif tab == "dead-letters":
-        page_blocks.append(await _build_letters_table(view, entry.function))
+        page_blocks += await _render_letters(view, entry.function)
     elif tab == "state":
         page_blocks += await state.render(view, status.name, entry.tables, is_searchable=entry.owner == YOURS)
     elif tab == "logs":
@@ -532,9 +529,9 @@ async def _show_dead_letters(view: View) -> Page:
     if name in snapshot.entries and number:
         return await _show_dead_letter(view, snapshot.entries[name].function, number)
     names = list(await inventory.count_dead_letters(snapshot))
-    page_blocks: list[Block] = [
-        await _build_letters_table(view, snapshot.entries[name].function) for name in names[:NOTICES_MAX]
-    ]
+    page_blocks: list[Block] = []
+    for name in names[:NOTICES_MAX]:
+        page_blocks += await _render_letters(view, snapshot.entries[name].function)
     if more := names[NOTICES_MAX:]:
         page_blocks.append(
             Note(["These have dead letters too:", *(_link_to_function(name, "dead-letters") for name in more)], "bad")
@@ -578,11 +575,28 @@ def _format_error(listed: ListedDeadLetter) -> str:
     return f"{listed.letter.error_type.rpartition('.')[2]}: {listed.letter.error_message}"
 
 
-async def _build_letters_table(view: View, function: AnyFunction) -> Table:
-    pending = await (await view.process.resources.get(Inventory)).dead_letters.list_pending(function)
+def _link_to_letter(function: AnyFunction, number: int) -> Link:
+    return link(f"#{number}", "dead-letters", function=function.name, number=str(number))
+
+
+async def _render_letters(view: View, function: AnyFunction) -> list[Block]:
+    """Returns the counts of all dead letters by error, if there are several letters, and a list of the oldest."""
+    store = (await view.process.resources.get(Inventory)).dead_letters
+    groups = await store.group_by_error(function)
+    letters = await _build_letters_table(view, function, await store.list_pending(function))
+    if groups.count <= 1:
+        return [letters]
+    rows = [
+        (group.count, group.error, _link_to_letter(function, group.first_number)) for group in groups.list_by_count()
+    ]
+    title = f"Errors of the {groups.count:,} dead letters of {function.name}"
+    return [Table(title, ("Count", "Error", "Oldest"), rows), letters]
+
+
+async def _build_letters_table(view: View, function: AnyFunction, pending: Sequence[ListedDeadLetter]) -> Table:
     rows: list[Sequence[Cell]] = [
         (
-            link(f"#{listed.number}", "dead-letters", function=function.name, number=str(listed.number)),
+            _link_to_letter(function, listed.number),
             None if listed.letter.timestamp_ms < 0 else Time(listed.letter.timestamp_ms),
             blocks.shorten(_format_error(listed), 300),
             records.format_data(await records.record_to_json(view.process, _to_original_record(listed))),
@@ -600,8 +614,10 @@ async def _build_letters_table(view: View, function: AnyFunction) -> Table:
 
 
 async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> Page:
-    pending = await (await view.process.resources.get(Inventory)).dead_letters.list_pending(function)
-    listed = next((listed for listed in pending if str(listed.number) == number), None)
+    listed = None
+    async with (await view.process.resources.get(Inventory)).dead_letters.open(function) as letters:
+        if number.isdecimal():
+            listed = await letters.find_waiting(int(number[:20]))
     title = f"Dead letter {number[:20]}"
     trail = [link("Dead letters", "dead-letters"), _link_to_function(function.name)]
     if listed is None:
@@ -613,7 +629,7 @@ async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> P
         "Source": [_link_to_topic(letter.topic), f"partition {letter.partition}, offset {letter.offset}"],
         "Published": None if letter.timestamp_ms < 0 else Time(letter.timestamp_ms),
         "Type": event["type"],
-        "Key": blocks.shorten(event.get("partitionkey", "")),
+        "Key": records.format_key(event),
         "Attempts": letter.attempts,
         "Redrives": letter.redrives,
         "Data": f"only in its topic, because it {letter.missing}" if letter.missing else records.format_data(event),
@@ -631,7 +647,7 @@ async def _list_letter_notices(view: View) -> list[Sequence[Cell]]:
         (
             Status("dead letters", "bad"),
             _link_to_function(name, "dead-letters"),
-            f"{_format_count(count)} could not be handled",
+            f"{count:,} could not be handled",
             "",
         )
         for name, count in (await inventory.count_dead_letters(snapshot)).items()
@@ -657,7 +673,7 @@ async def _show_topics(view: View) -> Page:
             )
             if snapshot.sizes[name] or not name.endswith(".dlq")
         ]
-        return Page("Topics", [Table("", ("Topic", "Records", "Partitions", "Cleanup", "Functions"), rows)])
+        return Page("Topics", [Table("", ("Topic", "Records, at most", "Partitions", "Cleanup", "Functions"), rows)])
     if name not in snapshot.topics:
         raise errors.unknown_name_error("topic", name[:200], snapshot.topics, "the panel Topics lists all")
     spec = snapshot.topics[name]
@@ -666,7 +682,7 @@ async def _show_topics(view: View) -> Page:
         return await search.show_topic_search(view, spec)
     retention = blocks.duration(spec.retention_ms / 1000) if spec.retention_ms else "forever"
     tiles = [
-        Tile("Records", snapshot.sizes[name]),
+        Tile("Records, at most", snapshot.sizes[name]),
         Tile("Partitions", spec.partitions),
         Tile("Cleanup", spec.cleanup.value),
     ]

@@ -10,19 +10,17 @@ from typing import Any
 
 import msgspec
 
-from sixfold import errors
-from sixfold.bus import binding, reader
+from sixfold.bus import reader
 from sixfold.bus.base import BusRejectedError, Header, Offsets, Record, TopicPartition, TopicSpec, UnknownTopicError
-from sixfold.cli import output
+from sixfold.cli import output, schema
 from sixfold.dashboard.blocks import Chart, Code, Link, Table, Time, link, shorten
 from sixfold.dashboard.panel import View
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
-from sixfold.schema_registry import resolver
 from sixfold.supervisor import control
 from sixfold.worker import dead_letters
-from sixfold_events import DecodeError
+from sixfold.worker.error_groups import ErrorGroups
 
 RECORDS_MAX = 50
 PARTITIONS_MAX = 64
@@ -47,7 +45,7 @@ def list_partitions(view: View, specs: Mapping[str, TopicSpec], names: Sequence[
 
 
 async def read_sizes(process: Process, topics: Mapping[str, TopicSpec]) -> dict[str, int]:
-    """Returns the number of records in each topic."""
+    """Returns the number of offsets in each topic. Transactions and compaction leave offsets without a record."""
     bus = process.require_bus()
     topic_sizes = dict.fromkeys(topics, 0)
     try:
@@ -91,12 +89,7 @@ async def read_newest(process: Process, partitions: Sequence[TopicPartition], co
 
 async def record_to_json(process: Process, record: Record) -> dict[str, Any]:
     """Returns a record as `sixfold tail --json` prints it. Encrypted fields stay encrypted."""
-    record = binding.verify(record)
-    if (value := record.value) is not None:
-        with contextlib.suppress(DecodeError, errors.TemporaryError):
-            await resolver.decode_with_lookup(
-                process, lambda: process.registry.decode_any(value, record.headers, record.topic)
-            )
+    await schema.load_record_schema(process, record)
     return output.record_to_json(record, process.registry)
 
 
@@ -111,6 +104,11 @@ def format_data(event: Mapping[str, Any]) -> Code:
     if "data" in event:
         return format_code(event["data"])
     return Code(f"cannot decode: {event['decodeerror']}" if "decodeerror" in event else "tombstone")
+
+
+def format_key(event: Mapping[str, Any]) -> str:
+    """Formats the key of a CloudEvent for a page. It escapes the control characters of a binary key."""
+    return output.escape_control(shorten(event.get("partitionkey", "")))
 
 
 def format_headers(headers: Sequence[Header], summary: str = "") -> Code:
@@ -143,7 +141,7 @@ async def render_events(process: Process, title: str, records: Sequence[Record],
             (
                 None if record.timestamp_ms < 0 else Time(record.timestamp_ms),
                 shorten(event["type"]),
-                shorten(event.get("partitionkey", "")),
+                format_key(event),
                 format_data(event),
                 format_headers(record.headers),
                 f"{record.partition}:{record.offset}",
@@ -196,6 +194,8 @@ class DeadLetterStore:
         self._lock = FileLock(process.data_dir / control.DIRECTORY / "dashboard.lock")
         self._counts: dict[str, tuple[int, float, int]] = {}
         """By function: its topic's size at the last count, the time of that count, and the number of dead letters."""
+        self._summaries: dict[tuple[str, str], dead_letters.Summary] = {}
+        """By function and dead-letter topic."""
 
     @contextlib.asynccontextmanager
     async def open(self, function: AnyFunction) -> AsyncIterator[dead_letters.DeadLetters]:
@@ -220,8 +220,15 @@ class DeadLetterStore:
                     break
         return pending_letters
 
+    async def group_by_error(self, function: AnyFunction) -> ErrorGroups:
+        """Returns the groups of all dead letters that were not handled."""
+        summary = self._summaries.setdefault((function.name, function.dead_letter_topic), dead_letters.Summary())
+        async with self.open(function) as letters:
+            await letters.update_summary(summary)
+        return summary.groups
+
     async def count(self, function: AnyFunction, size: int) -> int:
-        """Returns the number of unhandled dead letters of `function`, at most `LETTERS_MAX`. The result is cached.
+        """Returns the number of unhandled dead letters of `function`. The result is cached.
 
         `size` is the number of records in the function's dead-letter topic.
         """
@@ -229,5 +236,6 @@ class DeadLetterStore:
         now_s = self._process.clock.monotonic()
         cached = self._counts.get(name)
         if size and (cached is None or cached[0] != size or now_s - cached[1] > _COUNT_AGE_S):
-            cached = self._counts[name] = (size, now_s, len(await self.list_pending(function)))
+            groups = await self.group_by_error(function)
+            cached = self._counts[name] = (size, now_s, groups.count)
         return cached[2] if size and cached else 0

@@ -160,7 +160,7 @@ async def _render_node(view: View, node: Node, functions: set[str]) -> TreeNode:
         if node.kind in ("event", "timer"):
             details.append(records.format_data(event))
         place = f"{record.topic}:{record.partition}:{record.offset}" if record.offset >= 0 else record.topic
-        key = f", key {shorten(event['partitionkey'])}" if "partitionkey" in event else ""
+        key = f", key {records.format_key(event)}" if "partitionkey" in event else ""
         details.append(records.format_headers(record.headers, f"{place}{key}"))
     time = None if node.time_ms is None else Time(node.time_ms)
     return TreeNode(node.depth, time, [*summary, node.detail], details)

@@ -34,6 +34,7 @@ from sixfold.bus.base import (
 from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker import retry
+from sixfold.worker.error_groups import ErrorGroups
 from sixfold.worker.handled_letters import HandledLetters, Mark
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.topic_monitor import fetch_used_topics
@@ -361,6 +362,16 @@ class ListedDeadLetter:
 
 
 @dataclass
+class Summary:
+    """The unhandled dead letters of a function by their error, as far as `DeadLetters.update_summary` has read."""
+
+    groups: ErrorGroups = field(default_factory=ErrorGroups)
+    next_offset: int = 0
+    version: tuple[int, int] | None = None
+    """The first offset of the topic and the version of the marks. The counts are valid while these stay."""
+
+
+@dataclass
 class RedriveResult:
     """Which dead letters were sent back to their function and which were skipped, by their offsets."""
 
@@ -451,6 +462,32 @@ class DeadLetters:
             async for listed in letters:
                 if self._is_own(listed) and (handled or not self.is_handled(listed.mark)):
                     yield listed
+
+    async def update_summary(self, summary: Summary) -> None:
+        """Counts the new letters, or all if some were handled or have expired. A cancelled call keeps its progress."""
+        if not self._exists:
+            return
+        start, end = await self._bus.offsets(self._tp)
+        version = (start, self._handled.version)
+        if summary.version != version or summary.next_offset > end:
+            summary.next_offset = await self._handled.find_first_unhandled(self._tp)
+            summary.groups = ErrorGroups()
+            summary.version = version
+        async with contextlib.aclosing(self._read(summary.next_offset)) as letters:
+            async for listed in letters:
+                summary.next_offset = listed.number + 1
+                if self._is_own(listed) and not self.is_handled(listed.mark):
+                    summary.groups.add(listed.number, listed.letter.error_type, listed.letter.error_message)
+
+    async def find_waiting(self, number: int) -> ListedDeadLetter | None:
+        """Returns the function's dead letter `number`; None if it does not exist or was handled."""
+        if not self._exists:
+            return None
+        async with contextlib.aclosing(self._read(number)) as letters:
+            listed = await anext(letters, None)
+        if listed is None or listed.number != number or not self._is_own(listed) or self.is_handled(listed.mark):
+            return None
+        return listed
 
     async def has_waiting(self) -> bool:
         """Whether a dead letter of the function was neither redriven nor discarded."""

@@ -53,6 +53,11 @@ class HandledLetters:
     def __contains__(self, mark: Mark) -> bool:
         return mark.letter_id in self._timestamps_ms
 
+    @property
+    def version(self) -> int:
+        """A number that changes when `load` finds other marks."""
+        return self._read_offset
+
     async def load(self) -> None:
         """Reads the marks that were stored since the last call."""
         if not await self._bus.count_partitions([self._spec.name]):

@@ -338,6 +338,7 @@ def test_a_long_list_of_dead_letters_is_complete(sixfold: Sixfold, app: list[str
     sixfold.create_topics(bus.TopicSpec(name="accept.dlq", partitions=1), records=records)
     text = sixfold.run_ok(*app, "dlq", "list")
     assert all(f"m-{number}." in text for number in range(count))
+    assert f"accept {count:,} 0" in " ".join(text.replace("│", " ").split()), "they are one group"
     assert [row["offset"] for row in sixfold.json(*app, "dlq", "list")] == list(range(count))
 
 
