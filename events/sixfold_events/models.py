@@ -147,6 +147,11 @@ def has_pydantic(hint: Any) -> bool:
     return any(is_pydantic(part.hint) or "BaseModel" in _list_pydantic_bases(part.hint) for part in _walk(hint))
 
 
+def has_validators(hint: Any) -> bool:
+    """Whether creating a value of the type `hint` can run code of its author."""
+    return any(is_pydantic(part.hint) or hasattr(part.hint, "__post_init__") for part in _walk(hint))
+
+
 def get_name(cls: type) -> str:
     """The name of `cls` as an identifier: `Page_Order` for `Page[Order]`."""
     return re.sub(r"\W+", "_", cls.__name__.rstrip("]"))

@@ -195,7 +195,7 @@ class Application:
             key_by[self._consumed["Change"]] = ALL
             options["shared_tables"] = "rows"
         elif program.kind == "window":
-            grace: dict[str, Any] = {"grace_s": 2} if program.has_grace else {}
+            grace: dict[str, Any] = {"grace_s": 2, "idle_s": 2} if program.has_grace else {}
             self._spec = options["windows"] = Tumbling(
                 name="sums", size_s=WINDOW_MS / 1000, initial=0, add=operator.add, result=self._to_result, **grace
             )

@@ -11,6 +11,7 @@ from tests.support.waiting import deliver
 
 from sixfold import Context, Event, Run, SyncContext, function, step, workflow
 from sixfold.aws_lambda import invoke
+from sixfold.bus.base import NewRecord
 from sixfold.clock import SystemClock
 from sixfold.testing import Harness
 
@@ -72,3 +73,21 @@ async def test_settings_do_not_reach_the_next_step() -> None:
         async with Harness(compare) as harness:
             handle = await harness.client.start(compare, Quote(id="a"))
             assert await handle.result() == ["2.68", "2.68"]
+
+
+class Rounded(Event, key="id", topic="decimal.rounded", format="json", partitions=1):
+    id: str
+
+    def __post_init__(self) -> None:
+        round_price()
+
+
+async def test_the_settings_of_a_validator_do_not_reach_the_handler() -> None:
+    @function(emits=Bill)
+    async def bill_rounded(event: Rounded, ctx: Context) -> None:
+        ctx.emit(Bill(number=1, text=round_price()))
+
+    with decimal.localcontext():
+        async with Harness(bill_rounded) as harness:
+            await deliver(harness, NewRecord("decimal.rounded", b'{"id": "a"}', b"a"))
+            assert [output.text for output in await harness.emitted(Bill)] == ["2.68"]

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import contextvars
 import decimal
+from collections.abc import Callable
+from typing import TypeVar
+
+A = TypeVar("A")
+R = TypeVar("R")
 
 
 def _find_decimal_variable() -> contextvars.ContextVar[decimal.Context]:
@@ -22,3 +27,8 @@ def copy_context() -> contextvars.Context:
     if _DECIMAL in context:
         context.run(_DECIMAL.set, context[_DECIMAL].copy())
     return context
+
+
+def isolate(function: Callable[[A], R]) -> Callable[[A], R]:
+    """Wraps `function` so that each call has its own `copy_context`."""
+    return lambda argument: copy_context().run(function, argument)

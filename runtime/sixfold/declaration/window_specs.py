@@ -57,10 +57,10 @@ class _Spec:
     """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`."""
     grace_s: float = _REQUIRED
     """Required: how far the events of a key can be out of order. An event this long after a window's end closes it."""
-    idle_s: float | None = None
+    idle_s: float | None = 86400
     """How much longer a window waits for that event. Then the clock, or an event of another key, closes it.
 
-    By default it waits without a limit, so a pause loses nothing, and the last window of each key stays open.
+    The default is a day. With None, no pause loses an event, and the last window of each key stays open forever.
     """
     result: Callable[[ClosedWindow], AnyEvent | None] = _omit_result
     """Returns the event that the function emits when a window closes, or None. List its type in `emits=`."""
@@ -70,7 +70,7 @@ class _Spec:
             raise WindowError(
                 f"{self.name}: expected grace_s=, found none. Pass the seconds by which the events of a key can be out "
                 "of order, such as grace_s=60, or grace_s=0 if they never are. A window closes at the first event of "
-                "its key that long after its end; add idle_s= to close it also without one"
+                "its key that long after its end, or after idle_s (a day) without one"
             )
         self._check_duration("grace_s", self.grace_s, minimum_s=0)
         if self.idle_s is not None:

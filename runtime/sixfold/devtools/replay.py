@@ -29,6 +29,7 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, origin, publisher
 from sixfold.bus import binding
 from sixfold.bus.base import EARLIEST, NewRecord, Record, State
+from sixfold.concurrency.context_variables import copy_context
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
 from sixfold.process import Process
@@ -268,7 +269,7 @@ class _Replayer:
         while (due_ms := await _find_next_due_ms(spec, number, rows)) is not None and due_ms <= now_ms:
             changes = WindowChanges(open_store(spec, number, rows))
             for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
-                if (event := spec.result(window)) is not None:
+                if (event := copy_context().run(spec.result, window)) is not None:
                     record = publisher.create_record(
                         encryption.redact(require_event(event)), source="/replay", clock=self._clock
                     )

@@ -12,7 +12,7 @@ Two times are involved: an event's own time `at_ms`, and its origin, which the w
 closes the windows of its key that ended `grace_s` before `min(at_ms, now_ms)`. That happens within a second of origin
 time. An event is late only if its window or a later one has closed, so an early event skips no windows.
 
-With `idle_s`, the time of the partition also closes windows, `grace_s + idle_s` after their end. It is the greatest
+Unless `idle_s` is None, the partition's time also closes windows, `grace_s + idle_s` after their end. It is the greatest
 `min(at_ms, now_ms)`, plus the origin time since the last event. Nothing here reads a clock, so a replay gives the same
 windows.
 
@@ -618,7 +618,7 @@ def _late_event_error(
         "give those a shorter idle_s"
     )
     if spec.idle_s is not None and end_ms <= progress.closed_ms:
-        advice += f". If a producer has paused or is behind others, raise idle_s={spec.idle_s:g} or remove it"
+        advice += f". If a producer has paused or is behind others, raise idle_s={spec.idle_s:g} or set it to None"
     return LateEventError(
         f"window {spec.name!r}: the event of key {key.decode()!r} at {at} is late. Its window ended at {end}, and with "
         f"grace_s={spec.grace_s:g} the key's windows up to {closed} are closed. {advice}. To import history, publish it "

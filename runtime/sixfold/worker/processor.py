@@ -21,6 +21,7 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, tracebacks
 from sixfold.bus import binding, own_events, validation
 from sixfold.bus.base import ROW_BYTES_MAX, Record
+from sixfold.concurrency.context_variables import isolate
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import KeyByFunction
 from sixfold.invocation import request_reply
@@ -39,7 +40,7 @@ from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.retry import BreakerState, CircuitBreaker
 from sixfold.worker.run import NO_RESULTS, Results, Run
 from sixfold.worker.settings import WorkerSettings
-from sixfold_events import DecodeError, cloudevents
+from sixfold_events import DecodeError, cloudevents, models
 
 HALF_OPEN_WAIT_S = 0.1
 """Interval between checks whether the trial call of a half-open circuit breaker has ended."""
@@ -115,6 +116,10 @@ class Processor(abc.ABC):
         self._retry_topic = function.retry_topic if reads_retry_topic else None
         record_decoder = decoder.create_decoder(function, process.registry)
         self._decode = outputs.copartitioning.wrap_decoder(record_decoder.decode)
+        self._encode_nowait: Callable[[Effects], Results] = self._encode_effects
+        if any(map(models.has_validators, function.event_classes)):
+            self._decode = isolate(self._decode)
+            self._encode_nowait = isolate(self._encode_effects)
         self._decrypts_input = not function.raw_topics and encryption.has_encrypted_fields(function.on)
         """Whether its input events may have encrypted fields."""
         self._encrypts_output = encryption.emits_encrypted_fields(function)
@@ -169,7 +174,7 @@ class Processor(abc.ABC):
             await self._outputs.copartitioning.admit_named_timers(effects.record)
         return self._encode_nowait(effects)
 
-    def _encode_nowait(self, effects: Effects) -> Results:
+    def _encode_effects(self, effects: Effects) -> Results:
         """Does the same as `_encode_results`, for effects without timers and encrypted fields."""
         outputs = effects.draft_outputs() if effects.emitted or effects.copies or effects.reply is not None else ()
         rows = effects.encode_writes()

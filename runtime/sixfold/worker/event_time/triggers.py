@@ -7,6 +7,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import encryption, errors, origin, tracebacks
 from sixfold.bus.base import BusError, NewRecord, Record
+from sixfold.concurrency.context_variables import copy_context
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.window_specs import WINDOW_END_HEADER
 from sixfold.invocation.context import Context
@@ -110,7 +111,7 @@ class Triggers:
         self, spec: windows.Spec, window: windows.ClosedWindow, due_ms: int, sequencer: Sequencer
     ) -> list[Output]:
         """Returns the encoded result of a window. The window stands in for the event that a handler would get."""
-        result = spec.result(window)
+        result = copy_context().run(spec.result, window)
         if result is None:
             return []
         number = sequencer.state.number
