@@ -125,7 +125,9 @@ class WindowStore:
         """
         self.is_dirty = False
         """Whether changes wait for `pop_writes`."""
-        self.lock = asyncio.Lock()
+        self.lock_users = 0
+        """Number of calls that hold the lock or wait for it."""
+        self._lock = asyncio.Lock()
         """Held while a value is added, so that the result does not depend on which rows must be read."""
         self._reader = reader
         self._budget = budget
@@ -134,7 +136,7 @@ class WindowStore:
         """The changed rows that `reader` does not have."""
         self._cached: dict[bytes, bytes] = {}
         """Rows as `reader` has them, without the index."""
-        self._has_all_rows = False
+        self.has_all_rows = False
         """Whether `_cached` is complete, so that a new window needs no read."""
         self._index: list[bytes] = []
         """All keys of the index before `_index_end`, sorted."""
@@ -146,6 +148,20 @@ class WindowStore:
     def is_closing(self) -> bool:
         """Whether an event has made windows due, at `due_ms`."""
         return self.progress is not None and self.progress.first_end_ms == CLOSING_END_MS
+
+    async def acquire(self) -> None:
+        """Waits for the lock. Callers get it in the order of their calls."""
+        self.lock_users += 1
+        try:
+            await self._lock.acquire()
+        except asyncio.CancelledError:
+            self.lock_users -= 1
+            raise
+
+    def release(self) -> None:
+        """Releases the lock."""
+        self.lock_users -= 1
+        self._lock.release()
 
     async def load_progress(self) -> Progress:
         """Returns the progress. The first call reads it."""
@@ -159,7 +175,7 @@ class WindowStore:
             self.progress = progress
             self.due_ms = progress.compute_due_ms(self.spec, progress.first_end_ms)
             if self.progress.first_end_ms is None:  # no other row is needed without an open window
-                self._has_all_rows = True
+                self.has_all_rows = True
                 self._index_end = _DUE_END
         return self.progress
 
@@ -179,7 +195,7 @@ class WindowStore:
         changed = self._changed.rows
         if row in changed:
             return changed[row]
-        return self._cached.get(row, None if self._has_all_rows else msgspec.UNSET)
+        return self._cached.get(row, None if self.has_all_rows else msgspec.UNSET)
 
     async def read(self, row: bytes) -> bytes | None:
         """Reads a row that `find` does not know, and caches it."""
@@ -242,7 +258,7 @@ class WindowStore:
     def drop_cached_rows(self) -> None:
         """Drops the unchanged rows. Only the budget calls this."""
         self._cached = {}
-        self._has_all_rows = False
+        self.has_all_rows = False
 
     def _cache(self, row: bytes, data: bytes | None) -> int:
         """Replaces or deletes a cached row. Returns by how many bytes the cache has grown."""

@@ -174,6 +174,13 @@ def _format_spans(first_end_ms: int, last_start_ms: int, size_ms: int, step_ms: 
     return tuple((_SPAN_SUFFIX % (start_ms, start_ms + size_ms), start_ms + size_ms) for start_ms in starts_ms)
 
 
+@functools.lru_cache(maxsize=32)
+def _read_first_end_ms(data: bytes) -> int:
+    """Returns the first open end in an encoded `_Ends`. Most keys have the same row."""
+    ends = _decode_ends(data)
+    return _END.unpack_from(ends.open_ends)[0] if ends.open_ends else _AT_MAX_MS
+
+
 def _parse_window_row(row: str) -> tuple[str, int, int]:
     """Returns the key, the start and the end of a window."""
     key, start, end = row.removeprefix(_WINDOW).rsplit("/", 2)
@@ -261,7 +268,9 @@ class Window:
         if type(at_ms) is not int or not _UNIX_SECONDS.stop <= at_ms <= _AT_MAX_MS:
             _check_time(spec, at_ms)
         store = changes.store
-        await store.lock.acquire()  # `async with` takes twice as long
+        needs_lock = store.lock_users or not store.has_all_rows  # a call that reads nothing never waits
+        if needs_lock:
+            await store.acquire()
         try:
             previous = changes.progress or store.progress or await store.load_progress()
             if changes.is_closed:
@@ -276,7 +285,8 @@ class Window:
                 aggregate = await self._add_to_sliding(spec, encoded_key, at_ms, value, closing_ms, progress)
             changes.progress = progress
         finally:
-            store.lock.release()
+            if needs_lock:
+                store.release()
         return aggregate
 
     async def get(self, key: str) -> list[OpenWindow]:
@@ -331,8 +341,8 @@ class Window:
             data = changes.find(ends_row)
             if data is msgspec.UNSET:
                 data = await changes.get(ends_row)
-            ends = _Ends() if data is None else _decode_ends(data)
             if new_windows:
+                ends = _Ends() if data is None else _decode_ends(data)
                 if first_end_ms <= ends.closed_end_ms or first_end_ms <= progress.closed_ms:
                     raise _late_event_error(spec, key, at_ms, first_end_ms, ends.closed_end_ms, progress)
                 for _, end_ms in new_windows:
@@ -341,8 +351,8 @@ class Window:
                 for row, end_ms in new_windows:
                     changes.create(row, rows[row])
                     _create_due(changes, row, end_ms, progress)
-            if ends.has_ended(closing_ms):
-                _request_closing(changes, ends_row, ends, closing_ms, progress)
+            if data is not None and _read_first_end_ms(data) <= closing_ms:
+                _request_closing(changes, ends_row, await _get_ends(changes, ends_row), closing_ms, progress)
         changes.rows.update(rows)
         return aggregates[0]
 
