@@ -13,6 +13,7 @@ import pytest
 from tests.runtime.gateway.conftest import LateClock, RunningGateway, running
 from tests.runtime.sample_events import Order
 from tests.support import waiting
+from tests.support.waiting import eventually
 
 from sixfold import Batch, Breaker, Retry, bus, errors, topics
 from sixfold import clock as clocks
@@ -171,6 +172,13 @@ async def test_a_halted_function_degrades_the_health(gateway: RunningGateway, cl
         ]
         assert (status["status"], status["reason"], status["processes"]) == ("halted", halted, ["p"])
         assert (await gateway.anonymous.get(path)).status_code == 401
+
+    async def is_reported_without_a_process() -> bool:
+        clock.ahead_s += 1
+        return f'sixfold_function_stopped{{function="{name}"}} 1' in (await gateway.operator.get("/metrics")).text
+
+    await publisher.publish(report(stopped=True, at_ms=clocks.now_ms(clock), function=name, halted=halted))
+    await eventually(is_reported_without_a_process, "the metric stays after the process has ended")
 
 
 async def test_metrics_show_a_volume_without_running_nodes(gateway: RunningGateway) -> None:
