@@ -140,6 +140,34 @@ async def test_two_deliveries_that_run_at_the_same_time_count_once() -> None:
         assert len(await harness.emitted(Counted)) == 1
 
 
+@pytest.mark.parametrize("steps", ["get 1, put 1, get 0, put 0", "get 0, get 1, put 0, put 1"])
+async def test_a_batch_loses_no_change_of_a_row(steps: str) -> None:
+    @function(tables="counts", batch=Batch(size=2, window_s=60))
+    async def count_all(visits: list[Visit], ctx: BatchContext) -> None:
+        counts = {}
+        for action, index in map(str.split, steps.split(",")):
+            table = ctx[int(index)].table("counts")
+            if action == "get":
+                counts[index] = await table.get("a", 0)
+            else:
+                table.put("a", counts[index] + 1)
+
+    async with Harness(count_all) as harness:
+        await harness.publish(Visit(page="a"), Visit(page="a"))
+        with pytest.raises(DeclarationError, match="in one loop over the batch"):
+            await harness.until_idle()
+        assert await harness.table(count_all, "counts") == {}
+
+
+def test_state_behind_a_function_without_order_needs_an_ordering() -> None:
+    @function(ordering="none")
+    async def forward(visit: Visit, ctx: Context) -> Counted:
+        return Counted(page=visit.page or "")
+
+    with pytest.raises(FunctionDefinitionError, match='forward has ordering="none"'):
+        Harness(forward, function(on=Counted, tables="counts")(count))
+
+
 async def test_one_bad_event_of_a_batch_fails_alone() -> None:
     @function(batch=Batch())
     async def store(events: list[Counted], ctx: BatchContext) -> None:
@@ -158,6 +186,7 @@ async def test_one_bad_event_of_a_batch_fails_alone() -> None:
         {"dedupe_s": 300},
         {"dedupe_s": 60, "tables": "counts", "delivery": "at-least-once"},
         {"delay_s": 1},
+        {"filter": {"topic": [{"anything-but": "defaults.visits"}]}},
         {"on_decrypt_error": "keep"},
         {"breaker": Breaker(on=())},
         {"filter": {"key": ["a"]}, "on": (), "every": "* * * * *"},
@@ -214,6 +243,7 @@ class Parcel(Event, type="defaults.parcel", format="json"):
     price: Decimal
     count: int
     extra: Any
+    at: datetime.datetime = datetime.datetime(2020, 1, 2, tzinfo=datetime.UTC)
 
 
 @pytest.mark.parametrize(
@@ -224,7 +254,8 @@ class Parcel(Event, type="defaults.parcel", format="json"):
         ({"address": {"country": [{"exists": True}]}}, {"address": [{"exists": True}]}),
         ({"labels": {"any": [1]}}, {"labels": {"any": [True]}}),
         ({"status": ["paid"]}, {"status": ["paid", "PAID"]}),
-        ({"price": ["1.5", 2]}, {"price": [None]}),
+        ({"price": ["1.50", 2]}, {"price": [None]}),
+        ({"at": ["2020-01-02T00:00:00Z"]}, {"at": ["2020-01-02T00:00:00+00:00"]}),
         ({"count": [1.0]}, {"count": ["1"]}),
         ({"count": [{"anything-but": 2}]}, {"count": [{"anything-but": "2"}]}),
         ({"extra": {"numeric": [1]}}, {"count": {"numeric": [">", 0]}}),

@@ -27,16 +27,24 @@ from sixfold_events import models
 _TEXT = "text"
 _NUMBER = "a number"
 _KINDS: dict[Any, tuple[str, ...]] = {
-    **dict.fromkeys((str, bytes, uuid.UUID, datetime.datetime, datetime.date, datetime.time), (_TEXT,)),
+    str: (_TEXT,),
     int: (_NUMBER,),
     float: (_NUMBER,),
     Decimal: (_TEXT, _NUMBER),
     bool: ("a bool",),
     type(None): ("None",),
 }
+_FORMATS = {
+    bytes: "bytes in Base64",
+    uuid.UUID: "a UUID in lower case",
+    datetime.datetime: "a time such as 2020-01-31T12:00:00Z",
+    datetime.date: "a date such as 2020-01-31",
+    datetime.time: "a time such as 12:00:00",
+}
+"""The types whose values a filter sees as text in one form."""
 _WRAPPERS = (typing.Union, types.UnionType, list, tuple, set, frozenset, collections.abc.Sequence)
 """A pattern applies to each of their members or elements."""
-_METADATA = {
+_METADATA: dict[str, Any] = {
     "topic": str,
     "partition": int,
     "offset": int,
@@ -62,11 +70,14 @@ class _Shapes(NamedTuple):
         return " or ".join([*sorted(self.kinds), *map(repr, self.constants), *objects])
 
 
-def check(patterns: Sequence[Pattern], classes: Sequence[Any]) -> None:
+def check(patterns: Sequence[Pattern], classes: Sequence[Any], *, has_topic_patterns: bool) -> None:
     """Raises PatternError if a valid pattern has a field or a value that no record of the event `classes` can have."""
+    metadata = dict(_METADATA)
+    if classes and not has_topic_patterns:
+        metadata["topic"] = typing.Literal[tuple(cls.__event__.topic for cls in classes)]
     for pattern in patterns:
         for name, inner in filters.list_items(pattern):
-            hints = (classes or [Any]) if name == "value" else [_METADATA[name]]
+            hints = (classes or [Any]) if name == "value" else [metadata[name]]
             with contextlib.suppress(models.UnresolvedTypeError):  # a class that is defined later
                 _check_field(name, inner, hints)
 
@@ -114,16 +125,24 @@ def _can_match(alternative: Any, shapes: _Shapes) -> bool:
     """Whether some value of `shapes` matches `alternative`. For `anything-but`: whether it excludes some value."""
     if not isinstance(alternative, Mapping):
         kinds = next(kinds for cls in type(alternative).__mro__ if (kinds := _KINDS.get(cls)))
+        kinds += tuple(kind for cls, kind in _FORMATS.items() if _has_format(alternative, cls))
     else:
         [(operator, operand)] = alternative.items()
         if operator == "exists":
             return True
         if operator == "anything-but":
             return all(_can_match(excluded, shapes) for excluded in _list_excluded(operand))
-        kinds = (_NUMBER if operator == "numeric" else _TEXT,)
+        kinds = (_NUMBER,) if operator == "numeric" else (_TEXT, *_FORMATS.values())
     if shapes.kinds.intersection(kinds):
         return True
     return filters.compile_pattern({"field": [alternative]})({"field": shapes.constants})
+
+
+def _has_format(value: Any, cls: type) -> bool:
+    try:
+        return bool(msgspec.to_builtins(msgspec.convert(value, cls)) == value)
+    except msgspec.ValidationError:
+        return False
 
 
 def _list_excluded(operand: Any) -> list[Any]:
@@ -155,6 +174,8 @@ def _collect_shapes(hints: Sequence[Any]) -> _Shapes | None:
             shapes.constants.extend(member.value for member in typing.cast("type[enum.Enum]", hint))
         elif isinstance(hint, type) and hint in _KINDS:
             shapes.kinds.update(_KINDS[hint])
+        elif isinstance(hint, type) and hint in _FORMATS:
+            shapes.kinds.add(_FORMATS[hint])
         elif _has_fixed_fields(hint):
             shapes.classes.append(hint)
         else:

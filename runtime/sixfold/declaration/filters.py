@@ -244,6 +244,9 @@ class _ValueSet:
     def __init__(self, values: Iterable[Any]) -> None:
         # In Python, True == 1; in JSON, they differ.
         self._values = {(isinstance(value, bool), value) for value in values}
+        texts = (value for _, value in self._values if isinstance(value, str))
+        self._decimals = {Decimal(text) for text in texts if re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", text)}
+        """A Decimal gets zeros at its end in Avro."""
 
     def __bool__(self) -> bool:
         return bool(self._values)
@@ -251,7 +254,9 @@ class _ValueSet:
     def __call__(self, value: Any) -> bool:
         if isinstance(value, _SCALARS):
             return (isinstance(value, bool), value) in self._values
-        return isinstance(value, Decimal) and (self(str(value)) or self(_to_float(value)))
+        if not isinstance(value, Decimal):
+            return False
+        return self(str(value)) or self(_to_float(value)) or (value.is_finite() and value in self._decimals)
 
 
 def _to_float(value: Decimal) -> float:

@@ -876,14 +876,18 @@ def check(function: Function[Any, Any]) -> None:
     for rule in _RULES:
         if rule.is_broken(function):
             raise FunctionDefinitionError(f"{function.name}: {rule.message.format(f=function)}")
-    check_filter(function.name, function.filter, function.filtered_classes)
+    check_filter(
+        function.name, function.filter, function.filtered_classes, has_topic_patterns=bool(function.topic_patterns)
+    )
 
 
-def check_filter(name: str, patterns: Sequence[filters.Pattern], classes: Sequence[type[Event]]) -> None:
+def check_filter(
+    name: str, patterns: Sequence[filters.Pattern], classes: Sequence[type[Event]], *, has_topic_patterns: bool = False
+) -> None:
     """Raises FunctionDefinitionError for an invalid pattern, or one that does not fit the fields of `classes`."""
     try:
         filters.Filter(patterns)
-        filter_types.check(patterns, classes)
+        filter_types.check(patterns, classes, has_topic_patterns=has_topic_patterns)
     except filters.PatternError as error:
         raise FunctionDefinitionError(f"{name}: filter: {error}") from error
 

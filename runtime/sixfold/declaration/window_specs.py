@@ -57,10 +57,10 @@ class _Spec:
     """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`."""
     grace_s: float = _REQUIRED
     """Required: how far the events of a key can be out of order. An event this long after a window's end closes it."""
-    idle_s: float | None = 86400
+    idle_s: float | None = None
     """How much longer a window waits for that event. Then the clock, or an event of another key, closes it.
 
-    The default is a day. With None, no pause loses an event, and the last window of each key stays open forever.
+    By default it waits without a limit, so a pause loses nothing, and the last window of each key stays open.
     """
     result: Callable[[ClosedWindow], AnyEvent | None] = _omit_result
     """Returns the event that the function emits when a window closes, or None. List its type in `emits=`."""
@@ -70,7 +70,7 @@ class _Spec:
             raise WindowError(
                 f"{self.name}: expected grace_s=, found none. Pass the seconds by which the events of a key can be out "
                 "of order, such as grace_s=60, or grace_s=0 if they never are. A window closes at the first event of "
-                "its key that long after its end, or after idle_s (a day) without one"
+                "its key that long after its end; add idle_s= to close it also without one"
             )
         self._check_duration("grace_s", self.grace_s, minimum_s=0)
         if self.idle_s is not None:
@@ -216,6 +216,8 @@ class Session(_Spec):
     its key, or if it is in no open session and `idle_s` has closed the sessions up to its own end.
     """
 
+    idle_s: float | None = 86400
+    """As for other windows, but a day by default, because most sessions are not followed by an event."""
     gap_s: float
     merge: Callable[[Any, Any], Any]
     """(aggregate of the earlier session, of the later one) → joint aggregate, if an event connects two sessions."""

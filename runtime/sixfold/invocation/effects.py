@@ -25,7 +25,7 @@ from sixfold.process import Process
 from sixfold.state import timers as state_timers
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner
-from sixfold.state.table import Table, TableReader
+from sixfold.state.table import BatchTable, Table, TableReader
 from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.telemetry import tracing
 from sixfold_events import Event, Tombstone, cloudevents
@@ -132,15 +132,7 @@ class Effects(msgspec.Struct, eq=False):
             raise errors.AttemptEndedError
         if name in self._tables:
             return self._tables[name].reopen(value_type, owner)
-        table = self._tables[name] = Table(
-            name,
-            self.record.partition,
-            self.table_reader,
-            value_type,
-            time_ms=self.time_ms,
-            owner=owner,
-            batch_writes=self._get_batch_writes(name),
-        )
+        table = self._tables[name] = self._create_table(name, value_type, owner)
         return table
 
     def open_windows(self, spec: Spec) -> WindowChanges:
@@ -259,8 +251,8 @@ class Effects(msgspec.Struct, eq=False):
     def _create_origin_header(self, index: int) -> Header:
         return origin.HEADER, origin.add_hop(self.record.origin, self.function.name, index)
 
-    def _get_batch_writes(self, table: str) -> Overlay | None:
-        return None
+    def _create_table(self, name: str, value_type: Any, owner: Owner | None) -> Table[Any]:
+        return Table(name, self.record.partition, self.table_reader, value_type, time_ms=self.time_ms, owner=owner)
 
     def _encode_timers(self) -> State:
         if self.owner is not None:
@@ -342,6 +334,14 @@ class AssignedPartition(Protocol):
     def tables(self) -> TableReader: ...
 
 
+class _PendingRows(NamedTuple):
+    """What a batch has written to one partition of a table."""
+
+    writes: Overlay
+    writers: dict[bytes, int]
+    """See `BatchTable.join_batch`."""
+
+
 class BatchEffects:
     """The effects of one attempt to handle a batch: the `Effects` of each record, and the records that failed."""
 
@@ -368,7 +368,7 @@ class BatchEffects:
         """Returns `Effects.owner` for the record at an index."""
         self._partitions = partitions
         """The partition of each record."""
-        self._pending_rows: dict[int, dict[str, Overlay]] = {}
+        self._pending_rows: dict[int, dict[str, _PendingRows]] = {}
         """The uncommitted rows of all records, by partition number and table."""
 
     def __len__(self) -> int:
@@ -389,6 +389,7 @@ class BatchEffects:
                 timer_partition=partition.tp.partition,
                 owner=None if self._create_owner is None else self._create_owner(index),
                 is_closed=self.is_closed,
+                index=index,
                 pending_rows=pending_rows,
             )
         return self.by_index[index]
@@ -412,8 +413,20 @@ class BatchEffects:
 class _BatchRecordEffects(Effects):
     """The effects of one record in a batch. The batch's records with the same partition number share their tables."""
 
-    pending_rows: dict[str, Overlay] = {}
+    index: int = 0
+    pending_rows: dict[str, _PendingRows] = {}
     """The uncommitted rows of the batch in this record's partition, by table."""
 
-    def _get_batch_writes(self, table: str) -> Overlay:
-        return self.pending_rows.setdefault(table, Overlay())
+    def _create_table(self, name: str, value_type: Any, owner: Owner | None) -> Table[Any]:
+        pending = self.pending_rows.setdefault(name, _PendingRows(Overlay(), {}))
+        table: BatchTable[Any] = BatchTable(
+            name,
+            self.record.partition,
+            self.table_reader,
+            value_type,
+            time_ms=self.time_ms,
+            owner=owner,
+            batch_writes=pending.writes,
+        )
+        table.join_batch(self.index, pending.writers)
+        return table

@@ -25,6 +25,11 @@ from sixfold_events.event import get_key
 
 _SHOWN_MAX = 100
 """Characters of a key in an error message."""
+_NEW_NAME = "A function that has handled events then needs a new name=, under which it handles and emits them again"
+_SHARING = (
+    "For rows that all keys read, give their events sixfold.ALL in key_by=, and declare shared_tables=. That option "
+    "alone gives each partition its own rows"
+)
 
 
 class RowKeyError(errors.DeclarationError):
@@ -136,10 +141,9 @@ class Owner(msgspec.Struct, frozen=True):
         if partitions == 1 or self.is_broadcast:
             return
         if not has_null_key(record, self.event):
-            sharing = ". For a table with a separate copy in each partition, declare shared_tables="
             raise RowKeyError(
                 f"{_describe(table)}: {explain_missing_key(record, self.event, f'the state of {_show(row_key)}')}"
-                + ("" if table == NAMED_TIMERS_TABLE else sharing)
+                + ("" if table == NAMED_TIMERS_TABLE else f". {_SHARING}")
             )
         self.ownership.claim_null_key(table, row_key.partition(b"/")[0].decode())
 
@@ -159,11 +163,11 @@ class Owner(msgspec.Struct, frozen=True):
             return RowKeyError(
                 f"table {table!r}: expected the event's key {_show(key)} or a key that begins with {_show(key + b'/')}, "
                 f"found {_show(row_key)}. The rows of other keys are in other partitions. To give the events this key, "
-                f"declare {option}. For a table with a separate copy in each partition, declare shared_tables="
+                f"declare {option}. {_SHARING}. {_NEW_NAME}"
             )
         return errors.PermanentError(
             f"{_describe(table)}: cannot use the row {_show(row_key)}, because the record's key is "
-            f"{key[:_SHOWN_MAX]!r}; {problem}. Fix the producer, or declare key_by="
+            f"{key[:_SHOWN_MAX]!r}; {problem}. Fix the producer, or declare {option}. {_NEW_NAME}"
         )
 
 
@@ -182,7 +186,7 @@ def explain_missing_key(record: Record, event: Any, state: str) -> str:
     """Returns the message for a record without a key that needs `state`, with the cure."""
     field = event.__event__.key if is_event(event) else None
     name = type(event).__name__
-    cure = f'Declare key_by={{{name}: "{field or "FIELD"}"}}, with a new name= if the function has handled events'
+    cure = f'Declare key_by={{{name}: "{field or "FIELD"}"}}. {_NEW_NAME}'
     source = "set the key in the producer" if field else f'give {name} key="FIELD"'
     return (
         f"expected a record with a key, found none at {record.topic}:{record.partition}:{record.offset}. The topic has "
@@ -208,8 +212,8 @@ def _ambiguous_owner_error(table: str, key: bytes, depth_min: int, depth_max: in
     return RowKeyError(
         f"{_describe(table)}: the key {_show(key)} could share rows with another key. Keys with {depth_min} slashes use "
         f"rows KEY/…, so expected no key with more slashes, found one with {depth_max}. Begin each row's key with "
-        'urllib.parse.quote(key, safe=""), and give the function a new name=. If such a key is invalid, raise '
-        "PermanentError for it before the handler uses state"
+        f'urllib.parse.quote(key, safe=""). {_NEW_NAME}. If the keys with {depth_max} slashes are invalid, raise '
+        "PermanentError for them before the handler uses state"
     )
 
 

@@ -194,3 +194,34 @@ class Table(Generic[T]):
 
     def _describe_row(self, key: str) -> str:
         return f"table {self.name!r}, row {key[:100]!r}"
+
+
+class BatchTable(Table[T]):
+    """A table as one record of a batch sees it. It rejects a write that would be lost, or would undo another one.
+
+    The writes of a batch are committed in the order of its records, and not in the order in which they were made.
+    """
+
+    def join_batch(self, index: int, writers: dict[bytes, int]) -> None:
+        """Call this first. The records of the batch share `writers`: for each row, the index of its last writer."""
+        self._index = index
+        self._writers = writers
+        self._read_versions: dict[bytes, int] = {}
+        """The last writer of each row when this record has read it; -1 for the stored row."""
+
+    async def get(self, key: str, default: Any = None) -> Any:
+        encoded_key = self._encode_key(key)
+        self._read_versions[encoded_key] = self._writers.get(encoded_key, -1)
+        return await super().get(key, default)
+
+    def _write(self, key: bytes, stored: bytes | None) -> None:
+        writer = self._writers.get(key, -1)
+        has_stale_read = self._read_versions.pop(key, writer) != writer
+        if (writer > self._index or has_stale_read) and not self._overlay.is_closed:
+            raise errors.DeclarationError(
+                f"{self._describe_row(key.decode())}: expected the events of a batch to change a row one after another, "
+                f"in their order, found that ctx[{self._index}] would lose the change of ctx[{writer}] or its own. Read "
+                "and write rows in one loop over the batch, without sorting it and without asyncio.gather"
+            )
+        super()._write(key, stored)
+        self._writers[key] = self._index
