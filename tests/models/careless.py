@@ -78,7 +78,7 @@ Results = Counter[tuple[str, int, int]]
 
 class Run(NamedTuple):
     results: Results
-    refusal: str = ""
+    rejection: str = ""
 
 
 def draw(rng: random.Random) -> tuple[Program, list[Step]]:
@@ -241,8 +241,8 @@ class Application:
             ctx.emit(self.result(customer=event.customer, number=event.number, value=value))
 
 
-def apply_cure(program: Program, refusal: str) -> Program:
-    """Changes `program` as the error message `refusal` advises first."""
+def apply_cure(program: Program, rejection: str) -> Program:
+    """Changes `program` as the error message `rejection` advises first."""
     cures: dict[str, dict[str, Any]] = {
         "grace_s=": {"has_grace": True},
         'Set ordering="time"': {"options": program.options | {"ordering": "time"}},
@@ -253,9 +253,9 @@ def apply_cure(program: Program, refusal: str) -> Program:
     for name, item in program.inputs.items():
         cures[f"key_by={{{name}: "] = {"inputs": program.inputs | {name: item._replace(has_key_by=True)}}
     for advice, changes in cures.items():
-        if advice in refusal:
+        if advice in rejection:
             return dataclasses.replace(program, **changes)
-    raise AssertionError(f"the error names no cure: {refusal}")
+    raise AssertionError(f"the error names no cure: {rejection}")
 
 
 async def run(program: Program, steps: list[Step], bus: str, prefix: str, partitions: int, *, is_live: bool) -> Run:
@@ -264,7 +264,7 @@ async def run(program: Program, steps: list[Step], bus: str, prefix: str, partit
         harness = Harness(*application.functions, bus=bus)
     except errors.SixfoldError as error:
         return Run(Results(), str(error))
-    refusal = ""
+    rejection = ""
     async with harness:
         if not is_live:
             await harness.stop()
@@ -280,9 +280,9 @@ async def run(program: Program, steps: list[Step], bus: str, prefix: str, partit
                 await asyncio.sleep(TIMEOUT_S + 2)
                 await harness.until_idle()
         except errors.SixfoldError as error:
-            refusal = str(error)
+            rejection = str(error)
         events = await harness.emitted(application.result)
-    return Run(Results((event.customer, event.number, event.value) for event in events), refusal)
+    return Run(Results((event.customer, event.number, event.value) for event in events), rejection)
 
 
 async def _publish(harness: Harness, application: Application, step: Step, *, is_foreign: bool) -> None:
@@ -295,21 +295,21 @@ async def _publish(harness: Harness, application: Application, step: Step, *, is
 
 
 async def check(seed: int, bus: str) -> list[str]:
-    """Returns the refusals. The list is empty if the program is right without a change in all four runs."""
+    """Returns the rejections. The list is empty if the program is right without a change in all four runs."""
     drawn, steps = draw(random.Random(seed))
     expected = compute_results(drawn, steps)
-    refusals = []
+    rejections = []
     for partitions, is_live in itertools.product((1, 6), (True, False)):
         program = drawn
         for attempt in range(CURES_MAX):
             prefix = f"careless-{seed}-{partitions}-{is_live:d}-{attempt}"
-            results, refusal = await run(program, steps, bus, prefix, partitions, is_live=is_live)
-            context = f"{partitions=}, {is_live=}, {program}, {refusal=}"
+            results, rejection = await run(program, steps, bus, prefix, partitions, is_live=is_live)
+            context = f"{partitions=}, {is_live=}, {program}, {rejection=}"
             assert not results - expected, f"wrong results {list(results - expected)}: {context}"
-            if not refusal:
+            if not rejection:
                 break
-            refusals.append(refusal)
-            program = apply_cure(program, refusal)
-        assert not refusal, f"the cures do not help: {context}"
+            rejections.append(rejection)
+            program = apply_cure(program, rejection)
+        assert not rejection, f"the cures do not help: {context}"
         assert results == expected, f"missing results {list(expected - results)}: {context}"
-    return refusals
+    return rejections

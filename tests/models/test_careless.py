@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tests.models import runner
 
-SEEDS = 10
+SEEDS = 20
 
 
-def test_a_careless_program_is_right_or_refused_with_its_cure_and_half_of_them_run_unchanged() -> None:
-    refusals = [runner.simulate("careless", seed) for seed in range(SEEDS)]
-    assert SEEDS / 2 <= refusals.count([]) < SEEDS
+def test_a_careless_program_is_right_or_rejected_with_its_cure_and_half_of_them_run_unchanged() -> None:
+    rejections = [runner.simulate("careless", seed) for seed in range(SEEDS)]
+    assert SEEDS / 2 <= rejections.count([]) < SEEDS

@@ -237,6 +237,7 @@ class Harness:
             if not self.has_function(function):
                 raise DuplicateFunctionError(f"two functions are named {function.name!r}; rename one with name=")
         events = [*events, *(cls for target in targets if isinstance(target, App) for cls in target.event_classes)]
+        topology = Topology(functions)  # it can reject them, so it comes before anything is created
         self._replacements = dict(resources or {})
         self._open_s = limits.open_s
         _check_replacements(functions, self._replacements)
@@ -274,7 +275,7 @@ class Harness:
             registry=TypeRegistry([*classes, RequestFailed]),
             clock=self.clock,
             bus=functions_bus,
-            topology=Topology(functions),
+            topology=topology,
         )
         """The process context of the functions."""
         self.keys = LocalKeys()

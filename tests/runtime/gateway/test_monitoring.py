@@ -13,7 +13,6 @@ import pytest
 from tests.runtime.gateway.conftest import LateClock, RunningGateway, running
 from tests.runtime.sample_events import Order
 from tests.support import waiting
-from tests.support.waiting import eventually
 
 from sixfold import Batch, Breaker, Retry, bus, errors, topics
 from sixfold import clock as clocks
@@ -178,7 +177,7 @@ async def test_a_halted_function_degrades_the_health(gateway: RunningGateway, cl
         return f'sixfold_function_stopped{{function="{name}"}} 1' in (await gateway.operator.get("/metrics")).text
 
     await publisher.publish(report(stopped=True, at_ms=clocks.now_ms(clock), function=name, halted=halted))
-    await eventually(is_reported_without_a_process, "the metric stays after the process has ended")
+    await waiting.eventually(is_reported_without_a_process, "the metric stays after the process has ended")
 
 
 async def test_metrics_show_a_volume_without_running_nodes(gateway: RunningGateway) -> None:
