@@ -85,7 +85,8 @@ def _fail_skip_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None:
     if report.skipped and os.environ.get("CI") == "true":
         vars(report).pop("wasxfail", None)  # with it, pytest would not count the failure
         report.outcome = "failed"
-        report.longrepr = f"expected no skip and no expected failure where CI=true, found: {report.longrepr}"
+        reason = report.longrepr[-1] if isinstance(report.longrepr, tuple) else report.longrepr
+        report.longrepr = f"expected no skip and no expected failure where CI=true, found: {reason}"
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -27,7 +27,7 @@ SIMULATIONS = (
     Simulation("failover", range(8, 150), new_seeds=150),
     Simulation("workflows", range(3, 30), new_seeds=40),
     Simulation("volume", range(12, 150), new_seeds=60),
-    Simulation("careless", range(20, 80), new_seeds=60),
+    Simulation("careless", range(10, 80), new_seeds=60),
     Simulation("changes", range(0), new_seeds=80),
     Simulation("rate", range(0), new_seeds=20),
 )

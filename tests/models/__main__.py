@@ -56,13 +56,20 @@ def main() -> int:
 def _simulate(model: str, seeds: range, mutation: str) -> dict[int, Exception]:
     failures: dict[int, Exception] = {}
     digest = hashlib.sha256()
+    summarize = runner.load_summarizer(model)
+    histories = []
     for seed in seeds:
         try:
-            digest.update(repr(runner.simulate(model, seed, mutation)).encode())
+            history = runner.simulate(model, seed, mutation)
+            digest.update(repr(history).encode())
+            if summarize is not None:
+                histories.append(history)
         except Exception as error:
             failures[seed] = error
             sys.stdout.write(f"{error.__notes__[-1]}\n")  # its command; immediately, because a later seed may hang
             sys.stdout.flush()
+    if summarize is not None:
+        sys.stdout.write(f"{summarize(histories)}\n")
     sys.stdout.write(f"digest of the histories: {digest.hexdigest()[:16]}\n")
     return failures
 

@@ -173,7 +173,8 @@ class Application:
     def _declare_class(self, name: str, key: str | None) -> Any:
         namespace = {"__annotations__": {"customer": str, "number": int, "value": int}, "__module__": __name__}
         options = {"type": f"{self._prefix}.{name.lower()}", "key": key, "partitions": self._partitions}
-        return type(Event)(name, (Event,), namespace, format="json", **options)
+        metaclass: Any = type(Event)
+        return metaclass(name, (Event,), namespace, format="json", **options)
 
     def _declare_converter(self, source: Any, target: Any, **options: Any) -> None:
         async def convert(event: Any, ctx: Context) -> None:
@@ -313,3 +314,7 @@ async def check(seed: int, bus: str) -> list[str]:
         assert not rejection, f"the cures do not help: {context}"
         assert results == expected, f"missing results {list(expected - results)}: {context}"
     return rejections
+
+
+def summarize(histories: list[list[str]]) -> str:
+    return f"{histories.count([]):,} programs ran unchanged in all four runs"

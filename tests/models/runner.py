@@ -6,6 +6,7 @@ log it runs on virtual time, and the history must depend only on the seed. On Ka
 each call needs its own topics and groups.
 
 A model may have `MUTATIONS`: by name, functions that return a context in which the code is broken on purpose.
+It may have `summarize(histories) -> str`, whose result follows a run of many seeds.
 """
 
 from __future__ import annotations
@@ -32,6 +33,10 @@ def load(model: str) -> Check:
 
 def load_mutations(model: str) -> dict[str, Callable[[], contextlib.AbstractContextManager[object]]]:
     return getattr(importlib.import_module(f"tests.models.{model}"), "MUTATIONS", {})
+
+
+def load_summarizer(model: str) -> Callable[[list[Any]], str] | None:
+    return getattr(importlib.import_module(f"tests.models.{model}"), "summarize", None)
 
 
 def simulate(model: str, seed: int, mutation: str = "") -> object:
