@@ -12,7 +12,19 @@ import msgspec
 import pytest
 import structlog.testing
 
-from sixfold import ALL, PER_PARTITION, Batch, BatchContext, Breaker, Context, Event, PermanentError, Tumbling, function
+from sixfold import (
+    ALL,
+    PER_PARTITION,
+    Batch,
+    BatchContext,
+    Breaker,
+    Context,
+    Event,
+    PermanentError,
+    Retry,
+    Tumbling,
+    function,
+)
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.errors import DeclarationError
@@ -140,7 +152,9 @@ async def test_two_deliveries_that_run_at_the_same_time_count_once() -> None:
         assert len(await harness.emitted(Counted)) == 1
 
 
-@pytest.mark.parametrize("steps", ["get 1, put 1, get 0, put 0", "get 0, get 1, put 0, put 1"])
+@pytest.mark.parametrize(
+    "steps", ["get 1, put 1, get 0, put 0", "get 0, get 1, put 0, put 1", "scan 0, scan 1, put 0, put 1"]
+)
 async def test_a_batch_loses_no_change_of_a_row(steps: str) -> None:
     @function(tables="counts", batch=Batch(size=2, window_s=60))
     async def count_all(visits: list[Visit], ctx: BatchContext) -> None:
@@ -149,6 +163,8 @@ async def test_a_batch_loses_no_change_of_a_row(steps: str) -> None:
             table = ctx[int(index)].table("counts")
             if action == "get":
                 counts[index] = await table.get("a", 0)
+            elif action == "scan":
+                counts[index] = len(await table.scan("a"))
             else:
                 table.put("a", counts[index] + 1)
 
@@ -159,12 +175,20 @@ async def test_a_batch_loses_no_change_of_a_row(steps: str) -> None:
         assert await harness.table(count_all, "counts") == {}
 
 
-def test_state_behind_a_function_without_order_needs_an_ordering() -> None:
-    @function(ordering="none")
+async def test_a_join_stops_at_a_record_whose_key_is_not_its_key_field() -> None:
+    async with Harness(function(on=[Visit, Counted], tables="counts")(count)) as harness:
+        await harness.publish_records(NewRecord("defaults.visit", b'{"page": "a"}', b'"a"'))
+        with pytest.raises(DeclarationError, match=r"key_by=\{Visit"):
+            await harness.until_idle()
+
+
+@pytest.mark.parametrize("options", [{"ordering": "none"}, {"retry": Retry(mode="topic")}])
+def test_state_behind_a_function_without_order_needs_an_ordering(options: dict[str, Any]) -> None:
+    @function(**options)
     async def forward(visit: Visit, ctx: Context) -> Counted:
         return Counted(page=visit.page or "")
 
-    with pytest.raises(FunctionDefinitionError, match='forward has ordering="none"'):
+    with pytest.raises(FunctionDefinitionError, match="no ordering=, but forward"):
         Harness(forward, function(on=Counted, tables="counts")(count))
 
 

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, Literal, NamedTuple, Never, ParamSpec, TypeVar, cast, get_args
 
 from sixfold import errors, row_codec
+from sixfold.bus import own_events
 from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.declaration import filter_types, filters, handler_types, rates, schedule
 from sixfold.declaration.window_specs import Spec
@@ -443,10 +444,12 @@ class Function(Generic[P, R]):
         """
         return bool(self.tables) or self.skips_duplicates
 
-    @property
+    @functools.cached_property
     def is_join(self) -> bool:
-        """Whether events of several types share its state by key."""
-        return len(self.filtered_classes) > 1 and len(self.tables) > len(self.shared_tables)
+        """Whether events of several types share its state by key. The requests to a service of Sixfold do not count."""
+        classes = self.filtered_classes
+        are_requests = all(own_events.list_topics([cls]) for cls in classes)
+        return len(classes) > 1 and len(self.tables) > len(self.shared_tables) and not are_requests
 
     @property
     def skips_duplicates(self) -> bool:
@@ -794,7 +797,7 @@ _RULES = (
     _Rule(
         lambda f: f.ordering == "time" and f.batch is not None,
         'ordering="time" cannot take batches, because windows close and timers fire between two events; remove batch=, '
-        'or set ordering="partition"',
+        'or, without windows, set ordering="partition"',
     ),
     _Rule(
         lambda f: f.ordering == "time" and f.retry.mode == "topic",

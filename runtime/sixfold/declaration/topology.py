@@ -96,7 +96,9 @@ class Topology:
             return f"{function.name} merges events that {writer.name} emits with other events"
         if writer.extension is not None:
             return ""
-        if writer.ordering == "none" and not writer.uses_retry_topic:  # time order cannot await a retry topic
+        if writer.uses_retry_topic:
+            return f'{writer.name} retries through a topic (it needs Retry(mode="in_place") to keep any order)'
+        if writer.ordering == "none":
             return f'{writer.name} has ordering="none"'
         if all(_is_other_field(writer, cls, item.key) for cls in writer.on for item in inputs) and writer.on and inputs:
             return describe_new_key(writer.name)

@@ -244,7 +244,7 @@ class DryRun:
     async def _create_owner(self, record: Record, event: Any) -> Owner:
         number = record.partition
         if number not in self._ownerships:
-            ownership = Ownership()
+            ownership = Ownership(is_join=self.function.is_join)
             for table in self.function.tables:
                 if row := await self.rows.get_row(table, number, state_rows.USAGE_KEY):
                     ownership.load(table, row)

@@ -25,7 +25,7 @@ from sixfold.process import Process
 from sixfold.state import timers as state_timers
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner
-from sixfold.state.table import BatchTable, Table, TableReader
+from sixfold.state.table import BatchTable, Table, TableReader, WriteLog
 from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.telemetry import tracing
 from sixfold_events import Event, Tombstone, cloudevents
@@ -338,8 +338,7 @@ class _PendingRows(NamedTuple):
     """What a batch has written to one partition of a table."""
 
     writes: Overlay
-    writers: dict[bytes, int]
-    """See `BatchTable.join_batch`."""
+    log: WriteLog
 
 
 class BatchEffects:
@@ -418,7 +417,7 @@ class _BatchRecordEffects(Effects):
     """The uncommitted rows of the batch in this record's partition, by table."""
 
     def _create_table(self, name: str, value_type: Any, owner: Owner | None) -> Table[Any]:
-        pending = self.pending_rows.setdefault(name, _PendingRows(Overlay(), {}))
+        pending = self.pending_rows.setdefault(name, _PendingRows(Overlay(), WriteLog([], {})))
         table: BatchTable[Any] = BatchTable(
             name,
             self.record.partition,
@@ -428,5 +427,5 @@ class _BatchRecordEffects(Effects):
             owner=owner,
             batch_writes=pending.writes,
         )
-        table.join_batch(self.index, pending.writers)
+        table.join_batch(self.index, pending.log)
         return table

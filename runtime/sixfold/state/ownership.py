@@ -27,8 +27,8 @@ _SHOWN_MAX = 100
 """Characters of a key in an error message."""
 _NEW_NAME = "A function that has handled events then needs a new name=, under which it handles and emits them again"
 _SHARING = (
-    "For rows that all keys read, give their events sixfold.ALL in key_by=, and declare shared_tables=. That option "
-    "alone gives each partition its own rows"
+    "With shared_tables=, each partition has its own rows, which all its events may use. For rows that all keys read, "
+    "also give the events that write them sixfold.ALL in key_by="
 )
 
 
@@ -52,9 +52,10 @@ _UNUSED = Usage()
 class Ownership:
     """The `Usage` of each table in one partition number. The threads of plain handlers share it."""
 
-    def __init__(self, partitions: int = 1) -> None:
+    def __init__(self, partitions: int = 1, *, is_join: bool = False) -> None:
         self.partitions = partitions
         """The number of partitions of the function's input."""
+        self.is_join = is_join
         self._usages: dict[str, Usage] = {}
         self._changed: set[str] = set()
         self._lock = threading.Lock()
@@ -114,8 +115,10 @@ class Owner(msgspec.Struct, frozen=True):
     def check(self, table: str, row_key: bytes) -> None:
         """Raises RowKeyError unless the event may use the row `row_key`.
 
-        Raises PermanentError if the record's key is not text, or is not the key field of its event. Such a record must
-        not stop the function. The caller may omit the call for the record's own key, unless that has a slash.
+        Raises PermanentError if the record's key is not text, or is not the key field of its event. Such a record
+        stops only a join, whose other events would miss the row.
+
+        The caller may omit the call for the record's own key, unless that has a slash.
         """
         key = self.record.key
         if key is None:
@@ -165,7 +168,8 @@ class Owner(msgspec.Struct, frozen=True):
                 f"found {_show(row_key)}. The rows of other keys are in other partitions. To give the events this key, "
                 f"declare {option}. {_SHARING}. {_NEW_NAME}"
             )
-        return errors.PermanentError(
+        error_class = RowKeyError if self.ownership.is_join else errors.PermanentError
+        return error_class(
             f"{_describe(table)}: cannot use the row {_show(row_key)}, because the record's key is "
             f"{key[:_SHOWN_MAX]!r}; {problem}. Fix the producer, or declare {option}. {_NEW_NAME}"
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, NamedTuple, TypeVar, overload
 
 from sixfold import errors
 from sixfold.bus.base import ROW_BYTES_MAX, Rows
@@ -196,32 +196,60 @@ class Table(Generic[T]):
         return f"table {self.name!r}, row {key[:100]!r}"
 
 
+class WriteLog(NamedTuple):
+    """Which records of a batch have written to one partition of a table, by their indexes."""
+
+    entries: list[tuple[bytes, int]]
+    """The row and the record of each write, in order."""
+    last_writers: dict[bytes, int]
+
+
 class BatchTable(Table[T]):
     """A table as one record of a batch sees it. It rejects a write that would be lost, or would undo another one.
 
     The writes of a batch are committed in the order of its records, and not in the order in which they were made.
     """
 
-    def join_batch(self, index: int, writers: dict[bytes, int]) -> None:
-        """Call this first. The records of the batch share `writers`: for each row, the index of its last writer."""
+    def join_batch(self, index: int, log: WriteLog) -> None:
+        """Call this first, with the index of the record."""
         self._index = index
-        self._writers = writers
+        self._log = log
         self._read_versions: dict[bytes, int] = {}
         """The last writer of each row when this record has read it; -1 for the stored row."""
+        self._scan_positions: dict[bytes, int] = {}
+        """The length of the log when this record has scanned a prefix."""
 
     async def get(self, key: str, default: Any = None) -> Any:
         encoded_key = self._encode_key(key)
-        self._read_versions[encoded_key] = self._writers.get(encoded_key, -1)
+        self._read_versions[encoded_key] = self._log.last_writers.get(encoded_key, -1)
         return await super().get(key, default)
 
+    async def scan(
+        self, prefix: str = "", *, after: str | None = None, limit: int | None = None
+    ) -> list[tuple[str, T]]:
+        self._scan_positions[self._encode_key(prefix)] = len(self._log.entries)
+        return await super().scan(prefix, after=after, limit=limit)
+
     def _write(self, key: bytes, stored: bytes | None) -> None:
-        writer = self._writers.get(key, -1)
-        has_stale_read = self._read_versions.pop(key, writer) != writer
-        if (writer > self._index or has_stale_read) and not self._overlay.is_closed:
+        if not self._overlay.is_closed and (other := self._find_conflict(key)) is not None:
             raise errors.DeclarationError(
-                f"{self._describe_row(key.decode())}: expected the events of a batch to change a row one after another, "
-                f"in their order, found that ctx[{self._index}] would lose the change of ctx[{writer}] or its own. Read "
+                f"{self._describe_row(key.decode(errors='replace'))}: expected the events of a batch to change rows one "
+                f"after another, in their order, found that ctx[{self._index}] overlaps or follows ctx[{other}]. Read "
                 "and write rows in one loop over the batch, without sorting it and without asyncio.gather"
             )
         super()._write(key, stored)
-        self._writers[key] = self._index
+        self._log.entries.append((key, self._index))
+        self._log.last_writers[key] = self._index
+
+    def _find_conflict(self, key: bytes) -> int | None:
+        """Returns a later record that has written the row `key`, or one whose write this record's reads have missed."""
+        writer = self._log.last_writers.get(key, -1)
+        if writer > self._index or self._read_versions.pop(key, writer) != writer:
+            return writer
+        for prefix, position in self._scan_positions.items():
+            for written_key, writer in self._log.entries[position:]:
+                is_visible = self.owner is None or self.owner.find_root(written_key) is not None
+                if writer != self._index and written_key.startswith(prefix) and is_visible:
+                    return writer
+            self._scan_positions[prefix] = len(self._log.entries)
+        return None

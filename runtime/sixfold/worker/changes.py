@@ -18,7 +18,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
-from sixfold.bus import binding, own_events, reader
+from sixfold.bus import binding, reader
 from sixfold.bus.base import EARLIEST, Bus, Record, Start, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
@@ -143,7 +143,7 @@ async def check_backlog(process: Process, function: AnyFunction, copartitioning:
 
     A misplaced record stops the function in any case. But by then, other partitions could have missed its row.
     """
-    if not function.is_join or function.start.at != "earliest" or own_events.list_topics(function.filtered_classes):
+    if not function.is_join or function.start.at != "earliest":
         return
     bus = process.require_bus()
     read_topics = {partition.topic for partition, offset in (await bus.committed(function.name)).items() if offset}

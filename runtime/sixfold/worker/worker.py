@@ -37,6 +37,7 @@ from sixfold.process import Process
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
 from sixfold.state.deduplication import Deduplicator
 from sixfold.state.journal import Journal
+from sixfold.state.ownership import Ownership
 from sixfold.state.window_store import WindowBudget
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker import changes
@@ -695,7 +696,7 @@ class Worker:
             cached_rows_max=self._settings.cached_rows_max,
             window_budget=self._window_budget,
         )
-        state.ownership.partitions = self._copartitioning.partitions
+        state.ownership = Ownership(self._copartitioning.partitions, is_join=self.function.is_join)
         if self.function.skips_duplicates:
             read_certain_ms = self._process.clock_guard.compute_certain_now_ms
             state.deduplicator = Deduplicator(
