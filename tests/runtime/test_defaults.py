@@ -210,6 +210,7 @@ async def test_one_bad_event_of_a_batch_fails_alone() -> None:
         {"dedupe_s": 300},
         {"dedupe_s": 60, "tables": "counts", "delivery": "at-least-once"},
         {"delay_s": 1},
+        {"filter": {"attributes": {"type": ["Visit"]}}},
         {"filter": {"topic": [{"anything-but": "defaults.visits"}]}},
         {"on_decrypt_error": "keep"},
         {"breaker": Breaker(on=())},

@@ -80,6 +80,9 @@ def check(patterns: Sequence[Pattern], classes: Sequence[Any], *, has_topic_patt
             hints = (classes or [Any]) if name == "value" else [metadata[name]]
             with contextlib.suppress(models.UnresolvedTypeError):  # a class that is defined later
                 _check_field(name, inner, hints)
+            if name == "attributes" and classes and isinstance(inner, Mapping) and "type" in inner:
+                event_types = tuple(cls.__event__.type for cls in classes)
+                _check_field("attributes.type", inner["type"], [typing.Literal[event_types]])
 
 
 def _check_field(path: str, pattern: Any, hints: Sequence[Any]) -> None:
