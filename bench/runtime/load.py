@@ -95,7 +95,7 @@ def reading(number: int, keys: int = KEYS, value: float | None = None) -> Readin
 @functools.cache
 def list_balanced_sensors() -> list[str]:
     """`KEYS` names. Kafka's partitioner puts the one at index N into partition N modulo `PARTITIONS`."""
-    names = (f"sensor-{number}" for number in itertools.count())
+    names = (f"sensor-{number:04}" for number in itertools.count())
     return [
         next(name for name in names if select_partition(name.encode(), PARTITIONS) == index % PARTITIONS)
         for index in range(KEYS)
@@ -132,7 +132,8 @@ def records(
             causation_id=f"{number // 2:032x}",
             traceparent=f"00-{number:032x}-{number:016x}-01",
         )
-        message = cloudevents.encode(reading(number, keys), attributes)
+        # A function that skips duplicates needs each event with an id in the partition of its key.
+        message = cloudevents.encode(balanced_reading(number) if keys == KEYS else reading(number, keys), attributes)
         new_records.append(
             NewRecord(
                 topic=topic,

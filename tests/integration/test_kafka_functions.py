@@ -84,7 +84,8 @@ def recording_function(name: str, handled: list[int], **options: Any) -> AnyFunc
 
 
 def order(number: int, *, partition: int) -> NewRecord:
-    return create_record(Order(number=number), source="/test", clock=CLOCK, partition=partition)
+    customer = "d" if partition else "c"  # as the partitioner places them in two partitions
+    return create_record(Order(number=number, customer=customer), source="/test", clock=CLOCK, partition=partition)
 
 
 async def has_no_lag(bus: Bus, declared: AnyFunction) -> bool:

@@ -22,7 +22,7 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import bus, capability, errors, extras, platform, zones
+from sixfold import bus, capability, errors, extras, platform, user_code, zones
 from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.catalog import Catalog, load_catalog
@@ -405,6 +405,7 @@ def up(
         catalog = base.load_catalog(dataclasses.replace(cli_settings, only=settings.only))
     if catalog.user_functions:
         _ = catalog.registry  # rejects their event classes here, and not in each process
+        user_code.load_topology(cli_settings.apps)  # the same for a missing ordering=
     if dry_run:
         specs = plan.plan(
             catalog.capabilities, settings, own_functions=plan.list_consuming_functions(catalog.user_functions)

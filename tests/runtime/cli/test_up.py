@@ -211,6 +211,17 @@ def test_the_system_restarts_after_its_supervisor_was_killed_and_stops_completel
 
 
 @pytest.mark.slow
+def test_up_rejects_an_application_that_lacks_an_ordering(sixfold: Sixfold, tmp_path: Path) -> None:
+    app = tmp_path / "careless_shop.py"
+    app.write_text(
+        (Path(__file__).parents[2] / "dashboard/shop.py").read_text().replace('ordering="partition"', "ordering=None")
+    )
+    result = sixfold.spawn("--app", str(app), "up", "--port", "0")
+    assert result.returncode == 1
+    assert "ship has state and no ordering=" in result.stderr
+
+
+@pytest.mark.slow
 def test_up_detached_opens_the_dashboard(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "of-another-system")
     assert "needs the gateway" in sixfold.run_failing("up", "--dashboard", "--without", "gateway", code=2)
