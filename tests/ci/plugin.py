@@ -61,7 +61,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     area = config.getoption("area")
-    if area and collection_path.is_file() and areas.find_area(collection_path) != area:
+    is_test_file = area and collection_path.is_file() and collection_path.is_relative_to(areas.TESTS)
+    if is_test_file and areas.find_area(collection_path) != area:
         return True
     return None
 

@@ -156,7 +156,7 @@ def test_the_command_of_an_area_that_has_the_name_of_a_directory_is_accepted() -
     command = ["make", "--dry-run", "test-slow", "AREA=runtime"]
     lines = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
     _, *arguments = shlex.split(next(line for line in lines if "--area" in line))
-    subprocess.run([sys.executable, *arguments, "--markers"], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, *arguments, "--collect-only", "tests/models"], cwd=ROOT, check=True)
 
 
 def test_contributing_lists_each_area_with_its_tests() -> None:

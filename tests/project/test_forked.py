@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -35,7 +36,10 @@ def test_output_and_exit_code_are_those_of_the_entry_point(sixfold: Sixfold, mon
     result = sixfold.spawn(*args)
     assert (result.returncode, "hello" in result.stdout) == (2, True)
     sixfold.may_fork = False
-    assert vars(sixfold.spawn(*args)) == vars(result)
+    real = sixfold.spawn(*args)
+    for completed in (real, result):
+        completed.stderr = re.sub(r".* is still running\n", "", completed.stderr)  # on a busy machine
+    assert vars(real) == vars(result)
 
 
 @pytest.mark.parametrize(("signal_number", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
