@@ -9,7 +9,7 @@ RIGHT_AS_WRITTEN = (1, 2, 4, 7)
 """Each of the other programs would give a wrong result, or would use a row of another key."""
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(10), 793])
 def test_a_careless_program_is_right_or_rejected_with_its_cure(seed: int) -> None:
     rejections = runner.simulate("careless", seed)
     assert bool(rejections) == (seed not in RIGHT_AS_WRITTEN)

@@ -76,7 +76,7 @@ class Copartitioning:
             event = decode(record)
             if type(event) not in _UNCHECKED:
                 self._check(record)
-                if record.key is None and self._function.is_join:
+                if record.key is None and self._needs_key(record):
                     self._check_has_key(record, event)
             return event
 
@@ -157,13 +157,24 @@ class Copartitioning:
             f"{_describe_likely_cause(record.key, record.partition, partitions)}. For existing records, {_REBUILD}",
         )
 
+    def _needs_key(self, record: Record) -> bool:
+        """Whether a function with tables needs the key of `record`, also if its handler uses no rows by key.
+
+        Shared tables alone say that each partition has its own results. With broadcasts, they are equal copies.
+        """
+        function = self._function
+        if function.is_join:
+            return True
+        has_id = cloudevents.get_identity(record.headers, record.value) is not None
+        return has_id and function.skips_duplicates and bool(function.broadcast_types)
+
     def _check_has_key(self, record: Record, event: Any) -> None:
         """Raises CopartitioningError if `record` has no key, so that the events that it must meet could be elsewhere."""
         if record.key is not None or self._partitions.get(record.topic, 1) == 1:
             return
         if ownership.has_null_key(record, event) or key_by.is_broadcast(self._function, record):
             return
-        if self._function.tables:
+        if self._function.is_join:
             problem = ownership.explain_missing_key(record, event, "the events that share rows")
         else:
             problem = ownership.explain_missing_key(record, event, "an event and its duplicates")
