@@ -12,7 +12,8 @@ import decimal
 import functools
 import reprlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from types import UnionType
+from typing import Any, Generic, NamedTuple, TypeVar, get_args
 
 import msgspec
 
@@ -50,7 +51,8 @@ class Codec(Generic[T]):
             raise RowTypeError(str(error)) from None
         except (TypeError, NameError) as error:
             raise RowTypeError(f"expected a type that msgspec can decode, found {value_type!r}: {error}") from error
-        self._unchanged_types = _SCALARS if value_type is Any else _SCALARS & {value_type}
+        members = get_args(value_type) if isinstance(value_type, UnionType) else (value_type,)
+        self._unchanged_types = _SCALARS if value_type is Any else _SCALARS.intersection(members)
         self._scalar_fields = _list_scalar_fields(value_type)
 
     def encode(self, value: T) -> bytes:

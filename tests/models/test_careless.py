@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
-RIGHT_AS_WRITTEN = (1, 2, 4, 7)
-"""Each of the other programs would give a wrong result, or would use a row of another key."""
+RIGHT_AS_WRITTEN = (1, 4, 7)
+"""Each of the other programs could give a wrong result. Seed 2, like 793, would miss the duplicate of an event without a key."""
 
 
 @pytest.mark.parametrize("seed", [*range(10), 793])

@@ -273,7 +273,7 @@ async def check_timers(machine: Machine) -> None:
 async def check_row_expiry(machine: Machine) -> None:
     """A row that is hidden while the clock is ahead comes back when the clock is corrected."""
 
-    @function(name="clock.store", on=Noted, tables={"notes": int})
+    @function(name="clock.store", on=Noted, tables={"notes": int}, ordering="partition")
     async def store(event: Noted, ctx: Context) -> None:
         ctx.table("notes", int).put(event.name, 1, ttl_s=2 * DAY_S)
 

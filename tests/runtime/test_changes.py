@@ -188,7 +188,9 @@ async def test_a_key_may_change_its_name_but_not_its_values(has_table: bool, tmp
         ctx.schedule(datetime.timedelta(days=1), Bill(number=1), name=sale.shop)
 
     def declare_with(key: str) -> AnyFunction:
-        return declare(on=define_sale(key)) if has_table else function(on=define_sale(key), emits=Bill)(remind)
+        if has_table:
+            return declare(on=define_sale(key))
+        return function(on=define_sale(key), emits=Bill, ordering="partition")(remind)
 
     await run(declare_with("shop"), tmp_path)
     await run(declare_with("store"), tmp_path)

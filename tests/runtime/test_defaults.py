@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 import enum
+import operator
 import urllib.parse
 from decimal import Decimal
 from pathlib import Path
@@ -18,6 +19,7 @@ from sixfold import (
     Batch,
     BatchContext,
     Breaker,
+    ClosedWindow,
     Context,
     Event,
     PermanentError,
@@ -299,3 +301,91 @@ async def test_a_filter_must_fit_the_declared_types(right: dict[str, Any], wrong
         await harness.publish_records(NewRecord("defaults.parcel", value))
         await harness.until_idle()
         assert len(await harness.emitted(Counted)) == 1
+
+
+@pytest.mark.parametrize("ordering", [None, "time"])
+@pytest.mark.parametrize("state", ["row", "timer"])
+async def test_an_outage_changes_no_result_of_an_expiring_row_or_a_named_timer(state: str, ordering: Any) -> None:
+    @function(tables="open", emits=Counted, ordering=ordering)
+    async def watch(event: Visit | Left, ctx: Context) -> None:
+        page = event.page or ""
+        match state, event:
+            case "row", Visit():
+                ctx.table("open").put(page, 1, ttl_s=60)
+            case "row", Left() if not await ctx.table("open").get(page):
+                ctx.emit(Counted(page=page))
+            case "timer", Visit():
+                ctx.schedule(datetime.timedelta(seconds=60), Counted(page=page), name=page)
+            case "timer", Left():
+                ctx.unschedule(page)
+
+    async with Harness(watch) as harness:
+        await harness.publish(Visit(page="punctual"), Visit(page="late"))
+        if ordering is None:
+            with pytest.raises(DeclarationError, match='Set ordering="time"'):
+                await harness.until_idle()
+            return
+        await harness.until_idle()
+        await harness.stop()
+        for page in ("punctual", "late"):
+            await harness.advance(40)
+            await harness.publish(Left(page=page))
+        harness.start()
+        await harness.until_idle()
+        assert await harness.emitted(Counted) == [Counted(page="late")]
+
+
+async def test_shared_tables_do_not_miss_a_duplicate_without_a_key() -> None:
+    class Pinged(Event, type="defaults.pinged"):
+        page: str
+
+    async with Harness(function(on=Pinged, shared_tables="counts")(count)) as harness:
+        await harness.publish(Pinged(page="a"))
+        with pytest.raises(DeclarationError, match=r'its duplicates.*delivery="at-least-once"'):
+            await harness.until_idle()
+
+
+@pytest.mark.parametrize("ordering", ["partition", "key"])
+@pytest.mark.parametrize("failure", ["temporary", "permanent", "too large"])
+@pytest.mark.parametrize(("writer", "failed"), [(0, 0), (0, 2), (-1, 2), (-1, 4)])
+async def test_a_sum_over_a_batch_counts_each_event_once(writer: int, failed: int, failure: str, ordering: Any) -> None:
+    @function(tables="sums", emits=Visit, batch=Batch(size=5, window_s=60), ordering=ordering)
+    async def add(events: list[Counted], ctx: BatchContext) -> None:
+        total = await ctx[writer].table("sums").get("a", 0)
+        for index, event in enumerate(events):
+            if event.count != 10**failed or (failure == "temporary" and ctx[index].attempt > 1):
+                total += event.count
+            elif failure == "too large":
+                ctx[index].emit(Visit(page="a", user="x" * 2_000_000))
+            else:
+                ctx.fail(index, OSError() if failure == "temporary" else PermanentError("never"))
+        ctx[writer].table("sums").put("a", total)
+
+    async with Harness(add, allow_dead_letters=True) as harness:
+        await harness.publish(*(Counted(page="a", count=10**exponent) for exponent in range(5)))
+        await harness.until_idle()
+        missing = 0 if failure == "temporary" else 10**failed
+        assert await harness.table(add, "sums") == {"a": 11111 - missing}
+        assert len(await harness.dead_letters(add)) == bool(missing)
+
+
+async def test_a_sum_of_floats_can_begin_at_zero_and_its_last_window_is_reported() -> None:
+    def to_result(window: ClosedWindow) -> Counted:
+        return Counted(page=window.key, count=round(window.value * 10))
+
+    minutes = Tumbling(name="minutes", size_s=60, grace_s=5, initial=0, add=operator.add, result=to_result)
+
+    @function(windows=minutes, emits=Counted)
+    async def add(left: Left, ctx: Context) -> None:
+        await ctx.window(minutes).add(left.page, ctx.record.timestamp_ms, 0.5)
+
+    async with Harness(add) as harness:
+        await harness.advance(60 - harness.clock.now() % 60)
+        with structlog.testing.capture_logs() as lines:
+            reports = []
+            for wait_s in (70, 200, 200):
+                await harness.publish(Left(page="a"))
+                await harness.advance(wait_s)
+                reports.append([line["window"] for line in lines if line.get("action") == "window.waiting"])
+        assert reports == [[], ["minutes"], ["minutes"]]
+        assert await harness.emitted(Counted) == [Counted(page="a", count=5)] * 2

@@ -34,15 +34,15 @@ class Paid(Event, topic="queries.paid", key="owner"):
     ttl_s: float | None = None
 
 
-@function(on=Paid, tables={"totals": Decimal}, shared_tables="last")
+@function(on=Paid, tables={"totals": Decimal}, shared_tables="last", ordering="partition")
 async def store(event: Any, ctx: Context) -> None:
     ctx.table("totals").put(event.row, Decimal(event.cents) / 100, ttl_s=event.ttl_s)
     ctx.table("last").put("cents", event.cents)
 
 
-store_without_key = function(on=Written, name="store-without-key", tables={"totals": Decimal}, shared_tables="last")(
-    store.handler
-)
+store_without_key = function(
+    on=Written, name="store-without-key", tables={"totals": Decimal}, shared_tables="last", ordering="partition"
+)(store.handler)
 
 HOURS = Tumbling(name="hours", size_s=3600, grace_s=86400, idle_s=0, initial=Decimal(0), add=operator.add)
 RECENT = Sliding(name="recent", size_s=3600, grace_s=86400, idle_s=0, initial=0, add=operator.add)

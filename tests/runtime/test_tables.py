@@ -314,7 +314,7 @@ def test_a_row_that_is_written_often_has_few_index_entries() -> None:
         assert all(0 <= entry.due_ms - ms <= ttl_ms / 4 for entry, ms in zip(entries, times_ms, strict=True))
 
 
-@function(on=Sale, tables={"recent": Sale})
+@function(on=Sale, tables={"recent": Sale}, ordering="partition")
 async def remember(sale: Sale, ctx: Context) -> None:
     ctx.table("recent").put(sale.shop, sale, ttl_s=sale.cents or None)
 

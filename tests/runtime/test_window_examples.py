@@ -19,11 +19,16 @@ from sixfold.testing import Harness
 GUIDE = Page(Path(__file__).parents[2] / "docs/guides/window-examples.md")
 
 
-@pytest.mark.parametrize("is_replay", [False, True], ids=["live", "replay"])
-async def test_a_mean_a_list_and_a_join_equal_sql(is_replay: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def guide(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
     guide = types.ModuleType("window_examples")
     monkeypatch.setitem(sys.modules, guide.__name__, guide)
     exec("\n\n".join(block.text for block in GUIDE.blocks if block.kind == "python"), vars(guide))
+    return guide
+
+
+@pytest.mark.parametrize("is_replay", [False, True], ids=["live", "replay"])
+async def test_a_mean_a_list_and_a_join_equal_sql(is_replay: bool, guide: types.ModuleType) -> None:
     rng = random.Random(0)
     readings = []
     alarms = []
@@ -59,3 +64,20 @@ async def test_a_mean_a_list_and_a_join_equal_sql(is_replay: bool, monkeypatch: 
         assert elements == list(database.execute(list_query))
         assert matches == sorted(database.execute(join_query))
     assert {alarm_ms - reading_ms for _, alarm_ms, reading_ms, _ in matches} >= {-30_000, 30_000}
+
+
+async def test_the_join_finds_a_pair_or_reports_a_late_event(guide: types.ModuleType) -> None:
+    async with Harness(guide.join, allow_dead_letters=True) as harness:
+        at_ms = round(harness.clock.now()) * 1000
+        await harness.publish(guide.Reading(room="hall", at_ms=at_ms, celsius=1))
+        await harness.advance(datetime.timedelta(days=1))
+        await harness.publish(
+            guide.Reading(room="hall", at_ms=at_ms + guide.GRACE_MS + guide.WITHIN_MS, celsius=2),
+            guide.Alarm(room="hall", at_ms=at_ms + guide.WITHIN_MS),
+            guide.Reading(room="hall", at_ms=at_ms + guide.GRACE_MS + guide.WITHIN_MS + 1, celsius=3),
+            guide.Alarm(room="hall", at_ms=at_ms + guide.WITHIN_MS),
+        )
+        await harness.until_idle()
+        assert [match.celsius for match in await harness.emitted(guide.Match)] == [1]
+        assert len(await harness.dead_letters(guide.join)) == 1
+        assert sorted(reading.celsius for reading in (await harness.table(guide.join, "readings")).values()) == [2, 3]

@@ -141,7 +141,7 @@ def build_functions(note: Callable[[str], None]) -> tuple[AnyFunction, ...]:
     async def add_up(job: Sale, ctx: Context) -> None:
         await ctx.window(WINDOW).add(job.name, ctx.record.timestamp_ms, 1)
 
-    @function(workers=SLEEPS, tables="rows")
+    @function(workers=SLEEPS, tables="rows", ordering="partition")
     async def cache(job: Cached, ctx: Context) -> None:
         ctx.table("rows").put(job.name, 1, ttl_s=WAIT_S)
 

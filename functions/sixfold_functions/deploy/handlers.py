@@ -114,6 +114,7 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
     ],
     reads=DeployCatalogChanged,
     tables={"groups": model.Group},
+    ordering="partition",
     retry=RETRY,
 )
 async def step(event: rollout.GroupEvent, ctx: Context) -> None:
@@ -194,6 +195,7 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
     emits=[DeploymentStepReported, TrafficChangeRequested],
     reads=DeployCatalogChanged,
     tables={"pools": Pool},
+    ordering="partition",
     timeout_s=300,
 )
 async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:

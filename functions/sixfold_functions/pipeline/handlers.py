@@ -80,6 +80,7 @@ async def source(change: GitPushed | PullRequestChanged | GitCatalogChanged, ctx
     ],
     replies=PipelineReplied,
     tables=TABLE,
+    ordering="partition",
 )
 async def advance(request: requests.Request, ctx: Context) -> None:
     """Applies a request or a report to its pipeline, starts what follows, and publishes the new state."""

@@ -252,7 +252,7 @@ class Function(Generic[P, R]):
     ordering: Ordering = "partition"
     """What is handled in order: the records of a partition, the records of a key, or nothing."""
     has_default_ordering: bool = False
-    """Whether `ordering=` was left out. `Topology` rejects that if the state would depend on another function's lag."""
+    """Whether `ordering=` was left out. `topology.py` rejects that if the state would depend on a lag."""
     delay_s: float = 1.0
     """With `ordering="time"`: how long an event waits for earlier events that have not reached the log yet."""
     concurrency: int = 1
@@ -516,7 +516,8 @@ def function(
     - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
       created later.
     - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others. A function
-      with state must set it if the order of its input depends on another function; see docs/guides/order-and-time.md.
+      with state must set it if the order of its input depends on another function, or if it uses `ttl_s` or named
+      timers; see docs/guides/order-and-time.md.
     - `delay_s`, `dedupe_s`: by default 1 and 300 seconds.
     - `workers`: `(min, max)`, or one number for both. By default `(1, 6)`, but 1 with `tables`, `windows` or a
       `delivery` that skips duplicates. See docs/guides/scaling.md.

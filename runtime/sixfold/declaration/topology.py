@@ -28,7 +28,7 @@ _Writers = dict[str, frozenset[str]]
 
 
 class MissingOrderingError(FunctionDefinitionError, errors.DeclarationError):
-    """The state of a function would depend on another function's lag, and it does not say whether that is intended."""
+    """The state of a function would depend on a lag, and it does not say whether that is intended."""
 
 
 class Topology:
@@ -60,16 +60,12 @@ class Topology:
             function = self.functions[name]
             self._races[name] = self._find_race(function)
             if function.tables and function.has_default_ordering:
-                self.check_ordering(name)
+                if self._races[name]:
+                    raise self.missing_ordering_error(name, self._races[name])
                 self._add_same_key_reader(name, function)
 
-    def check_ordering(self, name: str) -> None:
-        """Raises MissingOrderingError if a function with state needs `ordering=`, and has left it out."""
-        if self._races.get(name) and self.functions[name].has_default_ordering:
-            raise self.missing_ordering_error(name, self._races[name])
-
     def missing_ordering_error(self, name: str, reason: str) -> MissingOrderingError:
-        cure = 'Set ordering="time"' if self.functions[name].batch is None else 'Replace batch= by ordering="time"'
+        cure = _advise_time_order(self.functions[name])
         return MissingOrderingError(
             f"{name} has state and no ordering=, but {reason}. After a backlog, {name} would get its events in another "
             f"order than in live traffic. {cure} to get them in the order of their causes, which delays them by a "
@@ -143,6 +139,20 @@ class Topology:
 def describe_new_key(writer: str) -> str:
     """Returns a reason for `Topology.missing_ordering_error`."""
     return f"{writer} emits its events under another key than it reads them"
+
+
+def check_clock_use(function: AnyFunction, use: str, risk: str) -> None:
+    """Raises MissingOrderingError unless `function` has chosen the time that its expiring rows and named timers follow."""
+    if function.has_default_ordering and function.ordering != "time":
+        raise MissingOrderingError(
+            f"{function.name} {use} and has no ordering=. After a backlog, {risk}. {_advise_time_order(function)} to "
+            'follow the times of the events, which delays them by a second. Set ordering="partition" if the clock at '
+            "the handling gives the right result, as for a cache"
+        )
+
+
+def _advise_time_order(function: AnyFunction) -> str:
+    return 'Set ordering="time"' if function.batch is None else 'Replace batch= by ordering="time"'
 
 
 def _is_other_field(function: AnyFunction, cls: type[Event], field: str | None) -> bool:

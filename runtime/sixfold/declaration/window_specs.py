@@ -54,7 +54,7 @@ class _Spec:
     initial: Any = None
     """Initial aggregate. Each window gets its own copy."""
     value_type: Any = None
-    """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`."""
+    """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`; for an int, `int | float`."""
     grace_s: float = _REQUIRED
     """Required: how far the events of a key can be out of order. An event this long after a window's end closes it."""
     idle_s: float | None = None
@@ -105,6 +105,8 @@ class _Spec:
         """The type as which aggregates are stored and read."""
         if self.value_type is not None:
             return self.value_type
+        if type(self.initial) is int:
+            return int | float  # a sum of floats also begins at 0
         return Any if self.initial is None else type(self.initial)
 
     @functools.cached_property

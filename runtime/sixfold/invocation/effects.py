@@ -18,13 +18,14 @@ from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record, Rows, State, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import ALL, NAMED_TIMERS_TABLE, AnyFunction
-from sixfold.declaration.topology import describe_new_key
+from sixfold.declaration.topology import check_clock_use, describe_new_key
 from sixfold.declaration.window_specs import Spec
 from sixfold.invocation import outputs, request_reply
 from sixfold.process import Process
 from sixfold.state import timers as state_timers
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner
+from sixfold.state.rows import INDEX_START
 from sixfold.state.table import BatchTable, Table, TableReader, WriteLog
 from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.telemetry import tracing
@@ -210,7 +211,7 @@ class Effects(msgspec.Struct, eq=False):
     def encode_writes(self) -> State:
         """Returns the changes to tables and timers, as rows.
 
-        Raises DeclarationError for effects that would depend on the number of partitions, or on another function's lag.
+        Raises DeclarationError for effects that would depend on the number of partitions, or on a lag.
         """
         if self.owner is not None and self.owner.is_broadcast:
             self._check_broadcast(self.owner.event)
@@ -220,6 +221,8 @@ class Effects(msgspec.Struct, eq=False):
         for name, table in self._tables.items():
             if rows := table.writes():
                 state[name, self.record.partition] = rows
+                if len(rows) > 1 and table.owner is not None and max(rows) >= INDEX_START:  # the index of expiry
+                    check_clock_use(self.function, "writes rows with ttl_s", "an event would see other rows")
         if self.timers:
             state.update(self._encode_timers())
         return state
@@ -257,8 +260,10 @@ class Effects(msgspec.Struct, eq=False):
     def _encode_timers(self) -> State:
         if self.owner is not None:
             for name in self.list_timer_names():
-                self.process.topology.check_ordering(self.function.name)
                 self.owner.check(NAMED_TIMERS_TABLE, name.encode())
+                check_clock_use(
+                    self.function, "uses named timers", "a timer could fire before the event that cancels it"
+                )
         timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
         for index, (name, scheduled) in enumerate(self.timers.items()):
             if scheduled is not None:
@@ -401,6 +406,13 @@ class BatchEffects:
     def is_empty(self) -> bool:
         """Whether the handler has not used the context of a single record or marked a record as failed."""
         return not (self.by_index or self.failures)
+
+    def may_have_combined_rows(self) -> bool:
+        """Whether a record has written rows, and could have done so for another one that has neither written nor failed."""
+        writers = {index for index, effects in self.by_index.items() if effects.has_written_rows}
+        numbers = {self._partitions[index].tp.partition for index in writers}
+        others = set(range(len(self))) - writers - self.failures.keys()
+        return any(self._partitions[index].tp.partition in numbers for index in others)
 
     def close(self) -> None:
         """See `Effects.close`."""

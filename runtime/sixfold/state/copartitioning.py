@@ -160,13 +160,13 @@ class Copartitioning:
     def _needs_key(self, record: Record) -> bool:
         """Whether a function with tables needs the key of `record`, also if its handler uses no rows by key.
 
-        Shared tables alone say that each partition has its own results. With broadcasts, they are equal copies.
+        Otherwise the first use of such a row checks the key.
         """
         function = self._function
         if function.is_join:
             return True
         has_id = cloudevents.get_identity(record.headers, record.value) is not None
-        return has_id and function.skips_duplicates and bool(function.broadcast_types)
+        return has_id and function.skips_duplicates and bool(function.shared_tables)
 
     def _check_has_key(self, record: Record, event: Any) -> None:
         """Raises CopartitioningError if `record` has no key, so that the events that it must meet could be elsewhere."""

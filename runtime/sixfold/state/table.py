@@ -85,6 +85,8 @@ class Table(Generic[T]):
     def put(self, key: str, value: T, *, ttl_s: float | None = None) -> None:
         """Stores a row when the handler returns. It expires after `ttl_s` seconds, or never.
 
+        With `ttl_s`, the function must have `ordering=`, unless the table is shared.
+
         Raises RowValueError if `get` would not return the same value with the same type. Raises RowTooLargeError above
         `ROW_BYTES_MAX`, including the key.
         """

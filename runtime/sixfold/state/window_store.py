@@ -149,6 +149,14 @@ class WindowStore:
         """Whether an event has made windows due, at `due_ms`."""
         return self.progress is not None and self.progress.first_end_ms == CLOSING_END_MS
 
+    def find_overdue_end_ms(self, origin_ms: int) -> int | None:
+        """Returns the first end of an open window if its grace period is over at `origin_ms`, in the partition's time."""
+        progress = self.progress
+        if progress is None or not progress.first_end_ms:
+            return None
+        is_overdue = progress.first_end_ms + self.spec.grace_ms <= origin_ms + progress.lead_ms
+        return progress.first_end_ms if is_overdue else None
+
     async def acquire(self) -> None:
         """Waits for the lock. Callers get it in the order of their calls."""
         self.lock_users += 1

@@ -3,7 +3,8 @@
 Before the call, records that cannot be decoded or are too old go to the dead-letter topic one by one, and filtered
 records complete. If the whole batch fails, it is retried with the same records. If only some records fail, the others
 complete. The failed ones are retried, together with those that must stay in order behind them. Each record
-has its own count of attempts, which only its failures increase.
+has its own count of attempts, which only its failures increase. If a written row could be a sum over failed and other
+records, nothing completes, and the two kinds are retried separately.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from sixfold import encryption, errors
 from sixfold.bus.base import BusError, Record
 from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation.context import BatchContext
-from sixfold.invocation.effects import BatchEffects, Effects
+from sixfold.invocation.effects import BatchEffects
 from sixfold.state.ownership import Owner
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
@@ -26,7 +27,7 @@ from sixfold.worker import executor, handler_call, queues, retry
 from sixfold.worker.partition import Partition
 from sixfold.worker.processor import Processor, to_attempt_error
 from sixfold.worker.rate_limiter import PermitCancelledError
-from sixfold.worker.run import NO_RESULTS
+from sixfold.worker.run import NO_RESULTS, Results
 from sixfold_events import DecodeError, Event
 from sixfold_events.type_registry import UnknownSchemaError
 
@@ -307,6 +308,12 @@ class BatchProcessor(Processor):
 
         A record is retried or dead-lettered if the handler marked it with `ctx.fail`, or if its results are too large.
         """
+        results = await self._encode_batch(effects)
+        if effects.failures and effects.may_have_combined_rows():
+            runs = itertools.groupby(range(len(items)), effects.failures.__contains__)
+            self._retry_later(queue, items, [len(list(run)) for _, run in runs], now_s)
+            return
+
         blocked: set[object] = set()
         retries: list[queues.QueuedRecord] = []
         with_dropped_rows: set[object] = set()
@@ -321,8 +328,7 @@ class BatchProcessor(Processor):
                 retries.append(item)
                 continue
             if error is None:
-                error = await self._complete_record(item, effects.by_index.get(index))
-            if error is None:
+                self._complete_record(item, results.get(index, NO_RESULTS))
                 continue
             next_attempt = self._handle_failure(item, effects.attempts[index], error, now_s)
             if next_attempt is not None:
@@ -334,17 +340,22 @@ class BatchProcessor(Processor):
         if retries:
             self._retry_later(queue, retries, [len(retries)], due_s)
 
-    async def _complete_record(self, item: queues.QueuedRecord, effects: Effects | None) -> Exception | None:
-        """Adds one record of a batch and its effects to the next commit. Returns the error if they cannot be stored."""
-        try:
-            results = NO_RESULTS if effects is None or effects.is_empty() else await self._encode_results(effects)
-        except Exception as error:
-            return error
-        if self._has_concurrent_duplicates and self._skip_if_overtaken(item):
-            return None
-        self._counters.emitted += len(results.outputs)
-        self._run.add(item.partition, item.record, results, item.digests)
-        return None
+    async def _encode_batch(self, effects: BatchEffects) -> dict[int, Results]:
+        """Returns the results of the records that have some, by index. Adds those that cannot be stored to the failures."""
+        results = {}
+        for index, record_effects in sorted(effects.by_index.items()):
+            if index not in effects.failures and not record_effects.is_empty():
+                try:
+                    results[index] = await self._encode_results(record_effects)
+                except Exception as error:
+                    effects.failures[index] = error
+        return results
+
+    def _complete_record(self, item: queues.QueuedRecord, results: Results) -> None:
+        """Adds one record of a batch and its results to the next commit."""
+        if not (self._has_concurrent_duplicates and self._skip_if_overtaken(item)):
+            self._counters.emitted += len(results.outputs)
+            self._run.add(item.partition, item.record, results, item.digests)
 
     def _compute_attempt_number(self, item: queues.QueuedRecord) -> int:
         """Returns the number of the record's next attempt.

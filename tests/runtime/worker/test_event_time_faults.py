@@ -132,7 +132,7 @@ def test_key_by_waits_while_its_topic_is_missing() -> None:
 
 
 def test_a_worker_survives_the_loss_of_a_partition_while_it_reads_expired_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    @function(on=Reading, tables="latest")
+    @function(on=Reading, tables="latest", ordering="partition")
     async def remember(reading: Reading, ctx: Context) -> None:
         ctx.table("latest").put(reading.sensor, 1, ttl_s=1)
 

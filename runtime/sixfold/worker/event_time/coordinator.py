@@ -36,6 +36,8 @@ SLEEP_S_MAX = 5.0
 WAITING_REPORT_S = 5.0
 """Time counts as standing still after a round has waited this long. The log repeats it whenever the wait has doubled."""
 STRAGGLER_LOG_INTERVAL_S = 60.0
+OPEN_WINDOW_REPORT_MS = 10_000
+"""A window that waits for an event of its key is reported this long after its grace period."""
 
 
 class TimeCoordinator:
@@ -85,6 +87,7 @@ class TimeCoordinator:
         """When each partition number got its last round."""
         self._log_after_s = WAITING_REPORT_S
         self._straggler_logged_s = -STRAGGLER_LOG_INTERVAL_S
+        self._unreported_windows = {spec.name for spec in function.windows if spec.has_result and spec.idle_s is None}
 
     def start(self, stopping: asyncio.Event) -> list[asyncio.Task[Any]]:
         """Starts and returns the tasks. They run until they are cancelled; one that ends has failed."""
@@ -231,6 +234,8 @@ class TimeCoordinator:
             self._work_changed.clear()
             needed_ms = self._find_needed_mark_ms()
             mark_ms = self._read_mark_ms()
+            if self._unreported_windows:
+                self._report_open_windows(mark_ms)
             if needed_ms is None or needed_ms > mark_ms:
                 if self._bus_clock.monotonic() - self._round_started_s < IDLE_CHECK_S:
                     await self._sleep(SLEEP_S_MAX if needed_ms is None else self._compute_wait_s(needed_ms))
@@ -290,6 +295,24 @@ class TimeCoordinator:
                 action="time.waiting",
                 waiting_s=round(waiting_s),
             )
+
+    def _report_open_windows(self, mark_ms: int) -> None:
+        """Logs once for each spec that a result is missing because its key has fallen silent."""
+        for sequencer in self._sequencers.values():
+            if self._obstacle or sequencer.backlog_records or sequencer.buffer.first_key is not None:
+                continue  # the closing event may wait
+            for store in sequencer.window_stores:
+                end_ms = store.find_overdue_end_ms(mark_ms - OPEN_WINDOW_REPORT_MS)
+                if end_ms is not None and store.spec.name in self._unreported_windows:
+                    self._unreported_windows.remove(store.spec.name)
+                    self._log.warning(
+                        "a window has ended, but stays open until a later event of its key; set idle_s= to close it "
+                        "without one",
+                        action="window.waiting",
+                        window=store.spec.name,
+                        partition=store.partition,
+                        end=times.format_time(end_ms),
+                    )
 
     def _count_straggler(self, record: Record) -> None:
         self._counters.stragglers += 1
