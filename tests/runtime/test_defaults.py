@@ -304,10 +304,13 @@ async def test_a_filter_must_fit_the_declared_types(right: dict[str, Any], wrong
 
 
 @pytest.mark.parametrize("ordering", [None, "time"])
-@pytest.mark.parametrize("state", ["row", "timer"])
-async def test_an_outage_changes_no_result_of_an_expiring_row_or_a_named_timer(state: str, ordering: Any) -> None:
-    @function(tables="open", emits=Counted, ordering=ordering)
-    async def watch(event: Visit | Left, ctx: Context) -> None:
+@pytest.mark.parametrize("state", ["row", "timer", "check"])
+async def test_an_outage_changes_no_result_of_an_expiring_row_or_a_timer(state: str, ordering: Any) -> None:
+    class Due(Event, type="defaults.due", key="page"):
+        page: str
+
+    @function(tables="open", emits=[Counted, Due], ordering=ordering)
+    async def watch(event: Visit | Left | Due, ctx: Context) -> None:
         page = event.page or ""
         match state, event:
             case "row", Visit():
@@ -318,6 +321,12 @@ async def test_an_outage_changes_no_result_of_an_expiring_row_or_a_named_timer(s
                 ctx.schedule(datetime.timedelta(seconds=60), Counted(page=page), name=page)
             case "timer", Left():
                 ctx.unschedule(page)
+            case "check", Visit():
+                ctx.schedule(datetime.timedelta(seconds=60), Due(page=page))
+            case "check", Left():
+                ctx.table("open").put(page, False)
+            case "check", Due() if await ctx.table("open").get(page, True):
+                ctx.emit(Counted(page=page))
 
     async with Harness(watch) as harness:
         await harness.publish(Visit(page="punctual"), Visit(page="late"))
@@ -345,28 +354,68 @@ async def test_shared_tables_do_not_miss_a_duplicate_without_a_key() -> None:
             await harness.until_idle()
 
 
-@pytest.mark.parametrize("ordering", ["partition", "key"])
-@pytest.mark.parametrize("failure", ["temporary", "permanent", "too large"])
+@pytest.mark.parametrize("is_emitted", [False, True], ids=["stored", "emitted"])
+@pytest.mark.parametrize("has_own_rows", [False, True], ids=["only the sum", "a row for each"])
+@pytest.mark.parametrize("error", [OSError("once"), PermanentError("never")], ids=str)
 @pytest.mark.parametrize(("writer", "failed"), [(0, 0), (0, 2), (-1, 2), (-1, 4)])
-async def test_a_sum_over_a_batch_counts_each_event_once(writer: int, failed: int, failure: str, ordering: Any) -> None:
-    @function(tables="sums", emits=Visit, batch=Batch(size=5, window_s=60), ordering=ordering)
+async def test_a_sum_over_a_batch_counts_each_event_once(
+    writer: int, failed: int, error: Exception, has_own_rows: bool, is_emitted: bool
+) -> None:
+    @function(tables=["sums", "last"], emits=Visit, batch=Batch(size=5, window_s=60))
     async def add(events: list[Counted], ctx: BatchContext) -> None:
-        total = await ctx[writer].table("sums").get("a", 0)
+        sums = ctx[writer].table("sums")
+        total = 0
         for index, event in enumerate(events):
-            if event.count != 10**failed or (failure == "temporary" and ctx[index].attempt > 1):
-                total += event.count
-            elif failure == "too large":
-                ctx[index].emit(Visit(page="a", user="x" * 2_000_000))
-            else:
-                ctx.fail(index, OSError() if failure == "temporary" else PermanentError("never"))
-        ctx[writer].table("sums").put("a", total)
+            if event.count == 10**failed and ctx[index].attempt == 1:
+                ctx.fail(index, error)
+                continue
+            total += event.count
+            if has_own_rows:
+                ctx[index].table("last").put("a", event.count)
+        if is_emitted:
+            ctx[writer].emit(Visit(page="a", user=str(total)))
+        else:
+            sums.put("a", await sums.get("a", 0) + total)
 
     async with Harness(add, allow_dead_letters=True) as harness:
         await harness.publish(*(Counted(page="a", count=10**exponent) for exponent in range(5)))
         await harness.until_idle()
-        missing = 0 if failure == "temporary" else 10**failed
-        assert await harness.table(add, "sums") == {"a": 11111 - missing}
-        assert len(await harness.dead_letters(add)) == bool(missing)
+        totals = [int(visit.user) for visit in await harness.emitted(Visit)]
+        totals += (await harness.table(add, "sums")).values()
+        assert sum(totals) == 11111 - (10**failed if isinstance(error, PermanentError) else 0)
+
+
+async def test_a_batch_handler_that_returns_at_a_failure_repeats_no_finished_event() -> None:
+    finished = []
+
+    @function(emits=Visit, batch=Batch(size=5, window_s=60))
+    async def charge(events: list[Counted], ctx: BatchContext) -> None:
+        for index, event in enumerate(events):
+            if event.count == 2 and ctx[index].attempt == 1:
+                ctx.fail(index, OSError("once"))
+                ctx[index].log.info("declined")
+                return
+            finished.append(event.count)
+            ctx[index].emit(*[Visit(page="a")] * (event.count % 2))
+
+    async with Harness(charge) as harness:
+        await harness.publish(*(Counted(page="a", count=number) for number in range(5)))
+        await harness.until_idle()
+    assert finished == list(range(5))
+
+
+@pytest.mark.parametrize("options", [{}, {"delivery": "exactly-once"}, {"key_by": {Visit: "page"}}], ids=str)
+async def test_a_duplicate_is_skipped_after_an_outage(options: dict[str, Any]) -> None:
+    counter = function(on=Visit, tables="counts", **options)(count)
+    async with Harness(counter) as harness:
+        await harness.publish(Visit(page="a"), event_id="1")
+        await harness.until_idle()
+        await harness.stop()
+        await harness.publish(Visit(page="a"), event_id="1")
+        await harness.advance(3600)
+        harness.start()
+        await harness.until_idle()
+        assert await harness.table(counter, "counts") == {"a": 1}
 
 
 async def test_a_sum_of_floats_can_begin_at_zero_and_its_last_window_is_reported() -> None:

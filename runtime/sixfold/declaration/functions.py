@@ -300,8 +300,9 @@ class Function(Generic[P, R]):
     - `exactly-once`: in addition, emitted events, table rows and the offset are committed in one transaction, also on
       Kafka. Consumers must read committed records only."""
     dedupe_s: float = DEDUPE_S
-    """How long the id of a handled event is remembered, in seconds. Older ids are dropped earlier if more than 2 million
-    newer events arrived in partitions of the same number. Each id takes eight bytes of memory."""
+    """How long the id of a handled event is remembered, in seconds. The time that a duplicate waits in a backlog does not
+    count. Older ids are dropped earlier if more than 2 million newer events arrived in partitions of the same number.
+    Each id takes eight bytes of memory."""
     on_decrypt_error: DecryptErrorPolicy = "error"
     """What happens to an event with an encrypted field that this process may not decrypt. `error`: it goes to the
     dead-letter topic. `keep`: the handler gets an `EncryptedValue`."""
@@ -797,8 +798,8 @@ _RULES = (
     ),
     _Rule(
         lambda f: f.ordering == "time" and f.batch is not None,
-        'ordering="time" cannot take batches, because windows close and timers fire between two events; remove batch=, '
-        'or, without windows, set ordering="partition"',
+        'ordering="time" cannot take batches, because windows close and timers fire between two events. It is the default '
+        'with key_by= and windows=. Remove batch=, or, without windows, set ordering="partition"',
     ),
     _Rule(
         lambda f: f.ordering == "time" and f.retry.mode == "topic",

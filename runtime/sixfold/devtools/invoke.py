@@ -16,7 +16,7 @@ from typing import Any, cast
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import encryption, errors, publisher
+from sixfold import encryption, errors, publisher, tracebacks
 from sixfold.bus import binding, partitioner
 from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.declaration import key_by
@@ -221,11 +221,13 @@ def read_event(
 
 
 def to_failure(error: BaseException) -> Failure:
-    """Converts an exception to AWS Lambda's format."""
+    """Converts an exception to AWS Lambda's format. A rejection from outside the handler has no stack."""
+    is_rejection = isinstance(error, errors.DeclarationError) and not tracebacks.locate_user_code(error)
+    entries = [] if is_rejection else traceback.format_tb(error.__traceback__)
     return Failure(
         errorMessage=errors.get_message(error),
         errorType=type(error).__name__,
-        stackTrace=[line for entry in traceback.format_tb(error.__traceback__) for line in entry.rstrip().split("\n")],
+        stackTrace=[line for entry in entries for line in entry.rstrip().split("\n")],
     )
 
 

@@ -11,7 +11,7 @@ import datetime
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from pathlib import Path
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import msgspec
 import structlog
@@ -282,12 +282,20 @@ class BaseBatchContext(Sequence[C]):
         if not -len(self) <= index < len(self):
             raise IndexError(f"the batch has records 0 to {len(self) - 1}, found {index}")
         position = index % len(self)
+        if position <= self._effects.last_failed_index:
+            self._effects.used_after_failure.add(position)
         if position not in self._contexts:
             self._contexts[position] = self._create_context(self._effects[position])
         return self._contexts[position]
 
     def __iter__(self) -> Iterator[C]:
         return (self[index] for index in range(len(self)))
+
+    if not TYPE_CHECKING:  # type checkers must still reject unknown names
+
+        def __getattr__(self, name: str) -> Any:
+            advice = f"; use ctx[index].{name}, which belongs to one event" if hasattr(Context, name) else ""
+            raise AttributeError(f"the context of a batch has no attribute {name!r}{advice}")
 
     def fail(self, index: int, error: BaseException) -> None:
         """Marks the record at `index` of the batch as failed.
@@ -304,7 +312,9 @@ class BaseBatchContext(Sequence[C]):
             )
         if self._effects.is_closed:
             raise errors.AttemptEndedError
-        self._effects.failures.setdefault(index % len(self), error)
+        position = index % len(self)
+        self._effects.failures.setdefault(position, error)
+        self._effects.last_failed_index = max(self._effects.last_failed_index, position)
 
     @property
     def records(self) -> list[Record]:

@@ -7,7 +7,8 @@ raises an exception, the worker drops them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence, Set
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -52,6 +53,13 @@ class ScheduledEvent(NamedTuple):
     event: Event
     set_ms: int = 0
     """See `Timer.set_ms`."""
+
+
+class ResultCount(NamedTuple):
+    """How many rows a record has written to each table, and how many events of each type it has emitted or scheduled."""
+
+    rows: Counter[str]
+    events: Counter[type]
 
 
 class Effects(msgspec.Struct, eq=False):
@@ -123,6 +131,11 @@ class Effects(msgspec.Struct, eq=False):
     def has_written_rows(self) -> bool:
         """Whether the handler changed a row of a table."""
         return any(table.writes() for table in self._tables.values())
+
+    def count_results(self) -> ResultCount:
+        rows = Counter(name for name, table in self._tables.items() for _ in table.writes())
+        outputs: list[EmittedEvent | ScheduledEvent] = [*self.emitted, *filter(None, self.timers.values())]
+        return ResultCount(rows, Counter(type(output.event) for output in outputs))
 
     def open_table(self, name: str, value_type: Any = Any, owner: Owner | None = None) -> Table[Any]:
         """Returns the table `name` of the record's partition. Its writes become part of these effects.
@@ -264,6 +277,9 @@ class Effects(msgspec.Struct, eq=False):
                 check_clock_use(
                     self.function, "uses named timers", "a timer could fire before the event that cancels it"
                 )
+            scheduled_types = {type(timer.event) for timer in self.timers.values() if timer is not None}
+            if self.function.tables and not scheduled_types.isdisjoint(self.function.on):
+                check_clock_use(self.function, "sets a timer for itself", "the timer would see other rows")
         timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
         for index, (name, scheduled) in enumerate(self.timers.items()):
             if scheduled is not None:
@@ -365,6 +381,9 @@ class BatchEffects:
         """The attempt number of each record."""
         self.failures: dict[int, BaseException] = {}
         """The errors that the handler passed to `ctx.fail`, by the record's index."""
+        self.last_failed_index = -1
+        self.used_after_failure: set[int] = set()
+        """The records whose context the handler has used after the failure of this or a later record."""
         self.by_index: dict[int, Effects] = {}
         """The effects of the records whose context the handler has used."""
         self.is_closed = False
@@ -407,12 +426,23 @@ class BatchEffects:
         """Whether the handler has not used the context of a single record or marked a record as failed."""
         return not (self.by_index or self.failures)
 
-    def may_have_combined_rows(self) -> bool:
-        """Whether a record has written rows, and could have done so for another one that has neither written nor failed."""
-        writers = {index for index, effects in self.by_index.items() if effects.has_written_rows}
-        numbers = {self._partitions[index].tp.partition for index in writers}
-        others = set(range(len(self))) - writers - self.failures.keys()
-        return any(self._partitions[index].tp.partition in numbers for index in others)
+    def may_have_combined_results(self, repeated: Set[int]) -> bool:
+        """Whether the results of one record could be a sum over several, of which only some would complete.
+
+        `repeated` has the records that would be retried behind a failed one. A handler that only emits, and returns at
+        its first failure, is not suspected, because another call would repeat its work.
+        """
+        counts = {index: effects.count_results() for index, effects in self.by_index.items()}
+        counts = {index: count for index, count in counts.items() if any(count)}
+        succeeded = set(range(len(self))) - self.failures.keys()
+        dropped = counts.keys() & (self.failures.keys() | repeated)
+        if succeeded == repeated or not (repeated or dropped):
+            return False
+        if counts.keys() & self.used_after_failure:
+            return True
+        first, *others = [counts.get(index) for index in succeeded | dropped]
+        is_uneven = any(other != first for other in others)
+        return is_uneven and (bool(dropped) or any(count.rows for count in counts.values()))
 
     def close(self) -> None:
         """See `Effects.close`."""

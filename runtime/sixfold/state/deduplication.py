@@ -6,6 +6,9 @@ one of these deliveries skips events that it has handled. It stores two eight-by
 identity, and of its content, so that a duplicate with other content can be reported. Among a million events, one is
 taken for a duplicate with a probability of 1 in 18 million. The digests of a commit are stored in a single row, together
 with its outputs and offsets. A new owner of the partition reads these rows.
+
+A digest expires when both the clock and the times of the records have passed its period. So a duplicate is also
+recognized if it has waited in a backlog.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ from sixfold_events import cloudevents
 GENERATIONS = 4
 """Digests are grouped into generations, which expire as a whole. `keep_s` is divided into this number of generations,
 plus the current one."""
+GENERATIONS_MAX = 3 * GENERATIONS
+"""Limits how many wait for the times of the records, because a producer can set these far in the past."""
 IDS_MAX = 4_000_000
 """Maximum number of digests per partition number, about 32 MB. Beyond it, the oldest digests are dropped early."""
 RECENT_MAX = 32_768
@@ -108,6 +113,8 @@ class Deduplicator:
         """New digests of the current generation; its older ones are sorted in `_sorted`."""
         self._sorted = _EMPTY
         self._generation_start_ms = self._last_ms = self._expired_ms = 0
+        self._needed_from_ms = self._dropped_ms = 0
+        """The handled records need no digest from before these times: by their own time, and by `GENERATIONS_MAX`."""
         self._generations: deque[tuple[int, array[int]]] = deque()
         """Earlier generations, oldest first: end time and sorted digests."""
         self._unwritten = array("Q")
@@ -137,9 +144,10 @@ class Deduplicator:
                 self._stored += len(digests)
             self.loaded = True
 
-    def has(self, digest: int, now_ms: int) -> bool:
-        """Whether the event with the hash `digest` was handled recently."""
+    def has(self, digest: int, now_ms: int, published_ms: int) -> bool:
+        """Whether the event with the hash `digest` was handled recently, or shortly before its record was published."""
         if now_ms != self._expired_ms:
+            self._needed_from_ms = published_ms - self._keep_ms
             self._expire(now_ms)
         if digest in self._recent or (self._sorted and _contains(self._sorted, digest)):
             return True
@@ -168,9 +176,10 @@ class Deduplicator:
             self._rows.append((now_ms, key, len(digests)))
             self._stored += len(digests)
         self._unwritten = array("Q")
+        oldest_ms = min(now_ms - self._lead_ms - self._keep_ms, max(self._needed_from_ms, self._dropped_ms))
         for _ in range(DROPPED_PER_ROW * len(rows)):
             created_at_ms, key, count = self._rows[0]
-            if created_at_ms >= now_ms - self._lead_ms - self._keep_ms and self._stored - count < self._ids_max:
+            if created_at_ms >= oldest_ms and self._stored - count < self._ids_max:
                 break
             self._rows.popleft()
             self._stored -= count
@@ -185,6 +194,8 @@ class Deduplicator:
             self._sort()
             self._generations.append((self._last_ms, self._sorted))
             self._sorted = _EMPTY
+            if len(self._generations) > GENERATIONS_MAX:
+                self._dropped_ms, _ = self._generations.popleft()
             while (
                 len(self._generations) > 1
                 and sum(len(generation) for _, generation in self._generations) > self._ids_max
@@ -211,7 +222,7 @@ class Deduplicator:
         if self._read_certain_ms is not None and not 0 <= now_ms - self._lead_read_ms < LEAD_AGE_MS_MAX:
             self._lead_ms = max(0, now_ms - self._read_certain_ms())
             self._lead_read_ms = now_ms
-        oldest_ms = now_ms - self._lead_ms - self._keep_ms
+        oldest_ms = min(now_ms - self._lead_ms - self._keep_ms, self._needed_from_ms)
         while self._generations and self._generations[0][0] < oldest_ms:
             self._generations.popleft()
         if self._last_ms < oldest_ms:

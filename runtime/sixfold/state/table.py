@@ -98,9 +98,9 @@ class Table(Generic[T]):
         if ttl_s is None:
             self._write(encoded_key, data)
             return
-        if not 0 < ttl_s <= TTL_S_MAX:
+        if not (isinstance(ttl_s, int | float) and 0 < ttl_s <= TTL_S_MAX):
             raise RowValueError(
-                f"{self._describe_row(key)}: ttl_s is {ttl_s}, expected more than 0 seconds and at most 100 years"
+                f"{self._describe_row(key)}: ttl_s is {ttl_s!r}, expected a number of seconds, above 0 and up to 100 years"
             )
         ttl_ms = math.ceil(ttl_s * 1000)
         expires_ms = self._time_ms + ttl_ms

@@ -3,8 +3,8 @@
 Before the call, records that cannot be decoded or are too old go to the dead-letter topic one by one, and filtered
 records complete. If the whole batch fails, it is retried with the same records. If only some records fail, the others
 complete. The failed ones are retried, together with those that must stay in order behind them. Each record
-has its own count of attempts, which only its failures increase. If a written row could be a sum over failed and other
-records, nothing completes, and the two kinds are retried separately.
+has its own count of attempts, which only its failures increase. If a result could be a sum over records that complete
+and records that do not, nothing completes: the failed records and the others are retried in separate calls.
 """
 
 from __future__ import annotations
@@ -240,7 +240,7 @@ class BatchProcessor(Processor):
                     raise event
                 if not isinstance(event, SkipReason) and partition.deduplicator is not None:
                     item.digests = self._compute_digests(self._get_original(record))
-                    if reason := self._find_duplicate(partition, item.digests, pending):
+                    if reason := self._find_duplicate(item, pending):
                         event = reason
                     else:
                         pending.update(item.digests)
@@ -309,7 +309,7 @@ class BatchProcessor(Processor):
         A record is retried or dead-lettered if the handler marked it with `ctx.fail`, or if its results are too large.
         """
         results = await self._encode_batch(effects)
-        if effects.failures and effects.may_have_combined_rows():
+        if effects.failures and effects.may_have_combined_results(self._find_repeated(items, effects)):
             runs = itertools.groupby(range(len(items)), effects.failures.__contains__)
             self._retry_later(queue, items, [len(list(run)) for _, run in runs], now_s)
             return
@@ -339,6 +339,23 @@ class BatchProcessor(Processor):
                 with_dropped_rows.add(scope)
         if retries:
             self._retry_later(queue, retries, [len(retries)], due_s)
+
+    def _find_repeated(self, items: Sequence[queues.QueuedRecord], effects: BatchEffects) -> set[int]:
+        """Returns the indexes of the records that have not failed, but may be retried behind a failed one."""
+        blocked: set[object] = set()
+        repeated = set()
+        for index, item in enumerate(items):
+            scope = self._get_ordering_scope(index, item.record, item.partition)
+            error = effects.failures.get(index)
+            if error is None:
+                if scope in blocked:
+                    repeated.add(index)
+            elif effects[index].has_written_rows or self._may_retry_in_place(error):
+                blocked.add(scope)
+        return repeated
+
+    def _may_retry_in_place(self, error: BaseException) -> bool:
+        return not self._function.uses_retry_topic and retry.get_rule(error) is retry.Rule.RETRY
 
     async def _encode_batch(self, effects: BatchEffects) -> dict[int, Results]:
         """Returns the results of the records that have some, by index. Adds those that cannot be stored to the failures."""

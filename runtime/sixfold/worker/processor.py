@@ -35,7 +35,7 @@ from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import dead_letters, decoder, queues, retry
 from sixfold.worker.committer import Committer
 from sixfold.worker.executor import HandlerExecutor, WorkerSlot
-from sixfold.worker.partition import OutputValidator, Partition, compute_record_bytes
+from sixfold.worker.partition import OutputValidator, compute_record_bytes
 from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.retry import BreakerState, CircuitBreaker
 from sixfold.worker.run import NO_RESULTS, Results, Run
@@ -250,24 +250,23 @@ class Processor(abc.ABC):
         identity = cloudevents.get_identity(record.headers, record.value)
         return deduplication.compute_digests(record, identity, has_ciphertext=self._decrypts_input)
 
-    def _find_duplicate(
-        self, partition: Partition, digests: deduplication.Digests, pending: Container[int] = ()
-    ) -> SkipReason | None:
+    def _find_duplicate(self, item: queues.QueuedRecord, pending: Container[int] = ()) -> SkipReason | None:
         """Returns why to skip an event if one with its identity was handled before. The deduplicator must be loaded.
 
         `pending` has the digests of the earlier records of the same batch.
         """
-        if not digests:
+        if not item.digests:
             return None
-        identity_digest, content_digest = digests
-        if identity_digest not in pending and not self._run.has_digest(partition, identity_digest):
+        identity_digest, content_digest = item.digests
+        if identity_digest not in pending and not self._run.has_digest(item.partition, item.record, identity_digest):
             return None
-        has_same_content = content_digest in pending or self._run.has_digest(partition, content_digest)
-        return SkipReason.DUPLICATE if has_same_content else SkipReason.CONFLICT
+        if content_digest in pending or self._run.has_digest(item.partition, item.record, content_digest):
+            return SkipReason.DUPLICATE
+        return SkipReason.CONFLICT
 
     def _skip_if_overtaken(self, item: queues.QueuedRecord) -> bool:
         """Completes a handled record without its results if a duplicate has finished meanwhile. Returns whether it did."""
-        reason = self._find_duplicate(item.partition, item.digests)
+        reason = self._find_duplicate(item)
         if reason is not None:
             self._count_skipped(reason, self._get_original(item.record))
             self._run.add(item.partition, item.record, NO_RESULTS)

@@ -161,7 +161,7 @@ class RecordProcessor(Processor):
             assert deduplicator is not None
             if not deduplicator.loaded:
                 await deduplicator.load()
-            event = self._find_duplicate(item.partition, item.digests) or event
+            event = self._find_duplicate(item) or event
         if self._decrypts_input and isinstance(event, Event):
             event = await encryption.decrypt(self._process, self._function, event)
         if type(event) is SkipReason:  # isinstance is slow for an Enum

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from sixfold import clock as clocks
+from sixfold import origin
 from sixfold.bus.base import Record, State
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.invocation.outputs import Output, build_records
@@ -48,6 +49,8 @@ class Run:
         self._clock = clock
         self._partition: Partition | None = None
         self._started_ms = 0
+        self._published_ms = 0
+        """The time of the first record, or of its origin."""
         self._records: list[Record] = []
         self._outputs: list[Output] = []
         self._size_bytes = 0
@@ -59,7 +62,7 @@ class Run:
         `digests` are stored with them, so that the delivery mode "effectively-once" skips duplicates of the event.
         """
         if partition is not self._partition:
-            self._start(partition)
+            self._start(partition, record)
         if results.size_bytes:
             partition.state.add_rows(results.rows, results.size_bytes, results.on_stored, results.windows)
             self._partition = partition  # `add_rows` completes the run if it closes a batch
@@ -76,15 +79,15 @@ class Run:
     def add_without_results(self, partition: Partition, records: Sequence[Record]) -> None:
         """Adds handled records that have neither results nor digests."""
         if partition is not self._partition:
-            self._start(partition)
+            self._start(partition, records[0])
         self._records += records
 
-    def has_digest(self, partition: Partition, digest: int) -> bool:
-        """Whether a recently handled event of `partition` has `digest`, in this run or before it."""
+    def has_digest(self, partition: Partition, record: Record, digest: int) -> bool:
+        """Whether a recently handled event of `partition` has the `digest` of `record`, in this run or before it."""
         assert partition.deduplicator is not None
         if partition is not self._partition:
-            self._start(partition)
-        return digest in self._digests or partition.deduplicator.has(digest, self._started_ms)
+            self._start(partition, record)
+        return digest in self._digests or partition.deduplicator.has(digest, self._started_ms, self._published_ms)
 
     def complete(self) -> None:
         """Builds the records of the outputs, and marks the handled ones as finished."""
@@ -114,8 +117,10 @@ class Run:
         finally:
             self.complete()
 
-    def _start(self, partition: Partition) -> None:
+    def _start(self, partition: Partition, record: Record) -> None:
         self.complete()
         self._partition = partition
         self._started_ms = clocks.now_ms(self._clock)
+        published_ms = origin.get_time_us(record.origin) // 1000 if record.origin else record.timestamp_ms
+        self._published_ms = self._started_ms if published_ms < 0 else published_ms
         partition.state.complete_run = self.complete

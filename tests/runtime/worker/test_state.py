@@ -142,7 +142,7 @@ async def test_handled_events_are_recognized_for_keep_s_by_every_owner(seed: int
         now_ms += step_ms
         digest = rng.choice(sorted(handled_ms)) if handled_ms and rng.random() < 0.4 else rng.getrandbits(64)
         age_ms = now_ms - handled_ms.get(digest, -(10**12))
-        if deduplicator.has(digest, now_ms):
+        if deduplicator.has(digest, now_ms, now_ms):
             assert age_ms <= keep_ms * 1.5, "what is forgotten must make room"
         else:
             assert age_ms > keep_ms, "it was handled a moment ago"
@@ -163,7 +163,7 @@ async def test_the_number_of_remembered_events_has_a_limit(monkeypatch: pytest.M
     deduplicator = Deduplicator(0, rows, 1e6, ids_max=1_000)
     await deduplicator.load()
     for digest in range(5_000):
-        assert not deduplicator.has(digest, digest)
+        assert not deduplicator.has(digest, digest, digest)
         deduplicator.add([digest], digest)
         if digest % 70 == 69:
             rows.rows.update(deduplicator.pop_writes())
@@ -171,9 +171,24 @@ async def test_the_number_of_remembered_events_has_a_limit(monkeypatch: pytest.M
     reloaded = Deduplicator(0, rows, 1e6, ids_max=1_000)
     await reloaded.load()
     for instance in (deduplicator, reloaded):
-        assert all(instance.has(digest, 5_000) for digest in range(4_000, 5_000))
-        assert not any(instance.has(digest, 5_000) for digest in range(3_000))
+        assert all(instance.has(digest, 5_000, 5_000) for digest in range(4_000, 5_000))
+        assert not any(instance.has(digest, 5_000, 5_000) for digest in range(3_000))
     assert 1_000 <= sum(map(len, filter(None, rows.rows.values()))) // 8 <= 1_200
+
+
+@pytest.mark.parametrize(("seconds", "is_remembered"), [(150, True), (1_000, False)])
+async def test_ids_outlast_a_backlog_and_a_crash_in_it_but_not_without_limit(seconds: int, is_remembered: bool) -> None:
+    rows = StoredRows()
+    deduplicator = Deduplicator(0, rows, 100)
+    await deduplicator.load()
+    for second in (1, *range(3_600, 3_600 + seconds)):
+        assert not deduplicator.has(second, second * 1000, published_ms=1000)
+        deduplicator.add([second], second * 1000)
+        rows.rows.update(deduplicator.pop_writes())
+    reloaded = Deduplicator(0, rows, 100)
+    await reloaded.load()
+    assert deduplicator.has(1, 5_000_000, 1000) == reloaded.has(1, 5_000_000, 1000) == is_remembered
+    assert len(list(filter(None, rows.rows.values()))) <= 400
 
 
 def test_an_event_without_an_id_is_never_a_repetition() -> None:
