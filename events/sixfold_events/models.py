@@ -11,6 +11,7 @@ that it encodes, and rejects it if the result differs (`check_unchanged`).
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import copy
 import dataclasses
@@ -331,6 +332,15 @@ def find_encrypted_field(hint: Any) -> str:
 
 find_encrypted_class_field = _cache(find_encrypted_field)
 """The same for a class, with a cache."""
+
+
+def find_undecodable_collection(hint: Any) -> str:
+    """Returns the name of a class of `collections` in the type `hint` that msgspec cannot decode; empty if there is none."""
+    for part in _walk(hint):
+        cls = typing.get_origin(part.hint) or part.hint
+        if not part.in_pydantic and isinstance(cls, type) and cls is vars(collections).get(cls.__name__):
+            return cls.__name__
+    return ""
 
 
 def find_encrypted_value(value: Any) -> str:

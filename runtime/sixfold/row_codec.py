@@ -44,6 +44,8 @@ class Codec(Generic[T]):
         try:
             if name := models.find_encrypted_field(value_type):
                 raise RowTypeError(models.describe_plaintext(name))
+            if name := models.find_undecodable_collection(value_type):
+                raise RowTypeError(f"a {name} would not be read back as such; declare and store a dict or a list")
             models.check(value_type)
             self._has_models = models.contains_model(value_type)
             self._decode = models.build_row_decoder(value_type)

@@ -1,6 +1,7 @@
 """A program that leaves out an option is right, or is refused. These are the cases that `models/careless.py` does not draw."""
 
 import asyncio
+import collections
 import datetime
 import enum
 import operator
@@ -404,10 +405,18 @@ async def test_a_batch_handler_that_returns_at_a_failure_repeats_no_finished_eve
     assert finished == list(range(5))
 
 
-@pytest.mark.parametrize("options", [{}, {"delivery": "exactly-once"}, {"key_by": {Visit: "page"}}], ids=str)
-async def test_a_duplicate_is_skipped_after_an_outage(options: dict[str, Any]) -> None:
-    counter = function(on=Visit, tables="counts", **options)(count)
-    async with Harness(counter) as harness:
+@pytest.mark.parametrize("ordering", ["partition", "time"])
+@pytest.mark.parametrize("path", ["direct", "copied", "forwarded"])
+async def test_a_duplicate_is_skipped_after_an_outage(path: str, ordering: Any) -> None:
+    @function()
+    async def forward(visit: Visit, ctx: Context) -> Counted:
+        return Counted(page="a")
+
+    on = Counted if path == "forwarded" else Visit
+    counter = function(on=on, tables="counts", ordering=ordering, key_by={on: "page"} if path == "copied" else {})(
+        count
+    )
+    async with Harness(forward, counter) as harness:
         await harness.publish(Visit(page="a"), event_id="1")
         await harness.until_idle()
         await harness.stop()
@@ -416,6 +425,32 @@ async def test_a_duplicate_is_skipped_after_an_outage(options: dict[str, Any]) -
         harness.start()
         await harness.until_idle()
         assert await harness.table(counter, "counts") == {"a": 1}
+
+
+async def test_a_duplicate_sets_no_cancelled_timer_again() -> None:
+    @function(emits=Counted, ordering="time")
+    async def remind(event: Visit | Left, ctx: Context) -> None:
+        if isinstance(event, Visit):
+            ctx.schedule(datetime.timedelta(seconds=60), Counted(page="a"), name="a")
+        else:
+            ctx.unschedule("a")
+
+    async with Harness(remind) as harness:
+        for event in (Visit(page="a"), Left(page="a"), Visit(page="a")):
+            await harness.publish(event, event_id=type(event).__name__)
+        await harness.advance(120)
+        assert await harness.emitted(Counted) == []
+
+
+async def test_a_timer_before_a_time_ordered_function_needs_an_ordering() -> None:
+    @function(emits=Counted)
+    async def arm(visit: Visit, ctx: Context) -> None:
+        ctx.schedule(datetime.timedelta(seconds=60), Counted(page="a"))
+
+    async with Harness(arm, function(on=[Left, Counted], tables="counts", ordering="time")(count)) as harness:
+        await harness.publish(Visit(page="a"))
+        with pytest.raises(DeclarationError, match=r'arm sets a timer .*Set ordering="time"'):
+            await harness.until_idle()
 
 
 async def test_a_sum_of_floats_can_begin_at_zero_and_its_last_window_is_reported() -> None:
@@ -438,3 +473,9 @@ async def test_a_sum_of_floats_can_begin_at_zero_and_its_last_window_is_reported
                 reports.append([line["window"] for line in lines if line.get("action") == "window.waiting"])
         assert reports == [[], ["minutes"], ["minutes"]]
         assert await harness.emitted(Counted) == [Counted(page="a", count=5)] * 2
+
+
+@pytest.mark.parametrize("row_type", [collections.Counter[str], list[collections.deque[int]], collections.OrderedDict])
+def test_a_table_of_a_collection_that_cannot_be_stored_is_rejected(row_type: Any) -> None:
+    with pytest.raises(FunctionDefinitionError, match="declare and store a dict or a list"):
+        function(on=Visit, tables={"counts": row_type})(count)

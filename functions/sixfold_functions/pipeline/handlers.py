@@ -135,6 +135,7 @@ async def _follow_repository(machine: PipelineStateMachine, request: requests.Re
         *(RoleDefined, GitCatalogChanged, DeployCatalogChanged, ServerlessCatalogChanged),
         *(PipelineCatalogChanged, PipelineStatusChanged),
     ],
+    ordering="partition",
     concurrency=8,
     timeout_s=tasks.TIMEOUT_S + 60,
     retry=TASK_RETRY,

@@ -526,8 +526,8 @@ def function(
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
     - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
-    - `delivery`: by default "effectively-once" for functions with `tables` or `windows`, because handling an event
-      twice would corrupt them, and "at-least-once" for others.
+    - `delivery`: by default "effectively-once" for functions with `tables`, `windows` or `ordering="time"`, because
+      handling an event twice would corrupt their rows or timers, and "at-least-once" for others.
     - `every`: a cron expression in UTC, a `timedelta`, or a `Cron` with a time zone.
     - `rate`: for example "50/s", "100/10s", "600/m", "1/h" or "1000/d".
     - `start`: "earliest", "latest" or a time with a zone.
@@ -537,6 +537,7 @@ def function(
     if positional:
         raise FunctionDefinitionError("expected only keyword arguments; write @function() or @function(on=OrderPlaced)")
     specs = _to_specs(windows)
+    has_state = tables or shared_tables or specs or ordering == "time"  # without tables, time order is for timers
 
     def declare(handler: Callable[P, R]) -> Function[P, R]:
         function_name = name or format_callable(handler).replace("_", "-")
@@ -579,7 +580,7 @@ def function(
             rate=_parse_rate(rate),
             on_failure=on_failure,
             cpu_bound=cpu_bound,
-            delivery=delivery or ("effectively-once" if tables or shared_tables or specs else "at-least-once"),
+            delivery=delivery or ("effectively-once" if has_state else "at-least-once"),
             dedupe_s=DEDUPE_S if dedupe_s is None else dedupe_s,
             on_decrypt_error=on_decrypt_error,
             tombstones=tombstones,

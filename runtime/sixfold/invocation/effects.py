@@ -280,6 +280,8 @@ class Effects(msgspec.Struct, eq=False):
             scheduled_types = {type(timer.event) for timer in self.timers.values() if timer is not None}
             if self.function.tables and not scheduled_types.isdisjoint(self.function.on):
                 check_clock_use(self.function, "sets a timer for itself", "the timer would see other rows")
+            if scheduled_types and self.process.topology.forwards_origin(self.function.name):
+                check_clock_use(self.function, "sets a timer before a time-ordered function", "the timer would be late")
         timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
         for index, (name, scheduled) in enumerate(self.timers.items()):
             if scheduled is not None:

@@ -21,18 +21,18 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 
-from sixfold import errors
+from sixfold import errors, origin
 from sixfold.bus.base import BusError, Record, Rows
 from sixfold.concurrency.single_flight import SingleFlightLock
-from sixfold.declaration.functions import SEEN_TABLE
+from sixfold.declaration.functions import BY_KEY_SUFFIX, SEEN_TABLE
 from sixfold.state.table import TableReader
 from sixfold_events import cloudevents
 
 GENERATIONS = 4
 """Digests are grouped into generations, which expire as a whole. `keep_s` is divided into this number of generations,
 plus the current one."""
-GENERATIONS_MAX = 3 * GENERATIONS
-"""Limits how many wait for the times of the records, because a producer can set these far in the past."""
+GENERATIONS_MAX = 2 * GENERATIONS
+"""Limits how many wait for the times of the records, which can be unknown or far in the past. A silence adds only one."""
 IDS_MAX = 4_000_000
 """Maximum number of digests per partition number, about 32 MB. Beyond it, the oldest digests are dropped early."""
 RECENT_MAX = 32_768
@@ -73,6 +73,18 @@ def compute_digests(record: Record, identity: bytes | None, *, has_ciphertext: b
     checksum = zlib.crc32(record.key or b"", checksum)
     checksum = zlib.crc32(value, checksum)
     return digest, digest ^ (1 << 32 | checksum)
+
+
+def find_published_ms(record: Record) -> int:
+    """Returns when the outside event behind `record` was published; negative if that is unknown.
+
+    The timestamp of a function's output does not tell: after an outage, the function writes a duplicate much later.
+    """
+    if record.origin:
+        return origin.get_time_us(record.origin) // 1000
+    source = dict(record.headers).get("ce_source") or b""
+    is_output = source.startswith(b"/functions/") or record.topic.endswith(BY_KEY_SUFFIX)
+    return -1 if is_output else record.timestamp_ms
 
 
 def _hash(identity: bytes) -> int:
@@ -145,7 +157,7 @@ class Deduplicator:
             self.loaded = True
 
     def has(self, digest: int, now_ms: int, published_ms: int) -> bool:
-        """Whether the event with the hash `digest` was handled recently, or shortly before its record was published."""
+        """Whether the event with the hash `digest` was handled recently, or shortly before `find_published_ms`."""
         if now_ms != self._expired_ms:
             self._needed_from_ms = published_ms - self._keep_ms
             self._expire(now_ms)

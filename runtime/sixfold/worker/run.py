@@ -13,10 +13,10 @@ from typing import Any
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import origin
 from sixfold.bus.base import Record, State
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.invocation.outputs import Output, build_records
+from sixfold.state.deduplication import find_published_ms
 from sixfold.state.window_store import WindowChanges
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
@@ -50,7 +50,7 @@ class Run:
         self._partition: Partition | None = None
         self._started_ms = 0
         self._published_ms = 0
-        """The time of the first record, or of its origin."""
+        """The result of `find_published_ms` for the first record."""
         self._records: list[Record] = []
         self._outputs: list[Output] = []
         self._size_bytes = 0
@@ -121,6 +121,6 @@ class Run:
         self.complete()
         self._partition = partition
         self._started_ms = clocks.now_ms(self._clock)
-        published_ms = origin.get_time_us(record.origin) // 1000 if record.origin else record.timestamp_ms
-        self._published_ms = self._started_ms if published_ms < 0 else published_ms
+        if partition.deduplicator is not None:
+            self._published_ms = find_published_ms(record)
         partition.state.complete_run = self.complete

@@ -34,7 +34,7 @@ class Logged(Event, topic="faults.logged", key="sensor"):
     sensor: str
 
 
-@function(on=[Checked, Alarm], emits=Logged, ordering="time")
+@function(on=[Checked, Alarm], emits=Logged, ordering="time", delivery="at-least-once")
 async def log(event: Checked | Alarm, ctx: Context) -> None:
     ctx.emit(Logged(sensor=event.sensor))
 

@@ -188,7 +188,7 @@ async def test_ids_outlast_a_backlog_and_a_crash_in_it_but_not_without_limit(sec
     reloaded = Deduplicator(0, rows, 100)
     await reloaded.load()
     assert deduplicator.has(1, 5_000_000, 1000) == reloaded.has(1, 5_000_000, 1000) == is_remembered
-    assert len(list(filter(None, rows.rows.values()))) <= 400
+    assert len(list(filter(None, rows.rows.values()))) <= 300
 
 
 def test_an_event_without_an_id_is_never_a_repetition() -> None:
