@@ -72,7 +72,8 @@ def take_turns(lab: Lab, measurements: Mapping[str, Measurement], sides: Sequenc
         for name, measurement in measurements.items():
             if index and not measurement.is_repeated:
                 continue
-            for side in (side for side in sides if side.kind in measurement.kinds):
+            turns = sides[::-1] if index % 2 else sides  # no side always follows another workload
+            for side in (side for side in turns if side.kind in measurement.kinds):
                 figures = measurement.run(lab, side)
                 text = "  ".join(f"{figure}={round(value, 1)}" for figure, value in figures.items())
                 print(f"round {index + 1}  {name:12} {side.name:9} {text}", flush=True)

@@ -175,10 +175,13 @@ def _format_spans(first_end_ms: int, last_start_ms: int, size_ms: int, step_ms: 
 
 
 @functools.lru_cache(maxsize=32)
-def _read_first_end_ms(data: bytes) -> int:
-    """Returns the first open end in an encoded `_Ends`. Most keys have the same row."""
+def _needs_closing(data: bytes, end_ms: int, *, is_closing: bool) -> bool:
+    """Whether the encoded `_Ends` needs a request to close its windows up to `end_ms`. Most keys have the same row.
+
+    `is_closing` tells whether the partition has requests that `close_due` will see.
+    """
     ends = _decode_ends(data)
-    return _END.unpack_from(ends.open_ends)[0] if ends.open_ends else _AT_MAX_MS
+    return ends.has_ended(end_ms) and not (is_closing and ends.closing_ms >= end_ms)
 
 
 def _parse_window_row(row: str) -> tuple[str, int, int]:
@@ -351,8 +354,10 @@ class Window:
                 for row, end_ms in new_windows:
                     changes.create(row, rows[row])
                     _create_due(changes, row, end_ms, progress)
-            if data is not None and _read_first_end_ms(data) <= closing_ms:
-                _request_closing(changes, ends_row, await _get_ends(changes, ends_row), closing_ms, progress)
+            last_end_ms = closing_ms - (closing_ms - size_ms) % step_ms
+            is_closing = progress.first_end_ms == CLOSING_END_MS
+            if data is not None and _needs_closing(data, last_end_ms, is_closing=is_closing):
+                _request_closing(changes, ends_row, await _get_ends(changes, ends_row), last_end_ms, progress)
         changes.rows.update(rows)
         return aggregates[0]
 
