@@ -338,8 +338,9 @@ def find_undecodable_collection(hint: Any) -> str:
     """Returns the name of a class of `collections` in the type `hint` that msgspec cannot decode; empty if there is none."""
     for part in _walk(hint):
         cls = typing.get_origin(part.hint) or part.hint
-        if not part.in_pydantic and isinstance(cls, type) and cls is vars(collections).get(cls.__name__):
-            return cls.__name__
+        name: str = getattr(cls, "__name__", "")
+        if name and not part.in_pydantic and cls is vars(collections).get(name):
+            return name
     return ""
 
 
