@@ -128,7 +128,13 @@ def test_status_shows_the_functions_of_a_foreground_run_until_their_process_is_k
             eventually_sync(lambda: read_status().get("book") == "ok", "both run")
             upstream.kill()
             upstream.wait()
-            if platform.read_pid_namespace():
+            if namespace := platform.read_pid_namespace():
+                lines = sixfold.run_ok(*app, "tail", "system.processes", "--json").splitlines()
+                reports = [json.loads(line)["data"] for line in lines]
+                [pid] = {report["pid"] for report in reports if report["process"].startswith("run.book.")}
+                eventually_sync(
+                    lambda: platform.has_process_ended(pid, namespace), "the worker ends after its supervisor"
+                )
                 assert list(read_status()) == ["total"]
     assert "no system runs" in sixfold.run_failing("status", code=2)
 
