@@ -45,7 +45,7 @@ class PriceQuoted(Event, topic="shop.replies", key="sku"):
     amount_cents: int
 
 
-@function(on=OrderPlaced, emits=[OrderStored], batch=Batch(size=100, window_s=0.2))
+@function(on=OrderPlaced, emits=[OrderStored], batch=Batch(size=100, window_s=0.2), delivery="at-least-once")
 async def store(orders: list[OrderPlaced], ctx: BatchContext) -> None:
     """Store a hundred orders at once; one that makes no sense fails alone."""
     for index, order in enumerate(orders):

@@ -362,7 +362,7 @@ async def test_shared_tables_do_not_miss_a_duplicate_without_a_key() -> None:
 async def test_a_sum_over_a_batch_counts_each_event_once(
     writer: int, failed: int, error: Exception, has_own_rows: bool, is_emitted: bool
 ) -> None:
-    @function(tables=["sums", "last"], emits=Visit, batch=Batch(size=5, window_s=60))
+    @function(tables=["sums", "last"], emits=Visit, batch=Batch(size=5, window_s=60), delivery="effectively-once")
     async def add(events: list[Counted], ctx: BatchContext) -> None:
         sums = ctx[writer].table("sums")
         total = 0
@@ -386,10 +386,34 @@ async def test_a_sum_over_a_batch_counts_each_event_once(
         assert sum(totals) == 11111 - (10**failed if isinstance(error, PermanentError) else 0)
 
 
+@pytest.mark.parametrize("tables", [(), "sums"])
+def test_a_batch_handler_that_emits_must_choose_its_delivery(tables: Any) -> None:
+    async def add(events: list[Counted], ctx: BatchContext) -> None: ...
+
+    with pytest.raises(FunctionDefinitionError, match=r'such as a sum, set delivery="exactly-once"'):
+        function(emits=Visit, tables=tables, batch=Batch())(add)
+
+
+@pytest.mark.parametrize("failed", range(5))
+async def test_a_sum_that_is_emitted_before_a_failure_counts_each_event_once(failed: int) -> None:
+    @function(emits=Visit, batch=Batch(size=5, window_s=60), delivery="exactly-once")
+    async def add(events: list[Counted], ctx: BatchContext) -> None:
+        ctx[0].emit(Visit(page="a", user=str(sum(event.count for event in events))))
+        for index, event in enumerate(events):
+            if event.count == 10**failed and ctx[index].attempt == 1:
+                ctx.fail(index, OSError("once"))
+
+    async with Harness(add) as harness:
+        for exponent in [*range(5), 3]:
+            await harness.publish(Counted(page="a", count=10**exponent), event_id=str(exponent))
+        await harness.until_idle()
+        assert sum(int(visit.user) for visit in await harness.emitted(Visit)) == 11111
+
+
 async def test_a_batch_handler_that_returns_at_a_failure_repeats_no_finished_event() -> None:
     finished = []
 
-    @function(emits=Visit, batch=Batch(size=5, window_s=60))
+    @function(emits=Visit, batch=Batch(size=5, window_s=60), delivery="at-least-once")
     async def charge(events: list[Counted], ctx: BatchContext) -> None:
         for index, event in enumerate(events):
             if event.count == 2 and ctx[index].attempt == 1:

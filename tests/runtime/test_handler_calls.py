@@ -292,7 +292,11 @@ async def do_nothing() -> None: ...
         (lambda: Billed, {}, "return an instance"),
         (do_nothing, {}, "await it"),
         (lambda: (Billed() for _ in "1"), {}, "return a list"),
-        (lambda: [Billed()], {"emits": Billed, "batch": Batch(window_s=0)}, r"ctx\[index\].emit"),
+        (
+            lambda: [Billed()],
+            {"emits": Billed, "batch": Batch(window_s=0), "delivery": "at-least-once"},
+            r"ctx\[index\].emit",
+        ),
     ],
 )
 async def test_a_likely_mistake_as_result_stops_the_function_as_a_dry_run_predicts(

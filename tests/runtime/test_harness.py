@@ -50,7 +50,7 @@ async def test_a_handler_that_emits_what_it_did_not_declare_stops_its_function_a
     async def undeclared(event: Any, ctx: Any) -> None:
         use(ctx)
 
-    declared: AnyFunction = function(on=Order, emits=Order, batch=batch)(undeclared)
+    declared: AnyFunction = function(on=Order, emits=Order, batch=batch, delivery="at-least-once")(undeclared)
     async with Harness(declared, events=[Bill]) as harness:
         await harness.publish(Order(number=1))
         with pytest.raises(DeclarationError, match=expected_message):

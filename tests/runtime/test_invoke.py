@@ -214,7 +214,7 @@ async def test_invoke_applies_key_by_to_a_record_of_the_input_topic() -> None:
 
 
 async def test_invoke_passes_records_to_a_batch_function_as_one_batch() -> None:
-    @function(on=Bought, emits=[Thanked], batch=Batch(size=10))
+    @function(on=Bought, emits=[Thanked], batch=Batch(size=10), delivery="at-least-once")
     async def both(events: list[Bought], ctx: BatchContext) -> int:
         ctx[0].emit(Thanked(who="a", total_cents=1))
         ctx.fail(1, PermanentError("no"))

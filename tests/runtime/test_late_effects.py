@@ -57,7 +57,9 @@ async def test_each_change_after_the_handlers_end_raises(kind: str, fails: bool)
 
     handlers: dict[str, Any] = {"async": handle_async, "plain": handle_plain, "batch": handle_batch}
     batch: Any = Batch(size=1) if kind == "batch" else None
-    declare = function(on=Order, emits=Noted, replies=Noted, tables=["opened", "unopened"], batch=batch)
+    declare = function(
+        on=Order, emits=Noted, replies=Noted, tables=["opened", "unopened"], batch=batch, delivery="effectively-once"
+    )
     declared = declare(handlers[kind])
     async with Harness(declared, topics=ONE) as harness:
         await deliver(harness, Order(number=1))
@@ -71,7 +73,7 @@ async def test_each_change_after_the_handlers_end_raises(kind: str, fails: bool)
 async def test_a_batch_that_has_ended_rejects_failures_and_changes_of_unused_records() -> None:
     contexts: list[BatchContext] = []
 
-    @function(on=Order, emits=Noted, batch=Batch(size=1))
+    @function(on=Order, emits=Noted, batch=Batch(size=1), delivery="at-least-once")
     async def keep(orders: list[Order], ctx: BatchContext) -> None:
         contexts.append(ctx)
 

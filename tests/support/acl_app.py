@@ -139,7 +139,13 @@ add(
     "timers", set_timer, start=datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC), tombstones=True, ordering="partition"
 )
 add("retry-topic", fail_once, retry=Retry(mode="topic", backoff_s=0.01), breaker=Breaker(), on_failure="failures")
-add("batch", emit_all, batch=Batch(window_s=0), filter={"value": {"order_id": [{"exists": True}]}})
+add(
+    "batch",
+    emit_all,
+    batch=Batch(window_s=0),
+    delivery="at-least-once",
+    filter={"value": {"order_id": [{"exists": True}]}},
+)
 add("schedule", emit, every=datetime.timedelta(seconds=1), on_decrypt_error="error")
 add("patterns", emit, topics=["patterns.i*", "patterns.other"])
 add("replies", reply, replies=[define("replies.answer", "avro")])

@@ -43,7 +43,14 @@ def work(job: Job, ctx: Context) -> None:
     ctx.emit(Done(number=job.number, pid=os.getpid()))
 
 
-@function(on=Job, emits=[Done], cpu_bound=True, batch=Batch(size=4, window_s=0), retry=Retry(attempts_max=2))
+@function(
+    on=Job,
+    emits=[Done],
+    cpu_bound=True,
+    batch=Batch(size=4, window_s=0),
+    delivery="at-least-once",
+    retry=Retry(attempts_max=2),
+)
 def many(jobs: list[Job], ctx: BatchContext) -> None:
     for index, job in enumerate(jobs):
         if job.kind == "bad":

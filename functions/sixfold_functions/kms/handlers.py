@@ -127,6 +127,7 @@ async def record_calls(call: IamCallRecorded, ctx: Context) -> None:
     on=KmsCallsRecorded,
     emits=(AuditRecordsAppended,),
     batch=Batch(size=USES_MAX, window_s=USES_WINDOW_S, bisect=False),
+    delivery="at-least-once",
 )
 async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
     """Adds the KMS calls that the gateway handled to the audit trail, in the order of their partition."""

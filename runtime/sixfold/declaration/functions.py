@@ -527,7 +527,8 @@ def function(
     - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
     - `delivery`: by default "effectively-once" for functions with `tables`, `windows` or `ordering="time"`, because
-      handling an event twice would corrupt their rows or timers, and "at-least-once" for others.
+      handling an event twice would corrupt their rows or timers, and "at-least-once" for others. A function with both
+      `batch` and `emits` has no default.
     - `every`: a cron expression in UTC, a `timedelta`, or a `Cron` with a time zone.
     - `rate`: for example "50/s", "100/10s", "600/m", "1/h" or "1000/d".
     - `start`: "earliest", "latest" or a time with a zone.
@@ -597,9 +598,19 @@ def function(
         check(declared)
         _check_times_have_effect(declared, delay_s=delay_s, dedupe_s=dedupe_s)
         _check_annotations(declared, event, result)
+        if batch is not None and declared.emits and delivery is None:
+            raise _batch_delivery_error(declared)
         return declared
 
     return declare
+
+
+def _batch_delivery_error(function: AnyFunction) -> FunctionDefinitionError:
+    return FunctionDefinitionError(
+        f"{function.name}: batch= with emits= needs delivery=, because a repeated event can be in another batch. If an "
+        'emitted event covers several events, such as a sum, set delivery="exactly-once". If each belongs to one event, '
+        f'delivery="{function.delivery}" is enough'
+    )
 
 
 def _check_times_have_effect(function: AnyFunction, *, delay_s: float | None, dedupe_s: float | None) -> None:

@@ -350,7 +350,7 @@ class BaseBatchContext(Sequence[C]):
 class BatchContext(BaseBatchContext[Context], AsyncResources):
     """The contexts of a batch's records, in the order of its events::
 
-        @function(on=OrderPlaced, emits=[OrderAccepted], batch=Batch(size=100))
+        @function(on=OrderPlaced, emits=[OrderAccepted], batch=Batch(size=100), delivery="at-least-once")
         async def accept(orders: list[OrderPlaced], ctx: BatchContext) -> None:
             for index, order in enumerate(orders):
                 if order.amount_cents < 0:

@@ -431,12 +431,14 @@ class BatchEffects:
     def may_have_combined_results(self, repeated: Set[int]) -> bool:
         """Whether the results of one record could be a sum over several, of which only some would complete.
 
-        `repeated` has the records that would be retried behind a failed one. A handler that only emits, and returns at
-        its first failure, is not suspected, because another call would repeat its work.
+        `repeated` has the records that would be retried behind a failed one. Without "exactly-once", a handler that only
+        emits, and returns at its first failure, is not suspected, because another call would repeat its work.
         """
         counts = {index: effects.count_results() for index, effects in self.by_index.items()}
         counts = {index: count for index, count in counts.items() if any(count)}
         succeeded = set(range(len(self))) - self.failures.keys()
+        if self.function.delivery == "exactly-once":
+            return bool(counts) and succeeded != repeated
         dropped = counts.keys() & (self.failures.keys() | repeated)
         if succeeded == repeated or not (repeated or dropped):
             return False

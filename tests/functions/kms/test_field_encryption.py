@@ -62,7 +62,7 @@ async def ship(order: OrderPlaced, ctx: Context) -> None:
     received.append(order)
 
 
-@function(on=OrderPlaced, emits=[OrderCharged], batch=Batch(size=50, window_s=0.2))
+@function(on=OrderPlaced, emits=[OrderCharged], batch=Batch(size=50, window_s=0.2), delivery="at-least-once")
 async def charge_many(orders: Sequence[OrderPlaced], ctx: BatchContext) -> None:
     for index, order in enumerate(orders):
         received.append(order)

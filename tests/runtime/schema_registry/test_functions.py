@@ -70,7 +70,14 @@ one = build_emitting_function(Accepted, "registry-one", retry=RETRY)
 some = build_emitting_function(Accepted, "registry-some", filter={"value": {"order_id": ["o-1"]}})
 
 
-@function(on=Placed, emits=[Accepted], name="registry-many", retry=RETRY, batch=Batch(size=10, window_s=0))
+@function(
+    on=Placed,
+    emits=[Accepted],
+    name="registry-many",
+    retry=RETRY,
+    batch=Batch(size=10, window_s=0),
+    delivery="at-least-once",
+)
 async def many(orders: list[Placed], ctx: BatchContext) -> None:
     for event_ctx, order in zip(ctx, orders, strict=True):
         event_ctx.emit(Accepted(order_id=order.order_id))

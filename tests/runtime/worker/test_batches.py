@@ -119,7 +119,7 @@ async def test_failed_records_are_retried_and_then_dead_lettered(
 ) -> None:
     batches: list[list[int]] = []
 
-    @function(on=Item, emits=[Bill], ordering=ordering, retry=QUICK, batch=batch)
+    @function(on=Item, emits=[Bill], ordering=ordering, retry=QUICK, batch=batch, delivery="at-least-once")
     def take(items: list[Item], ctx: BatchContext) -> None:
         batches.append([item.number for item in items])
         for index, item in enumerate(items):
