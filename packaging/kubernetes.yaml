@@ -119,7 +119,7 @@ items:
               image: *image
               envFrom: *settings
               securityContext: *container
-              args: [up, --host, 0.0.0.0]
+              args: [up, --without, volume.storage, --host, 0.0.0.0]
               env:
                 - {name: SIXFOLD_ZONE, value: b}
                 - {name: SIXFOLD_ZONE_SECRET_FILE, value: /zones/secret}
@@ -150,7 +150,7 @@ items:
               image: *image
               envFrom: *settings
               securityContext: *container
-              args: [up, --host, 0.0.0.0]
+              args: [up, --without, volume.storage, --host, 0.0.0.0]
               env:
                 - {name: SIXFOLD_ZONE, value: c}
                 - {name: SIXFOLD_ZONE_SECRET_FILE, value: /zones/secret}

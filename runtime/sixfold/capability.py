@@ -144,6 +144,10 @@ class Capability:
     """Whether all zones of a system run it. Otherwise only the home zone does, because it needs that zone's disk."""
     home_only: tuple[str, ...] = ()
     """With `in_every_zone`: names of its functions and services that `sixfold up` starts only in the home zone."""
+    sync_zone: str | None = None
+    """`module:attribute` of `async def sync_zone(process: Process) -> None`. With it, the supervisor of each zone keeps
+    the processes of its services equal to their `current`. It calls the function after old processes have ended, and
+    before new ones start. `sixfold doctor` shows its error."""
 
 
 def format_platform_warning(capabilities: Iterable[Capability]) -> str:

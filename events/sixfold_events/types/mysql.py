@@ -37,7 +37,7 @@ class RowSubscription(msgspec.Struct, frozen=True, kw_only=True):
     """Names that the two columns of system versioning have, or would get. The binlog does not mark them."""
 
 
-class DatabaseDefined(Event, topic="mysql.databases", key="name"):
+class DatabaseDefined(Event, topic="mysql.databases", key="name", version=2):
     """The settings of a database. The last event for a name counts."""
 
     name: str
@@ -77,6 +77,9 @@ class DatabaseDefined(Event, topic="mysql.databases", key="name"):
     server_port: int = 0
     """MariaDB's own port on the first server. Each further server has the next one. With 0, a server takes a free port
     at each start."""
+    zones: list[str] = msgspec.field(default_factory=list)
+    """The zones that run its servers in turn, and an endpoint each, at their own addresses instead of `host`. If it is
+    empty, or the system has no zones, one machine runs them all."""
 
 
 class ServerActivity(msgspec.Struct, frozen=True, kw_only=True):

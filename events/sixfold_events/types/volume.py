@@ -441,3 +441,41 @@ class VolumeReadPointReported(Event, topic="volume.read.points", key="volume"):
     last one; negative if unknown. Clocks of the machines may differ."""
     released: bool = False
     """Whether the reader stops and no longer needs any LSN."""
+
+
+# Locations. The topic is compacted. Constant keys have a space, unlike the name of a node.
+
+LOCATIONS_TOPIC = "volume.locations"
+
+
+class VolumeNodeLocated(Event, topic=LOCATIONS_TOPIC, key="node"):
+    """Where a storage node has its log. The node reports it when it starts and stops."""
+
+    node: str
+    zone: str
+    """`SIXFOLD_ZONE` of its process; empty if that is not set."""
+    machine: str
+    """The host name."""
+    data_dir: str
+    pid: int
+    pid_namespace: str
+    """Identifies the machine and the container in which `pid` is valid; empty if unknown."""
+    state: str
+    """`running` (also after a crash), `stopped` or `deleted`."""
+
+
+class VolumeZonesAssigned(Event, topic=LOCATIONS_TOPIC, key="subject"):
+    """Says which storage nodes are supervised by their own zones. The home zone keeps the others."""
+
+    first_partition: int
+    """The nodes with this or a higher partition run in their own zones. It is 0 for a volume that began in zones."""
+    subject: str = "the zones"
+
+
+class VolumeStoreLocated(Event, topic=LOCATIONS_TOPIC, key="subject"):
+    """The store to which the home zone backs up all volumes. Only the default volume's topic has it."""
+
+    url: str
+    store_id: str
+    """The content of an object in that store."""
+    subject: str = "the store"

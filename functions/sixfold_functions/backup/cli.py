@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors, times
+from sixfold import errors, times, zones
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -82,6 +82,7 @@ async def start(
 
 
 async def _start(data_dir: Path, url: str, retention_days: int | None) -> BackupSummary:
+    _require_home_zone()
     url = object_store.open_store(url).url
     before = settings.read(data_dir)
     if before is not None and before.url != url:
@@ -104,6 +105,11 @@ async def _start(data_dir: Path, url: str, retention_days: int | None) -> Backup
             wait.update(f"copying the system to {url}")
             await _CLOCK.sleep(_POLL_S)
     return _build_summary(data_dir)
+
+
+def _require_home_zone() -> None:
+    if zones.get_home_url():
+        raise errors.UsageError(f"only the home zone has the backup; run this command at {zones.get_home_url()}")
 
 
 def _check_location(data_dir: Path, url: str, *, is_new: bool) -> None:
@@ -136,6 +142,7 @@ def status(ctx: typer.Context) -> Result:
 def _require_settings(data_dir: Path) -> settings.SystemBackupSettings:
     backup_settings = settings.read(data_dir)
     if backup_settings is None:
+        _require_home_zone()
         raise BackupError(f"the system in {data_dir} has no backup; turn it on with `sixfold backup start URL`")
     return backup_settings
 
@@ -192,6 +199,7 @@ async def _stop(data_dir: Path, *, force: bool) -> str:
     from sixfold_functions.backup import archive, volumes
     from sixfold_functions.volume import client as volume_client
 
+    _require_home_zone()
     default_url, current_url = (volume_client.list_backup_urls(data_dir)[index] for index in (0, -1))
     url = current_url.rpartition("/")[0]
     has_moved = current_url == volumes.build_volumes_url(url)

@@ -266,7 +266,10 @@ async def restore(
         point = plan.point
         await asyncio.to_thread(_write_all, backup, plan, data_dir, "" if keeps_topics else bus_url, clock, progress)
         restored = []
-        if not keeps_topics:
+        if keeps_topics:  # database servers need their snapshots before the backup service runs
+            url = volumes.build_volumes_url(backup.url)
+            await asyncio.to_thread(volume_client.back_up_volumes, data_dir, url, copy_existing=False)
+        else:
             async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock) as bus:
                 process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
                 restored = await volume_client.restore_volumes(

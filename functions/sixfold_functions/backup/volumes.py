@@ -12,9 +12,9 @@ from sixfold.process import Process
 from sixfold_events.types.volume import VolumeDurableAdvanced
 from sixfold_functions.volume.client import TOPIC_PATTERN, VolumeBackup
 
-EXCLUDED_PATTERNS = (TOPIC_PATTERN, r"volume\.tracker(\..+)?", r"mysql\.servers(\.[a-z0-9-]+)?")
-"""Patterns for the topics and groups of volumes, and for the reports of database servers. They are only transport, and
-a restored volume needs them empty."""
+EXCLUDED_PATTERNS = (TOPIC_PATTERN, r"volume\.tracker(\..+)?", r"mysql\.servers(\.[a-z0-9-]+)?", r"system\.zones")
+"""Patterns for the topics and groups of volumes, and for the reports of database servers and zones. They are only
+transport, and a restored volume needs them empty."""
 _DATABASE_VOLUME = re.compile(r"mysql\d*-")
 """Matches the volumes of databases. A database encrypts its records and snapshots itself."""
 _DURABLE = VolumeDurableAdvanced.__event__.topic

@@ -13,7 +13,7 @@ from sixfold import errors
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import accounts, client, engine, settings, topics
-from sixfold_functions.mysql.addresses import get_endpoint_host
+from sixfold_functions.mysql.addresses import read_client_host
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
 from sixfold_functions.mysql.keys import Keys, unlock
 from sixfold_functions.mysql.replication import protocol
@@ -48,7 +48,7 @@ async def connect(
     directory = topics.get_database_directory(process.data_dir, database.name)
     socket = directory / "servers" / primary.server / "data" / engine.SOCKET
     addresses: list[Address] = [socket] if user == accounts.OPERATOR and socket.exists() else []
-    addresses += [(primary.host, primary.port), (get_endpoint_host(database), database.port)]
+    addresses += [(primary.host, primary.port), (read_client_host(database, process.data_dir), database.port)]
     password = keys.derive_password(user) if password is None else password
     problems = []
     for address in addresses:

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from pathlib import Path
+
+from sixfold.files import system_file
 from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_events.types.zones import ZoneReported
 
 ENDPOINT_PORTS = 3
 
@@ -10,6 +15,32 @@ ENDPOINT_PORTS = 3
 def get_endpoint_host(database: DatabaseDefined) -> str:
     """Returns the address at which clients on the endpoint's machine reach it."""
     return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(database.host, database.host)  # noqa: S104 (nothing listens here)
+
+
+def read_client_host(database: DatabaseDefined, data_dir: Path) -> str:
+    """Returns the address of the endpoint of the system in `data_dir`."""
+    system = system_file.read(data_dir)
+    return system.zone_address if database.zones and system and system.zone_address else get_endpoint_host(database)
+
+
+def get_server_zone(database: DatabaseDefined, server: str) -> str:
+    """Returns the zone that runs `server`; empty if the database is on one machine."""
+    return database.zones[database.servers.index(server) % len(database.zones)] if database.zones else ""
+
+
+def find_home_zone(reports: Mapping[str, ZoneReported]) -> str:
+    """Returns the name of the home zone; empty if it has not reported."""
+    return next((zone for zone, report in reports.items() if report.is_home), "")
+
+
+def list_endpoints(database: DatabaseDefined, reports: Mapping[str, ZoneReported]) -> list[str]:
+    """Returns `HOST:PORT` of the endpoint in each zone; nothing if the database is on one machine."""
+    return [format_address(reports[zone].names[0], database.port) for zone in database.zones if zone in reports]
+
+
+def list_certificate_names(reports: Mapping[str, ZoneReported]) -> list[str]:
+    """Returns the names of all zones. A client's TLS passes through any endpoint, so each server needs them all."""
+    return sorted({name for report in reports.values() for name in report.names})
 
 
 def get_server_ports(database: DatabaseDefined) -> dict[str, int]:

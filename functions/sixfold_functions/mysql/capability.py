@@ -24,5 +24,8 @@ capability = Capability(
     commands="sixfold_functions.mysql.cli:app",
     bus_checks={"databases": "sixfold_functions.mysql.checks:check_databases"},
     formats=(Format(name="mysql.log", summary="Records and snapshots of databases", version=1),),
+    in_every_zone=True,
+    home_only=("mysql.backup", "mysql.rows"),
+    sync_zone="sixfold_functions.mysql.instances:sync_zone",
     state_files=("sixfold_functions.mysql.backup.service:FIRST_START",),
 )

@@ -27,6 +27,7 @@ async def check_databases(process: Process) -> AsyncIterator[Problem]:
     for database, status in zip(databases, statuses, strict=True):
         for problem in (
             *find_commit_problems(status),
+            *status.placement_problems,
             *find_server_problems(status),
             *find_activity_problems(status),
             *find_backup_problems(database, status.backup_check, clocks.now_ms(process.clock)),
@@ -150,7 +151,8 @@ def find_activity_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
 
 def list_warnings(status: client.DatabaseStatus) -> list[str]:
     """Returns the warnings that `status` and the dashboard show."""
-    warnings = [f"{problem.description}; {problem.fix}" for problem in find_activity_problems(status)]
+    problems = (*status.placement_problems, *find_activity_problems(status))
+    warnings = [f"{problem.description}; {problem.fix}" for problem in problems]
     if (primary := client.find_primary(status.servers)) and primary.unverified_ms:
         warnings.append(
             f"{client.describe_unverified(primary)}; check them, and end this warning with: sixfold mysql verify"

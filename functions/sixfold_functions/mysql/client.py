@@ -10,15 +10,17 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import times
 from sixfold.bus.base import BusError
+from sixfold.capability import Problem
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
+from sixfold.supervisor import zone_client
 from sixfold_events.types.mysql import (
     DatabaseBackupChecked,
     DatabaseDefined,
     DatabasePromotionRequested,
     DatabaseServerReported,
 )
-from sixfold_functions.mysql import election, topics
+from sixfold_functions.mysql import addresses, election, topics
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.volume import client as volumes
 
@@ -55,6 +57,15 @@ class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the database protects an external server. Its primary is then the recorder; its replicas are standbys."""
     problem: str = ""
     """Why the external server is not protected now; empty if it is protected."""
+    endpoints: list[str] = []
+    """`HOST:PORT` of the endpoint in each zone; empty for a database on one machine."""
+    placement_problems: list[Problem] = []
+    """Why it would not survive the loss of a zone; empty in a system without zones."""
+
+    @property
+    def address(self) -> str:
+        """Where clients connect, for people."""
+        return ",".join(self.endpoints) or f"{self.host}:{self.port}"
 
 
 async def load_server_reports(process: Process, database: DatabaseDefined) -> list[DatabaseServerReported]:
@@ -101,9 +112,17 @@ async def status(
         problem = primary.message
     else:
         problem = "no recorder runs, so commits wait"
+    zones = await zone_client.load_reports(process.require_bus())
+    is_spread = bool(zones and database.zones)
+    placement_problems = await volumes.find_placement_problems(process.require_bus(), volume) if zones else []
+    if zones and not database.zones and not database.external:
+        fix = 'see "Move existing data into the zones" in docs/operations/zones.md'
+        placement_problems.append(Problem(f"only the home zone runs servers and an endpoint of {database.name}", fix))
     return DatabaseStatus(
         name=database.name,
-        host=address.host,
+        endpoints=addresses.list_endpoints(database, zones),
+        placement_problems=placement_problems,
+        host=addresses.read_client_host(database, process.data_dir) if is_spread else address.host,
         port=address.port,
         primary=primary.server if primary else "",
         gtid=primary.gtid if primary else "",

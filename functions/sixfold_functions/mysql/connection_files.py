@@ -28,14 +28,16 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     options_file: str
     """The path of the option file for `mariadb --defaults-file=…`."""
     hosts: list[str] = []
-    """`HOST:PORT` of each server, for a driver's list of hosts. Empty unless the servers have fixed ports."""
+    """`HOST:PORT` for a driver's list of hosts: the servers if they have fixed ports, or else the zones' endpoints."""
+    copies: dict[str, int] = {}
+    """The number of copies in each location."""
 
 
 def write(process: Process, database: DatabaseDefined, keys: Keys) -> ConnectionInfo:
     """Writes the password, CA certificate and option files that MySQL clients need to connect, with mode 0600."""
     directory = topics.get_database_directory(process.data_dir, database.name)
     user = accounts.ADMIN
-    host = addresses.get_endpoint_host(database)
+    host = addresses.read_client_host(database, process.data_dir)
     keys = keys.for_database(database)
     schema = topics.get_schema_name(database)
     ca_file = directory / "ca.pem"

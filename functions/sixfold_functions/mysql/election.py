@@ -27,6 +27,9 @@ DIFFERENT = "different"
 """Verdicts: a server equals the primary, has applied DDL that is not compared yet, or differs."""
 REPORT_MS = 250
 """Time between two reports of a server."""
+ISOLATION_S = 30.0
+"""After this time without reports, a machine may be cut off, and stops answering as the primary. It is longer than
+Kafka needs to replace a lost broker."""
 LAG_MS_MAX = 1000
 """Replicas are ranked by their lag in steps of this size. So one with more lag is chosen only if all have more."""
 SWITCHOVER_LAG_MS_MAX = 300

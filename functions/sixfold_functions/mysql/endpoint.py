@@ -16,8 +16,10 @@ import struct
 from collections.abc import Callable
 from typing import Literal, cast
 
+import structlog
+
 from sixfold import platform
-from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
 from sixfold_functions.mysql import connection_ids, election, engine, proxy_protocol, topics
@@ -36,6 +38,8 @@ OPEN_LAG_MS_MAX = 15_000
 """A replica with more lag also loses its open connections. The limit is higher, so that a short delay closes none."""
 REPORT_GAP_S_MAX = 0.5
 """A longer time without any report counts as this much silence, because the bus may be down."""
+REJOIN_S_MAX = 3.0
+ISOLATION_CHECK_S = 1.0
 CONNECTIONS_MAX = 4000
 KEEPALIVE_IDLE_S = 60
 UNREACHABLE_S = 120
@@ -54,12 +58,24 @@ class Routes:
         self._last_report_s = 0.0
         self._reporting_s = 0.0
         """A clock that runs only while reports arrive."""
+        self._trusted_from_s = 0.0
+        """When that clock ends the last isolation."""
+
+    def is_isolated(self, now_s: float) -> bool:
+        """Whether the known primary may have been replaced unnoticed, because no reports have arrived for long.
+
+        This lasts until each running server has had the time to report again, because the first reports may be old.
+        """
+        is_silent = bool(self._reports) and now_s - self._last_report_s > election.ISOLATION_S
+        return is_silent or self._reporting_s < self._trusted_from_s
 
     def on_status(self, report: DatabaseServerReported, now_s: float) -> None:
         """Stores a server's status report, and forgets the servers that have been silent too long, except the primary.
 
         Servers are forgotten only here, so all routes stay while the bus is down.
         """
+        if self._reports and now_s - self._last_report_s > election.ISOLATION_S:
+            self._trusted_from_s = self._reporting_s + min(self._silence_s, REJOIN_S_MAX)
         self._reporting_s += min(now_s - self._last_report_s, REPORT_GAP_S_MAX)
         self._last_report_s = now_s
         self._reports[report.server] = report, self._reporting_s
@@ -202,7 +218,8 @@ class Endpoint:
         self._database = database
         self._host = host
         self._routes = Routes(2 * database.failover_ms / 1000)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._listeners: dict[EndpointKind, asyncio.Server] = {}
+        self._tasks: dict[asyncio.Task[None], EndpointKind] = {}
         self._clients: dict[tuple[EndpointKind, str], set[_ProxySocket]] = collections.defaultdict(set)
         """Connected clients by their address and their server."""
         self._counts: collections.Counter[str] = collections.Counter()
@@ -210,19 +227,41 @@ class Endpoint:
 
     async def run(self) -> None:
         """Serves until cancelled. Raises EngineError if a port is in use."""
-        loop = asyncio.get_running_loop()
-        clock = self._process.clock
-        async with contextlib.AsyncExitStack() as stack:
-            stack.push_async_callback(self._close)
-            for port, kind in enumerate(KINDS, self._database.port):
-                accept = functools.partial(_ProxySocket, functools.partial(self._accept, kind))
-                server = await loop.create_server(accept, sock=engine.listen(self._host, port), backlog=1024)
-                stack.callback(server.close)
+        try:
+            for kind in KINDS:
+                await self._listen(kind)
             self._process.ready()
-            async for event in topics.follow_servers(self._process, self._database.name):
-                if isinstance(event, DatabaseServerReported):
-                    self._routes.on_status(event, clock.monotonic())
-                    self._close_misrouted()
+            await race(self._follow_reports(), self._watch_isolation())
+        finally:
+            for listener in self._listeners.values():
+                listener.close()
+            await cancel_and_wait(*self._tasks)
+
+    async def _listen(self, kind: EndpointKind) -> None:
+        accept = functools.partial(_ProxySocket, functools.partial(self._accept, kind))
+        listener = engine.listen(self._host, self._database.port + KINDS.index(kind))
+        self._listeners[kind] = await asyncio.get_running_loop().create_server(accept, sock=listener, backlog=1024)
+
+    async def _follow_reports(self) -> None:
+        async for event in topics.follow_servers(self._process, self._database.name):
+            if isinstance(event, DatabaseServerReported):
+                self._routes.on_status(event, self._process.clock.monotonic())
+                self._close_misrouted()
+
+    async def _watch_isolation(self) -> None:
+        """Closes the primary's port during an isolation. After an error packet, a client would try no other address."""
+        clock = self._process.clock
+        logger = structlog.get_logger().bind(database=self._database.name)
+        while True:
+            await clock.sleep(ISOLATION_CHECK_S)
+            is_isolated = self._routes.is_isolated(clock.monotonic())
+            if is_isolated and "primary" in self._listeners:
+                logger.warning("no server reports; closing the primary's port", action="mysql.endpoint.isolated")
+                self._listeners.pop("primary").close()
+                await cancel_and_wait(*(task for task, kind in self._tasks.items() if kind == "primary"))
+            elif not is_isolated and "primary" not in self._listeners:
+                logger.info("servers report again; opening the primary's port", action="mysql.endpoint.rejoined")
+                await self._listen("primary")
 
     def _close_misrouted(self) -> None:
         for (kind, server), clients in self._clients.items():
@@ -230,16 +269,13 @@ class Endpoint:
                 for client in clients:
                     client.transport.abort()
 
-    async def _close(self) -> None:
-        await cancel_and_wait(*self._tasks)
-
     def _accept(self, kind: EndpointKind, client: _ProxySocket) -> None:
         if len(self._tasks) >= CONNECTIONS_MAX:
             _reject(client, f"expected at most {CONNECTIONS_MAX} connections; close some")
             return
         task = asyncio.create_task(self._forward(client, kind))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = kind
+        task.add_done_callback(self._tasks.pop)
 
     async def _forward(self, client: _ProxySocket, kind: EndpointKind) -> None:
         clock = self._process.clock

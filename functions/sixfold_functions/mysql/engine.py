@@ -208,7 +208,6 @@ class Engine:
         self._key_file = -1
         """The descriptor of the key file while a program runs. `mariadb-backup` opens the path that the server names."""
         self._open_files = contextlib.ExitStack()
-        self._certificate_names: list[str] = []
         self._pem: int | None = None
         """The descriptor of the file with the running server's certificate and key."""
         self._log_start = 0
@@ -395,11 +394,10 @@ class Engine:
             f"GRANT ALL ON *.* TO {user}, {remote_user} WITH GRANT OPTION;\n"
             f"SET @operator='{OPERATOR}';\n{_IGNORE_OPERATOR};\n"
         )
-        self._certificate_names = [host, *names] if host else []
         self._open_files.close()
         self._close_pinged()
         self._pem = pem = self._open_files.enter_context(
-            open_memory_file(self._keys.issue_server_pem(self._certificate_names))
+            open_memory_file(self._keys.issue_server_pem([host, *names] if host else []))
         )
         with (
             self._prepare_options(self.data, self._temporary) as (common, key_file),
@@ -486,11 +484,11 @@ class Engine:
         await settings.isolate_session(connection)
         return connection
 
-    async def reload_certificate(self) -> None:
-        """Makes a running server use a certificate of the current authority. Open connections stay."""
+    async def reload_certificate(self, names: Sequence[str]) -> None:
+        """Makes a running server use a certificate of the current authority for `names`. Open connections stay."""
         if self._pem is None:
             return
-        platform.get_descriptor_path(self._pem).write_bytes(self._keys.issue_server_pem(self._certificate_names))
+        platform.get_descriptor_path(self._pem).write_bytes(self._keys.issue_server_pem(names))
         (self.directory / "ca.pem").write_bytes(self._keys.ca_pem)
         while self.pid:
             with contextlib.suppress(ProtocolError, SqlError), contextlib.closing(await self.connect()) as connection:

@@ -4,16 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import os
+import socket
 
-from sixfold import errors, service
+from sixfold import errors, service, zones
 from sixfold.concurrency.tasks import race
 from sixfold.process import Process
+from sixfold.supervisor import zone_client
+from sixfold.tls import settings as tls_settings
 from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_events.types.zones import ZoneReported
 from sixfold_functions.mysql import instances, topics
 
 VOLUME_TOPICS = "volume.*.mysql*"
 """The topics of the databases' volumes, such as `volume.redo.mysql-shop`."""
 KMS_SETTINGS = ("kms-role", "kms-token-file", "gateway-url")
+
+
+async def _load_own_zone(process: Process, database: DatabaseDefined) -> ZoneReported | None:
+    """Returns the zone that gives `process` its addresses; None if the database is on one machine."""
+    if not database.zones:
+        return None
+    return (await zone_client.load_reports(process.require_bus())).get(zones.get_name())
 
 
 @service(
@@ -38,7 +50,7 @@ async def run_storage(process: Process) -> None:
 
 @service(
     name="mysql.server",
-    reads=("mysql.databases", "mysql.backups", "mysql.servers.*", VOLUME_TOPICS),
+    reads=("mysql.databases", "mysql.backups", "mysql.servers.*", "system.zones", VOLUME_TOPICS),
     writes=("mysql.backups", "mysql.servers.*", VOLUME_TOPICS),
     options=("database", "server"),
     settings=("host", "backup-url", *KMS_SETTINGS),
@@ -53,14 +65,31 @@ async def run_server(process: Process) -> None:
         name = process.options.get("server", "")
         if name not in database.servers:
             raise errors.UsageError(f"--server {name!r}: expected one of {', '.join(database.servers)}")
-        host = process.options.get("host", addresses.get_default_server_host(database))
-        local_member = member.Member(process, database, database_keys, name, host)
+        zone = await _load_own_zone(process, database)
+        host = zone.names[0] if zone else process.options.get("host", addresses.get_default_server_host(database))
+        local_member = member.Member(process, database, database_keys, name, host, zone.host if zone else "")
+        feed = local_member.feed
         mariadb: engine.Engine | None = None
 
-        async def on_rotation(latest: DatabaseDefined) -> None:
-            local_member.feed.reload_secrets()
+        async def reload_secrets() -> None:
+            feed.reload_secrets()
             if mariadb is not None:
-                await mariadb.reload_certificate()
+                await mariadb.reload_certificate(feed.names)
+
+        async def follow_zones() -> None:
+            async for reports in zone_client.follow_reports(process):
+                if (names := addresses.list_certificate_names(reports)) != feed.names:
+                    feed.names[:] = names  # in place, because a MariaDB that is starting has this list
+                    await reload_secrets()
+
+        if zone:
+            feed.names = addresses.list_certificate_names(await zone_client.load_reports(process.require_bus()))
+        elif not engine.is_loopback(database.host):
+            feed.names += [*tls_settings.parse_names(os.environ), socket.gethostname()]
+        feed.reload_secrets()
+
+        async def on_rotation(latest: DatabaseDefined) -> None:
+            await reload_secrets()
             connection_files.refresh(process, latest, database_keys)
             local_member.update(secret_versions=latest.secret_versions)
 
@@ -73,7 +102,8 @@ async def run_server(process: Process) -> None:
             directory = topics.get_database_directory(process.data_dir, database.name) / "servers" / name
             mariadb = engine.Engine(programs, directory, database_keys, process.clock)
             server_monitor = monitor.Monitor(local_member, mariadb)
-            await race(local_member.run(server.Server(local_member, mariadb).serve), server_monitor.run())
+            serving = local_member.run(server.Server(local_member, mariadb).serve)
+            await race(serving, server_monitor.run(), *([follow_zones()] if zone else []))
 
     await keys.run_with_keys(process, run)
 
@@ -97,7 +127,7 @@ async def run_rows(process: Process) -> None:
 
 @service(
     name="mysql.endpoint",
-    reads=("mysql.databases", "mysql.servers.*"),
+    reads=("mysql.databases", "mysql.servers.*", "system.zones"),
     options="database",
     settings="host",
     instances=(),
@@ -108,14 +138,15 @@ async def run_endpoint(process: Process) -> None:
     from sixfold_functions.mysql import endpoint
 
     database = await topics.load_definition(process, process.options.get("database", ""))
-    proxy = endpoint.Endpoint(process, database, process.options.get("host", database.host))
+    zone = await _load_own_zone(process, database)
+    proxy = endpoint.Endpoint(process, database, process.options.get("host", zone.host if zone else database.host))
     await process.unless_stopped(proxy.run())
 
 
 @service(
     name="mysql.backup",
     reads=("mysql.databases", "mysql.backups", VOLUME_TOPICS),
-    writes=("mysql.backups", VOLUME_TOPICS),
+    writes=("mysql.backups", "system.zones", VOLUME_TOPICS),
     options="database",
     settings=KMS_SETTINGS,
     instances=(),

@@ -1,14 +1,28 @@
-"""Lists the processes that `sixfold up` starts for the databases."""
+"""Lists the processes that `sixfold up` starts for the databases on this machine, and removes what they leave."""
 
 from __future__ import annotations
 
-from sixfold.bus.base import Bus
+import asyncio
+import contextlib
+import shutil
+
+from sixfold import zones
+from sixfold.bus.base import Bus, UnknownTopicError
+from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.mysql import topics
+from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_functions.mysql import addresses, topics
 
 # The supervisor imports this module at each start. So modules that only databases need are imported in the functions.
 
 Options = list[dict[str, str]]
+
+
+def _runs_here(zone: str) -> bool:
+    """Whether this machine runs the processes of `zone`. An empty name stands for the home zone."""
+    if zone and zones.is_multi_zone():
+        return zone == zones.get_name()
+    return not zones.get_home_url()
 
 
 async def list_databases(bus: Bus, registry: TypeRegistry) -> Options:
@@ -21,7 +35,7 @@ async def list_endpoints(bus: Bus, registry: TypeRegistry) -> Options:
     return [
         {"database": name}
         for name, database in (await topics.load_definitions(bus, registry)).items()
-        if not database.external
+        if not database.external and any(map(_runs_here, database.zones or [""]))
     ]
 
 
@@ -33,20 +47,65 @@ async def list_subscribed(bus: Bus, registry: TypeRegistry) -> Options:
 
 
 async def list_servers(bus: Bus, registry: TypeRegistry) -> Options:
-    """Returns the command-line options of each server process to start: one process per server of each database."""
-    definitions = await topics.load_definitions(bus, registry)
+    """Returns the command-line options of each server process to start."""
     return [
-        {"database": name, "server": server} for name, database in definitions.items() for server in database.servers
+        {"database": name, "server": server}
+        for name, database in (await topics.load_definitions(bus, registry)).items()
+        for server in database.servers
+        if _runs_here(addresses.get_server_zone(database, server))
     ]
 
 
 async def list_nodes(bus: Bus, registry: TypeRegistry) -> Options:
-    """Returns the command-line options of each storage process to start: one per storage node of each database."""
+    """Returns the command-line options of each storage process to start."""
     options: Options = []
     for name, database in (await topics.load_definitions(bus, registry)).items():
         from sixfold_functions.volume import client as volumes
 
-        options += [
-            {"database": name, "node": node} for node in await volumes.list_nodes(bus, registry, database.volume)
-        ]
+        nodes = await volumes.list_supervised_nodes(bus, registry, database.volume)
+        options += [{"database": name, "node": node} for node in nodes]
     return options
+
+
+async def sync_zone(process: Process) -> None:
+    """Places the nodes of new databases, and deletes this zone's files of deleted databases and removed servers."""
+    for database in (await topics.load_definitions(process.require_bus(), process.registry, deleted=True)).values():
+        from sixfold_functions.volume import client as volumes
+
+        if not database.deleted:
+            await volumes.assign_zones(process, database.volume)
+            await delete_removed_servers(process, database)
+        elif volumes.get_node_directory(process.data_dir, database.volume, "").exists():
+            with contextlib.suppress(volumes.NodeRunningError, UnknownTopicError):  # the last zone deletes the topics
+                await volumes.delete_local_nodes(process, database.volume)
+                await _delete_files(process, database)
+                await delete_data(process, database)
+
+
+async def delete_removed_servers(process: Process, database: DatabaseDefined) -> None:
+    """Deletes this machine's files of the servers that `database` no longer has."""
+    for directory in topics.get_database_directory(process.data_dir, database.name).glob("servers/*"):
+        if directory.name not in database.servers:
+            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+
+async def delete_data(process: Process, database: DatabaseDefined) -> None:
+    """Deletes the volume, the topics and the local files of `database`, but not its backup.
+
+    Remove its processes first. Raises BusError and NodeRunningError.
+    """
+    from sixfold_functions.mysql.rows import progress
+    from sixfold_functions.volume import client as volumes
+
+    bus = process.require_bus()
+    await volumes.delete_volume(process, database.volume)
+    own_topics = {topics.build_servers_topic(database.name).name, progress.build_checkpoint_topic(database.name).name}
+    for topic in await bus.topics(own_topics):
+        with contextlib.suppress(UnknownTopicError):  # another zone was faster
+            await bus.delete_topic(topic)
+    await _delete_files(process, database)
+
+
+async def _delete_files(process: Process, database: DatabaseDefined) -> None:
+    directory = topics.get_database_directory(process.data_dir, database.name)
+    await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)

@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold.bus.base import BusError
+from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.tasks import race
 from sixfold.files.object_store import StoreError
 from sixfold.process import Process, run_with_restarts
@@ -54,8 +54,8 @@ class BinlogFeed:
     It remembers what it has sent, to measure the replication lag.
     """
 
-    def __init__(self, log: TransactionLog, keys: Keys, host: str, *names: str) -> None:
-        self.listener: socket.socket = engine.listen(host)
+    def __init__(self, log: TransactionLog, keys: Keys, host: str, *names: str, listen_host: str = "") -> None:
+        self.listener: socket.socket = engine.listen(listen_host or host)
         self.address = host, self.listener.getsockname()[1]
         self.is_verified = False
         """Whether the engine's last transaction was found in the volume."""
@@ -67,15 +67,16 @@ class BinlogFeed:
         self._password = secrets.token_hex(16)  # MariaDB writes it to a file, so each process makes a new one
         self._sent: collections.deque[tuple[int, int]] = collections.deque(maxlen=100_000)
         self._keys = keys
-        self._names = [host, *names]
+        self.names = [host, *names]
+        """The names in its certificate. A change takes effect with `reload_secrets`."""
         self._passwords = {_LOCAL_USER: self._password, REPLICA: keys.derive_password(REPLICA)}
-        self._tls = keys.build_server_context(self._names)
+        self._tls = keys.build_server_context(self.names)
         self._server = BinlogServer(log, self._tls, self._passwords, self._on_delivery)
 
     def reload_secrets(self) -> None:
         """Uses the current certificate authority and password of `replica` for new connections."""
         self._passwords[REPLICA] = self._keys.derive_password(REPLICA)
-        self._keys.load_certificate(self._tls, self._names)
+        self._keys.load_certificate(self._tls, self.names)
 
     async def run(self) -> None:
         """Runs the binlog server, from which MariaDB replicates the volume's transactions, until cancelled."""
@@ -120,17 +121,20 @@ class BinlogFeed:
 class Member:
     """One server of a database, as a member of the group that elects the primary.
 
-    `name` is the server's name. The other servers reach it at `host`.
+    `name` is the server's name. The other servers reach it at `host`. In a zone, it listens at `listen_host`.
     """
 
-    def __init__(self, process: Process, database: DatabaseDefined, keys: Keys, name: str, host: str) -> None:
+    def __init__(
+        self, process: Process, database: DatabaseDefined, keys: Keys, name: str, host: str, listen_host: str = ""
+    ) -> None:
         self.process = process
         self.database = database
         self.keys = keys
         self.name = name
         self.host = host
+        self.listen_host = listen_host
         self.log = TransactionLog(process, database.volume, keys)
-        self.feed = BinlogFeed(self.log, keys, host, database.host)
+        self.feed = BinlogFeed(self.log, keys, host, database.host, listen_host=listen_host)
         self.election = election.Election(name, database.servers, database.failover_ms)
         self.report = DatabaseServerReported(
             server=name, role=election.STARTING, at_ms=0, host=host, binlog_port=self.feed.address[1]
@@ -230,6 +234,15 @@ class Member:
                 if self.election.leader == self.name:
                     return
             self.update(role=role)
+
+    async def watch_isolation(self) -> None:
+        """In a zone, raises BusUnavailableError if the bus is silent for so long that another may have taken over."""
+        timeout_s = election.ISOLATION_S if self.listen_host else None
+        with contextlib.suppress(TimeoutError):
+            while True:
+                async with asyncio.timeout(timeout_s):
+                    await self._event_received.wait()
+        raise BusUnavailableError(f"no report has arrived for {timeout_s:g} s, so another zone may have the primary")
 
     async def wait_for_switchover(self) -> None:
         """Returns when a user has asked to make a replica the primary, and that replica has little lag."""

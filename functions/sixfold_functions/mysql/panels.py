@@ -83,7 +83,7 @@ async def _show(view: View) -> Page:
             (
                 link(status.name, "databases", name=status.name),
                 _summarize_status(status),
-                Code(f"{status.host}:{status.port}"),
+                Code(status.address),
                 status.primary,
                 sum(server.role == election.REPLICA for server in status.servers),
                 f"{status.volume.responding_nodes} of {len(status.volume.nodes)}",
@@ -98,7 +98,7 @@ async def _show(view: View) -> Page:
     database = definitions[name]
     state = await client.status(process, database, timeout_s=_STATUS_TIMEOUT_S)
     facts: dict[str, Cell] = {
-        "Address": Code(f"{state.host}:{state.port}"),
+        "Address": Code(state.address),
         "Last durable transaction": Code(state.gtid),
         "Volume": link(database.volume, "volumes", name=database.volume),
         "Settings": [Code(f"{name}={value}") for name, value in database.settings.items()],
@@ -116,7 +116,8 @@ async def _show(view: View) -> Page:
         for server in state.servers
     ]
     nodes = [
-        QuorumNode(node.node, node.zone, blocks.status(node.state), node.complete_lsn) for node in state.volume.nodes
+        QuorumNode(node.node, node.location, blocks.status(node.state), node.complete_lsn)
+        for node in state.volume.nodes
     ]
     durable_lsn = state.volume.durable_lsn
     page_blocks: list[Block] = [

@@ -127,8 +127,8 @@ class Server:
             await self._rebuild()
         options = proxy_protocol.build_options(member.database.proxy_networks)
         host, port = addresses.choose_listen_address(member.database, member.name, member.host)
-        names = [member.host, member.database.host]
-        await engine.start(database=member.database, host=host, port=port, names=names, options=options)
+        host = member.listen_host or host
+        await engine.start(database=member.database, host=host, port=port, names=member.feed.names, options=options)
         await engine.correct_position()
         self._applied = await engine.read_gtid()
         member.feed.ddl = DdlHistory(self._applied.sequence)
@@ -369,7 +369,7 @@ class Server:
         self._failures = 0
         member.update(needs_bootstrap=False)
         member.update(role=election.PRIMARY, gtid=str(recorder.gtid), lag_ms=0, verdict=election.VERIFIED)
-        await race(self._serve_until_handover(recorder), health.watch_keys(member, engine))
+        await race(self._serve_until_handover(recorder), health.watch_keys(member, engine), member.watch_isolation())
 
     async def _serve_until_handover(self, recorder: Recorder) -> None:
         member = self._member

@@ -12,18 +12,18 @@ from sixfold.capability import FormatError, Problem
 from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store
 from sixfold.process import Process
-from sixfold.supervisor import control
+from sixfold.supervisor import control, zone_client
 from sixfold_functions.volume import disk, settings
 from sixfold_functions.volume.backup import archive, verify
-from sixfold_functions.volume.client import VolumeClient
+from sixfold_functions.volume.client import VolumeClient, find_placement_problems
 from sixfold_functions.volume.storage import control_files, frames, index
 
 REPLY_TIMEOUT_S = 5.0
-"""Time after which a storage node counts as down. It is long, so that a busy node is not reported as a fault."""
+"""Time after which a storage node counts as unknown. It is long, so that a busy node is not reported as a fault."""
 
 
 async def check_quorum(process: Process) -> AsyncIterator[Problem]:
-    """Finds that the default volume has no write quorum, if a system with its storage nodes runs on this machine.
+    """Finds that the default volume has no write quorum or is not in its zones, if this machine's system runs it.
 
     The check `databases` does the same for the volumes of databases.
     """
@@ -31,13 +31,16 @@ async def check_quorum(process: Process) -> AsyncIterator[Problem]:
         system = await control.send_request(process.data_dir, "status")
     except control.NoSystemError:
         return
-    if not any(child.name.startswith("volume.storage.") for child in system.processes):
+    has_nodes = any(child.name.startswith("volume.storage.") for child in system.processes)
+    if not has_nodes and not await zone_client.load_reports(process.require_bus()):
         return
     async with VolumeClient(process.require_bus(), registry=process.registry, clock=process.clock) as client:
         state = await client.status(timeout_s=REPLY_TIMEOUT_S)
     if not state.writable:
         nodes = ", ".join(f"{node.node} is {node.state}" for node in state.nodes if node.state != "up")
         yield Problem(f"volume {state.volume} has no write quorum: {nodes}", state.describe_remedy())
+    for problem in await find_placement_problems(process.require_bus(), state):
+        yield problem
 
 
 def check_nodes(data_dir: Path) -> Iterator[Problem]:

@@ -14,10 +14,8 @@ import asyncio
 import contextlib
 import functools
 import math
-import shutil
 import uuid
 from collections.abc import Sequence
-from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
 
@@ -51,6 +49,7 @@ from sixfold_functions.volume.backup.system import (
     verify_volumes,
 )
 from sixfold_functions.volume.backup.uploader import FencedError
+from sixfold_functions.volume.deletion import NodeRunningError, delete_local_nodes, delete_volume
 from sixfold_functions.volume.disk import get_node_directory
 from sixfold_functions.volume.encryption import cipher, key_topic
 from sixfold_functions.volume.encryption.key_provider import KeyProvider, wait_for_kms
@@ -67,9 +66,12 @@ from sixfold_functions.volume.errors import (
     StaleWriterError,
     VolumeLimitError,
 )
+from sixfold_functions.volume.locations import assign_zones, is_spread, list_supervised_nodes
 from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError, poll
+from sixfold_functions.volume.placement_checks import find_placement_problems
 from sixfold_functions.volume.protocol import placement, quorum, sequencer
 from sixfold_functions.volume.protocol.membership import Membership, from_event
+from sixfold_functions.volume.protocol.placement import ZONES
 from sixfold_functions.volume.protocol.replica import ConsistencyPoint
 from sixfold_functions.volume.replica.replica import (
     RecordsDeletedError,
@@ -89,6 +91,7 @@ from sixfold_functions.volume.writer.writer import VolumeWriter
 __all__ = [
     "SLOW_NODE_TIMEOUT_S",
     "TOPIC_PATTERN",
+    "ZONES",
     "AppendResult",
     "Backup",
     "BackupError",
@@ -101,6 +104,7 @@ __all__ = [
     "KeySettings",
     "KeysLostError",
     "NodeClient",
+    "NodeRunningError",
     "NodeUnavailableError",
     "ObjectDamagedError",
     "QuorumLostError",
@@ -123,10 +127,15 @@ __all__ = [
     "VolumeState",
     "VolumeWriter",
     "WriterSettings",
+    "assign_zones",
     "back_up_volumes",
+    "delete_local_nodes",
     "delete_volume",
+    "find_placement_problems",
+    "get_node_directory",
+    "is_spread",
     "list_backup_urls",
-    "list_nodes",
+    "list_supervised_nodes",
     "list_volume_backups",
     "read_settings",
     "restore_volumes",
@@ -152,21 +161,6 @@ class ReadResult(NamedTuple):
     """Name of the storage node that sent the records; empty if there was nothing to read."""
     first_lsn: int
     payloads: list[bytes]
-
-
-async def list_nodes(bus: Bus, registry: TypeRegistry, volume: str) -> Sequence[str]:
-    """Returns the names of the storage nodes of `volume`. Creates its topics if they are missing."""
-    await bus.create_topics(topics.build_specs(volume))
-    return (await discovery.load(bus, registry, volume))[0].membership.members
-
-
-async def delete_volume(bus: Bus, data_dir: Path, volume: str) -> None:
-    """Deletes the topics of the stopped `volume`, and its nodes in `data_dir`. Its backup stays."""
-    existing = await bus.topics([spec.name for spec in topics.build_specs(volume)])
-    for spec in topics.build_specs(volume):
-        if spec.name in existing:
-            await bus.delete_topic(spec.name)
-    await asyncio.to_thread(shutil.rmtree, get_node_directory(data_dir, volume, ""), ignore_errors=True)
 
 
 class VolumeClient:
@@ -418,7 +412,7 @@ class VolumeClient:
         """Repeats `status` until a write quorum responds, for up to `timeout_s`. Returns the last state."""
 
         def has_quorum(state: VolumeState) -> bool:
-            responding = [node.node for node in state.nodes if node.state != "down"]
+            responding = [node.node for node in state.nodes if node.is_responding]
             return quorum.FOUR_OF_SIX.is_write_quorum(responding, self.membership.quorum_sets)
 
         with Wait(f"waiting for the storage nodes of volume {self.volume}"):

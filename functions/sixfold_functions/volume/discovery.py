@@ -181,15 +181,6 @@ async def add_partitions(bus: Bus, volume: str, membership: Membership) -> None:
             await bus.alter_topic(expanded_spec)
 
 
-async def list_processes(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
-    """Returns the options of each `volume.storage` process that `sixfold up` starts: one per current storage node.
-
-    Only the nodes of the default volume are started this way.
-    """
-    view, _ = await load(bus, registry, placement.DEFAULT_VOLUME)
-    return [{"node": node} for node in view.membership.members]
-
-
 def log_removed(log: structlog.stdlib.BoundLogger, membership: Membership) -> None:
     """Logs that this process exits permanently, because its storage node was replaced."""
     log.warning(

@@ -8,7 +8,7 @@ from __future__ import annotations
 from sixfold import Context, function, service
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeStatusChanged
-from sixfold_functions.volume import discovery, tracking
+from sixfold_functions.volume import locations, tracking
 from sixfold_functions.volume.protocol import placement
 
 TOPICS = placement.topics(placement.DEFAULT_VOLUME)
@@ -54,12 +54,19 @@ async def write(process: Process) -> None:
 
 @service(
     name="volume.storage",
-    reads=(TOPICS.redo, TOPICS.node_requests, TOPICS.node_replies, TOPICS.membership),
-    writes=(TOPICS.acks, TOPICS.node_replies, TOPICS.node_requests, TOPICS.membership, TOPICS.read_points),
+    reads=(TOPICS.redo, TOPICS.node_requests, TOPICS.node_replies, TOPICS.membership, TOPICS.locations),
+    writes=(
+        TOPICS.acks,
+        TOPICS.node_replies,
+        TOPICS.node_requests,
+        TOPICS.membership,
+        TOPICS.read_points,
+        TOPICS.locations,
+    ),
     options=("volume", "node"),
     settings="scrub-mb-per-s",
     instances=[{"node": node} for node in placement.NODES],  # a1, a2, b1, b2, c1, c2: two in each zone
-    current=discovery.list_processes,
+    current=locations.list_processes,
     preload="sixfold_functions.volume.services.storage",
     stops_after=("volume.writer", "volume.backup"),
 )
@@ -91,7 +98,7 @@ async def track(event: VolumeNodeAcknowledged | VolumeMembersAnnounced, ctx: Con
 @service(
     name="volume.backup",
     reads=(TOPICS.node_replies, TOPICS.membership, TOPICS.keys, TOPICS.durable),
-    writes=(TOPICS.node_requests, TOPICS.retention, TOPICS.keys),
+    writes=(TOPICS.node_requests, TOPICS.retention, TOPICS.keys, "system.zones"),
     options=("volume", "to", "retention-days"),
     preload="sixfold_functions.volume.services.backup",
     stops_after="volume.writer",
@@ -101,3 +108,11 @@ async def back_up(process: Process) -> None:
     from sixfold_functions.volume.services.backup import run_backup
 
     await run_backup(process)
+
+
+async def sync_zone(process: Process) -> None:
+    """Places the nodes of the default volume, and makes this zone use the home zone's store."""
+    from sixfold_functions.volume import shared_store
+
+    await locations.assign_zones(process, placement.DEFAULT_VOLUME)
+    await shared_store.sync(process)

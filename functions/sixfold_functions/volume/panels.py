@@ -49,7 +49,7 @@ async def _show(view: View) -> Page:
         page_blocks.append(Note(f"{state.replacement} is replacing {state.replaced}.", "busy"))
     responding = Tile("Nodes that respond", f"{state.responding_nodes} of {len(state.nodes)}")
     page_blocks.append(Tiles([Tile("Durable LSN", state.durable_lsn), responding, Tile("Epoch", state.epoch)]))
-    nodes = [QuorumNode(node.node, node.zone, blocks.status(node.state), node.complete_lsn) for node in state.nodes]
+    nodes = [QuorumNode(node.node, node.location, blocks.status(node.state), node.complete_lsn) for node in state.nodes]
     caption = f"{quorum.FOUR_OF_SIX.write} nodes have all records up to LSN {state.durable_lsn:,}"
     page_blocks.append(blocks.Quorum("Nodes", nodes, state.durable_lsn, caption))
     disks = [

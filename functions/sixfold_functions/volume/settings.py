@@ -61,6 +61,17 @@ _DEFAULT_URLS = "volume/_default-urls"
 DEFAULT_URLS = StateFile(_DEFAULT_URLS, list[str], on_damage="recreate")
 
 
+class HomeStore(NamedTuple):
+    """The store of the home zone's backups; see `shared_store.py`."""
+
+    url: str
+    store_id: str
+
+
+HOME_STORE = StateFile("volume/_home-store", HomeStore, on_damage="refuse", fix="delete it, and restart `sixfold up`")
+"""Exists only outside the home zone."""
+
+
 def _get_default_url(data_dir: Path) -> str:
     return get_default_directory(data_dir).absolute().as_uri()
 
@@ -79,7 +90,8 @@ def record_default_url(data_dir: Path) -> list[str]:
 
 def list_backup_urls(data_dir: Path) -> list[str]:
     """Returns all backup URLs that were set for the volumes in `data_dir`. The last one is in use now."""
-    configured = BACKUP_URLS.read(data_dir / _URLS) or []
+    home_store = HOME_STORE.read(data_dir / HOME_STORE.pattern)
+    configured = [home_store.url] if home_store else BACKUP_URLS.read(data_dir / _URLS) or []
     default_url = _get_default_url(data_dir)
     return [default_url, *(default_url if place == _DEFAULT_PLACE else place for place in configured)]
 

@@ -19,7 +19,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold.files import object_store
 from sixfold.process import Process
-from sixfold_functions.volume import discovery, node_client, settings, topics
+from sixfold_functions.volume import discovery, node_client, settings, shared_store, topics
 from sixfold_functions.volume.backup import archive, chain, keys, relocation, retention, snapshots
 from sixfold_functions.volume.backup.restore import RestoreError, RestoreResult, create_volume, find_earliest_ms
 from sixfold_functions.volume.backup.snapshots import Snapshot, SnapshotError
@@ -32,6 +32,7 @@ from sixfold_functions.volume.errors import KeysLostError
 from sixfold_functions.volume.protocol import epoch as epochs
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.replica.replica import Apply, VolumeReplica
+from sixfold_functions.volume.status import read_backup_states
 
 DURABLE_WAIT_S = 10.0
 """How long `save` waits until a storage node knows that the snapshot's last record is durable."""
@@ -72,7 +73,10 @@ class Snapshots:
         )
 
     async def _open_archive(self, volume: str) -> archive.Archive:
-        store = object_store.open_store(self._url or settings.list_backup_urls(self._process.data_dir)[-1])
+        if self._url:
+            store = object_store.open_store(self._url)
+        else:
+            store = await asyncio.to_thread(shared_store.open_store, self._process.data_dir)
         backup = archive.Archive(store, volume)
         await asyncio.to_thread(backup.refresh)
         return backup
@@ -123,6 +127,7 @@ class Snapshots:
         backup = await self._open_archive(self.volume)
         await self._check_limits(backup, lsn, label)
         batch = await self._read_durable_batch(backup, lsn)
+        await self._check_store(backup, lsn)
         snapshot = Snapshot(
             lsn=lsn,
             label=label,
@@ -161,6 +166,18 @@ class Snapshots:
 
     def _rejection_error(self, lsn: int, reason: str) -> SnapshotError:
         return SnapshotError(f"volume {self.volume}: cannot store a snapshot at LSN {lsn}: {reason}")
+
+    async def _check_store(self, backup: archive.Archive, lsn: int) -> None:
+        """Rejects this machine's default store if the volume's backup is elsewhere. No reader would look here."""
+        if self._url or backup.chain.last_lsn:
+            return
+        states = await read_backup_states(self._process.require_bus(), self._process.registry, self.volume, 0)
+        await asyncio.to_thread(backup.refresh)
+        if not backup.chain.last_lsn and (urls := [state.url for state in states if state.last_lsn]):
+            raise self._rejection_error(
+                lsn,
+                f"its backup goes to {urls[0]}, but {backup.url} on this machine has none of it; use a store that all machines reach",
+            )
 
     async def _check_limits(self, backup: archive.Archive, lsn: int, label: str) -> None:
         if not label.isprintable() or len(label.encode()) > snapshots.LABEL_BYTES_MAX:

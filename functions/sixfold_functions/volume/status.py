@@ -14,11 +14,12 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeBackupAdvanced,
     VolumeDurableAdvanced,
+    VolumeNodeLocated,
     VolumeReadPointReported,
     VolumeReadReplied,
     VolumeStatusChanged,
 )
-from sixfold_functions.volume import errors, topics
+from sixfold_functions.volume import errors, locations, topics
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.protocol.epoch import format_epoch
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership, from_event
@@ -35,9 +36,11 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
 
     node: str
     zone: str
+    """The zone in which the quorum counts it. `location` says where it really is."""
     state: str
     """`up`, `damaged` (running, but its log is being repaired), `catching up`, `full` (it accepts no new records),
-    `older epoch`, `joining` (it lost its log and does not count until it has caught up) or `down`."""
+    `older epoch`, `joining` (it lost its log and does not count until it has caught up), `down` (its process has ended,
+    or never ran) or `unknown` (it has not replied in time)."""
     complete_lsn: int
     """LSN up to which the node has all records (SCL). For a node that is down, the last known one."""
     lag: int
@@ -52,6 +55,22 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """Size of its log on disk. None if it is down."""
     free_bytes: int | None = None
     """Free disk space for new records. None if it is down."""
+    machine: str = ""
+    """The host on which it ran last; empty if it has not reported that."""
+    machine_zone: str = ""
+    """The zone of that host; empty if it has none."""
+
+    @property
+    def is_responding(self) -> bool:
+        """Whether it has replied."""
+        return self.state not in ("down", "unknown")
+
+    @property
+    def location(self) -> str:
+        """Where its copy is, for people."""
+        if not self.machine:
+            return "location unknown"
+        return f"zone {self.machine_zone} on {self.machine}" if self.machine_zone else f"machine {self.machine}"
 
 
 class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,6 +134,13 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
         """Whether no writer seems to be running, because the last batch is older than `WRITER_SILENT_S` seconds."""
         return self.writer_silent_s is not None and self.writer_silent_s > WRITER_SILENT_S
 
+    def group_by_location(self) -> dict[str, list[NodeState]]:
+        """Returns the nodes by their `location`."""
+        groups: dict[str, list[NodeState]] = {}
+        for node in self.nodes:
+            groups.setdefault(node.location, []).append(node)
+        return groups
+
     def describe_remedy(self) -> str:
         """Says what to do if the volume is not `writable`, or a node is down."""
         states = {node.state for node in self.nodes}
@@ -125,6 +151,8 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
         if "down" in states:
             start = placement.start_command(self.volume)
             return f"Start the nodes that are down: {start}. If they crash, their logs say what to do"
+        if "unknown" in states:
+            return "Check the machines and brokers of the nodes that do not respond: sixfold doctor"
         return "Wait until the nodes have caught up, which needs a running writer"
 
 
@@ -136,6 +164,7 @@ class StatusReports(NamedTuple):
     read_points: Sequence[VolumeReadPointReported]
     """Read points that replicas reported in the last seconds, oldest first."""
     backups: list[BackupState]
+    locations: Mapping[str, VolumeNodeLocated]
 
 
 def find_newest_membership(replies: Iterable[VolumeReadReplied], announced: Membership) -> Membership:
@@ -202,6 +231,7 @@ def build_state(
     ):
         reply = replies.get(node_placement.node)
         last = tracked_nodes.get(node_placement.node)
+        location = reports.locations.get(node_placement.node)
         if reply is not None:
             ack = reply.status
             complete = ack.complete_lsn
@@ -215,7 +245,7 @@ def build_state(
             complete = last.complete_lsn if last is not None else 0
             node_epoch = last.epoch if last is not None else 0
             incarnation = last.incarnation if last is not None else 0
-            state = "down"
+            state = "down" if location is None or locations.has_ended(location) else "unknown"
         nodes.append(
             NodeState(
                 node=node_placement.node,
@@ -229,6 +259,8 @@ def build_state(
                 first_lsn=reply.compacted_lsn + 1 if reply is not None else None,
                 log_bytes=reply.log_bytes if reply is not None else None,
                 free_bytes=reply.free_bytes if reply is not None and reply.free_bytes >= 0 else None,
+                machine=location.machine if location else "",
+                machine_zone=location.zone if location else "",
             )
         )
     stamped_ms = max((reply.status.clock_ms for reply in replies.values()), default=0)
@@ -291,13 +323,13 @@ more than an hour."""
 
 async def read_status_events(bus: Bus, registry: TypeRegistry, volume: str, now_ms: int) -> StatusReports:
     """Reads the last status events about the volume's storage nodes, read replicas and backups from the bus."""
-    return StatusReports(
-        *await asyncio.gather(
-            read_tracker_status(bus, registry, volume),
-            read_replica_reports(bus, registry, volume, now_ms),
-            read_backup_states(bus, registry, volume, now_ms),
-        )
+    tracked, read_points, backups, known = await asyncio.gather(
+        read_tracker_status(bus, registry, volume),
+        read_replica_reports(bus, registry, volume, now_ms),
+        read_backup_states(bus, registry, volume, now_ms),
+        locations.load(bus, registry, volume),
     )
+    return StatusReports(tracked, read_points, backups, known.nodes)
 
 
 async def read_replica_reports(

@@ -21,6 +21,7 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
+from sixfold.supervisor import zone_client
 from sixfold_functions.volume.protocol import placement
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
@@ -69,6 +70,7 @@ def build_specs(volume: str = placement.DEFAULT_VOLUME) -> tuple[TopicSpec, ...]
         TopicSpec(name=topics.membership, partitions=1, retention_ms=None),
         TopicSpec(name=topics.retention, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
         TopicSpec(name=topics.keys, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
+        TopicSpec(name=topics.locations, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
     )
 
 
@@ -86,7 +88,7 @@ def check_name(volume: str) -> None:
         )
 
 
-TOPICS = build_specs()
+TOPICS = (*build_specs(), zone_client.TOPIC)
 
 
 async def read_last_records(bus: Bus, topic: str, count: int) -> list[Record]:

@@ -23,7 +23,7 @@ from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.bus import reader
 from sixfold.capability import Problem
-from sixfold.catalog import Catalog, load_catalog
+from sixfold.catalog import Catalog, load_catalog, load_functions
 from sixfold.cli import base, deep_checks, functions, output, progress
 from sixfold.cli.command import Markup, Result, command, table
 from sixfold.clock_guard import ClockGuard
@@ -31,7 +31,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.operations import stores
 from sixfold.process import Process
-from sixfold.supervisor import control, formats, listener, plan
+from sixfold.supervisor import control, formats, listener, plan, zone_client
 from sixfold.tls import settings as tls_settings
 from sixfold.topics import checks as topic_checks
 from sixfold.topics import plan as topic_plan
@@ -90,6 +90,7 @@ async def run_checks(settings: base.Settings, port: int, *, deep: bool = False) 
             "port": functools.partial(system.check_port, port),
             "tls": functools.partial(check_certificates, settings.data_dir, clocks.SystemClock()),
             "bus": system.check_connection,
+            "zones": system.check_zones,
             "functions": system.check_functions,
             "topics": system.check_topics,
             "stores": system.check_stores,
@@ -267,6 +268,7 @@ class _SystemChecks:
         self._status: control.SystemStatus | None = None
         self._bus: bus.Bus | None = None
         self._topics: Mapping[str, bus.TopicSpec] | None = None
+        self._is_home_away = False
         self.usage: list[stores.Usage] = []
 
     async def check_processes(self) -> AsyncIterator[Problem]:
@@ -314,6 +316,36 @@ class _SystemChecks:
         except errors.SixfoldError as error:
             yield Problem.from_error(error)
 
+    async def check_zones(self) -> AsyncIterator[Problem]:
+        """Finds zones that are away, or cannot follow the stored definitions."""
+        if self._bus is None or zone_client.TOPIC.name not in (self._topics or ()):
+            return
+        process = Process(name="cli", data_dir=self._settings.data_dir, registry=TypeRegistry(()), bus=self._bus)
+        reports, away = await zone_client.probe(process)
+        for zone, report in reports.items():
+            if zone not in away:
+                for problem in report.problems:
+                    yield Problem.from_error(f"zone {zone}: {problem}", is_warning=True)
+                continue
+            self._is_home_away |= report.is_home
+            reason = "is stopped" if report.is_stopped else "does not respond"
+            waiting = "; Git, pipelines, deployments, backups and changes of IAM wait for it" if report.is_home else ""
+            yield Problem(
+                f"zone {zone} is away: {report.machine} {reason}{waiting}",
+                'check that machine, and run `sixfold up` there; or see "Replace a zone" in docs/operations/zones.md',
+            )
+
+    def _list_waiting_functions(self) -> set[str]:
+        """Returns the functions that cannot run because the home zone is away."""
+        if not self._is_home_away:
+            return set()
+        return {
+            function.name
+            for installed in self._catalog.capabilities
+            for function in load_functions(installed)
+            if not installed.in_every_zone or plan.matches_any(function.name, installed.home_only)
+        }
+
     async def check_functions(self) -> AsyncIterator[Problem]:
         """Finds code that cannot be imported, functions that do not work, and dead letters."""
         try:
@@ -355,8 +387,11 @@ class _SystemChecks:
         signature = OperatorSignature(data_dir)
         async with open_client(data_dir, status.gateway_url, signature, timeout_s=CHECK_TIMEOUT_S) as client:
             statuses = (await functions.fetch_status(client)).functions
+        waiting = self._list_waiting_functions()
         return {
-            function.name: f"{function.status}: {function.reason}" for function in statuses if not function.is_healthy
+            function.name: f"{function.status}: {function.reason}"
+            for function in statuses
+            if not function.is_healthy and function.name not in waiting
         }
 
     async def run_bus_check(self, reference: str) -> AsyncIterator[Problem]:

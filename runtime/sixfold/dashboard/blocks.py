@@ -239,16 +239,16 @@ class Stages(_Tagged):
 
 
 class QuorumNode(msgspec.Struct):
-    """One node of a replicated log in a `Quorum` chart: its zone, status and log sequence number (LSN)."""
+    """One node of a replicated log in a `Quorum` chart: its location, status and log sequence number (LSN)."""
 
     name: str
-    zone: str
+    location: str
     status: Status
     lsn: int
 
 
 class Quorum(_Tagged):
-    """A bar chart of a replicated log, with one bar for each node, grouped by zone.
+    """A bar chart of a replicated log, with one bar for each node, grouped by location.
 
     A line marks the log sequence number (LSN) up to which the log is durable.
     """

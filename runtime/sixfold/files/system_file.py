@@ -54,6 +54,8 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     tls_certificate_file: str = ""
     tls_key_file: str = ""
     """The files of `--tls-cert` and `--tls-key`."""
+    zone_address: str = ""
+    """Where the other zones reach this machine; empty in a system without zones."""
     processes: dict[str, int] = {}
     """Process ids of the children by name."""
     functions: tuple[DeclaredFunction, ...] = ()

@@ -101,7 +101,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_stopped_after(self, other: ProcessSpec) -> bool:
         """Whether `other` must have ended before this process is asked to stop."""
-        return any(matches(other.name, name) for name in self.stops_after)
+        return matches_any(other.name, self.stops_after)
 
 
 def plan(
@@ -128,7 +128,9 @@ def plan(
     }
     specs = [spec for spec, service in services_by_spec.items() if _is_needed(service, settings, empty_topics)]
     if settings.apps or any(load_functions(capability) for capability in capabilities):
-        others = [name for name in settings.without if not any(matches(spec.name, name) for spec in services_by_spec)]
+        names = [service.name for capability in capabilities for service in load_services(capability)]
+        names += [spec.name for spec in services_by_spec]
+        others = [prefix for prefix in settings.without if not any(matches(name, prefix) for name in names)]
         left_out = (f"--{WITHOUT}", ",".join(others)) if others else ()
         specs.append(ProcessSpec(name=FUNCTIONS, command=(*run_command(settings, ALL), *left_out)))
     specs += [ProcessSpec(name=f"{FUNCTIONS}.{name}", command=run_command(settings, name)) for name in own_functions]
@@ -136,7 +138,7 @@ def plan(
     for options in [{"number": str(number)} for number in numbers] or [{}]:
         spec = _build_spec(settings, GATEWAY, options | settings.tls.to_options())
         specs.append(msgspec.structs.replace(spec, listens=True))
-    selected = [spec for spec in specs if not any(matches(spec.name, name) for name in settings.without)]
+    selected = [spec for spec in specs if not matches_any(spec.name, settings.without)]
     return tuple(sorted(selected, key=lambda spec: (spec.stage, spec.name)))
 
 
@@ -164,6 +166,11 @@ def _is_needed(service: Service, settings: Settings, empty_topics: Collection[st
 def matches(name: str, prefix: str) -> bool:
     """Whether `name` is `prefix`, or a name below it."""
     return name == prefix or name.startswith(f"{prefix}.")
+
+
+def matches_any(name: str, prefixes: Iterable[str]) -> bool:
+    """Whether `name` is one of `prefixes`, or a name below one."""
+    return any(matches(name, prefix) for prefix in prefixes)
 
 
 def _build_spec(settings: Settings, service: Service, options: Mapping[str, str]) -> ProcessSpec:

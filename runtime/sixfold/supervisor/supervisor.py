@@ -21,17 +21,20 @@ from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST
+from sixfold.capability import load_services, resolve
 from sixfold.catalog import Catalog
 from sixfold.concurrency.backoff import Backoff
-from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
+from sixfold.process import Process
 from sixfold.services import Service
-from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn
+from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn, zone_member
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer
 from sixfold.telemetry import logs
 from sixfold.worker import start_offsets
+from sixfold_events.types.zones import ZoneSyncRequested
 
 NAME = "supervisor"
 BUS_WAIT_S = 30.0
@@ -94,6 +97,7 @@ class Supervisor:
             only=settings.only,
             first=first,
         )
+        self._started = asyncio.Event()
         self.stopping = asyncio.Event()
         """Set this event to stop the system."""
 
@@ -120,14 +124,68 @@ class Supervisor:
             stack.callback(guard.save)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(guard.run()), reraise=True)
             self._listen = listen
+            member = None
+            if zones.is_multi_zone():
+                member = zone_member.ZoneMember(self._create_process(), settings.host)
+                await member.join()
+                stack.push_async_callback(member.leave)
+                await self._sync_capabilities()
             await self.plan()
             system_file.write(data_dir, self._describe_system())
             stack.callback(system_file.clear, data_dir)
             await stack.enter_async_context(ControlServer(data_dir, self))
             stack.push_async_callback(self._stop_all)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._start_all()), reraise=True)
-            await self.stopping.wait()
+            await race(self._wait_for_stop(), *([member.run(self._reconcile)] if member else []))
             _notify(self._status_listener.on_stopping)
+
+    async def _wait_for_stop(self) -> None:
+        await self.stopping.wait()
+
+    def _create_process(self) -> Process:
+        data_dir = self._settings.data_dir
+        return Process(name=NAME, data_dir=data_dir, registry=self._catalog.registry, bus=self._bus, clock=self._clock)
+
+    async def _sync_capabilities(self) -> list[str]:
+        """Calls each `Capability.sync_zone`, and returns their errors. Raises BusError."""
+        problems = []
+        for capability in self._catalog.capabilities:
+            if capability.sync_zone:
+                try:
+                    await resolve(capability.sync_zone)(self._create_process())
+                except bus.BusError:
+                    raise
+                except (errors.SixfoldError, OSError) as error:
+                    problems.append(str(error))
+        return problems
+
+    async def _reconcile(self, requests: Sequence[ZoneSyncRequested]) -> list[str]:
+        """Makes the processes of this zone those that the stored definitions need. Returns the zone's problems."""
+        await self._started.wait()
+        capabilities = [capability for capability in self._catalog.capabilities if capability.sync_zone]
+        services = [service.name for capability in capabilities for service in load_services(capability)]
+
+        def select(prefixes: Sequence[str]) -> list[Child]:
+            names = [name for name in self._children if plan.matches_any(name, services)]
+            return [self._children[name] for name in names if plan.matches_any(name, prefixes)]
+
+        needed = {spec.name for spec in await self._list_specs()}
+        obsolete = [child for child in select(services) if child.spec.name not in needed]
+        await _stop_in_order(obsolete)
+        await self.remove([child.spec.name for child in obsolete])
+
+        problems = await self._sync_capabilities()
+        await self.plan()
+
+        starting = {child for child in select(services) if child.status().is_in_first_start}
+        for request in requests:
+            self._stopped_children.update(select(request.stop))
+            await _stop_in_order(select(request.stop))
+            self._stopped_children.difference_update(select(request.start))
+            starting.update(select(request.start))
+        for child in starting - self._stopped_children:
+            child.apply(ChildEvent.START)
+        return problems
 
     def _prepare_tls(self) -> None:
         """Checks the gateway's certificate, and writes the files that its clients trust before any of them starts."""
@@ -184,23 +242,22 @@ class Supervisor:
         for child in self._children.values():
             child.kill()
 
-    async def plan(self) -> None:
-        """Works out which processes the system needs now, and adds the missing ones to its list. Starts none."""
+    async def _list_specs(self) -> tuple[plan.ProcessSpec, ...]:
+        """Returns the processes that this machine needs now."""
         assert self._bus is not None
         current = {
             service.name: await service.current(self._bus, self._catalog.registry)
             for service in self._catalog.services.values()
-            if service.current is not None
+            if service.current is not None and not plan.matches_any(service.name, self._settings.without)
         }
         awaited_topics = [service.waits_for for service in self._catalog.services.values() if service.waits_for]
         empty_topics = [topic for topic in awaited_topics if await _is_empty(self._bus, topic)]
-        for spec in plan.plan(
-            self._catalog.capabilities,
-            self._settings,
-            current,
-            plan.list_consuming_functions(self._catalog.user_functions),
-            empty_topics,
-        ):
+        own_functions = plan.list_consuming_functions(self._catalog.user_functions)
+        return plan.plan(self._catalog.capabilities, self._settings, current, own_functions, empty_topics)
+
+    async def plan(self) -> None:
+        """Works out which processes the system needs now, and adds the missing ones to its list. Starts none."""
+        for spec in await self._list_specs():
             if spec.name not in self._children:
                 self._children[spec.name] = Child(
                     spec,
@@ -272,6 +329,7 @@ class Supervisor:
             gateway_url=self._gateway_url,
             tls_certificate_file=self._settings.tls.certificate_file,
             tls_key_file=self._settings.tls.key_file,
+            zone_address=zone_member.list_names(self._settings.host)[0] if zones.is_multi_zone() else "",
             processes=pids,
             functions=self._catalog.declared,
         )
@@ -290,6 +348,7 @@ class Supervisor:
         for child in self._children.values():
             if child not in self._stopped_children:
                 child.apply(ChildEvent.START)
+        self._started.set()
         _notify(lambda: self._status_listener.on_started(self.status()))
         await asyncio.gather(*map(self._start_at_first_record, self._catalog.services.values()))
 

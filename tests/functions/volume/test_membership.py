@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold_events.types.volume import VolumeNodeAcknowledged
-from sixfold_functions.volume import discovery
+from sixfold_functions.volume import discovery, locations
 from sixfold_functions.volume.backup import verify
 from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.cli.restore import _wait_for_first_exit
@@ -462,7 +462,7 @@ async def test_a_node_is_replaced_under_appends_and_everyone_learns_of_it(tmp_pa
             )
         await volume.start("a2")
         await eventually(lambda: volume.has_finished("a2"), "it ends again")
-        assert await discovery.list_processes(volume.bus, volume.registry) == [{"node": node} for node in AFTER]
+        assert await locations.list_processes(volume.bus, volume.registry) == [{"node": node} for node in AFTER]
         async with volume.writer("next", LONG_TIMEOUTS) as successor:
             assert successor.recovery.membership.version == 2
             assert (await successor.append([b"by the next writer"])).first_lsn == appended.last_lsn + 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,16 +19,18 @@ from sixfold.cli.command import Result, command
 from sixfold.cli.progress import report_waits
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.supervisor import control
+from sixfold.supervisor import zone_client
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import (
     access,
     accounts,
+    addresses,
     checks,
     client,
     connection_files,
     election,
     engine,
+    instances,
     keys,
     proxy_protocol,
     topics,
@@ -38,6 +39,7 @@ from sixfold_functions.mysql.cli import (
     backups,
     creation,
     importing,
+    processes,
     protect,
     queries,
     restart,
@@ -68,6 +70,7 @@ app.command("import")(importing.import_dump)
 app.command("rotate")(users.rotate)
 app.command("update-time-zones")(users.update_time_zones)
 
+_NODE_SYMBOLS = {"up": ("●", "green"), "down": ("○", "red"), "unknown": ("?", "yellow")}
 _COLORS = {election.PRIMARY: "green", election.REPLICA: "green", election.STOPPED: "red", client.SILENT: "red"}
 
 
@@ -104,7 +107,8 @@ def create(
 ) -> Result:
     """Make a database with a primary and one replica, or change one. Prints how to reach it.
 
-    Starts the system if none runs. From then on, `sixfold up` starts the database too.
+    Starts the system if none runs. From then on, `sixfold up` starts the database too. In a system with zones, each
+    zone gets two copies, a server and an endpoint.
 
     Example:  sixfold mysql create shop --replicas 2
     """
@@ -133,24 +137,52 @@ async def _bring_up(
         previous = existing.get(name)
         others = [other for other in existing.values() if other is not previous]
         if previous is None or previous.deleted:
+            zones = await creation.choose_zones(process)
+            _check_host(zones, changes)
             changes["port"] = creation.find_free_port(
                 changes.get("host", "127.0.0.1"), existing.values(), changes.get("port")
             )
             volume = creation.choose_volume_name(name, existing.values())
             arn, data_key, secrets = await creation.create_data_key(ctx, process, name, kms_key)
-            fields = {"name": name, "origin": name, "servers": creation.generate_server_names(2), **changes}
+            servers = creation.generate_server_names(max(len(zones), 2))
+            fields = {"name": name, "origin": name, "servers": servers, "zones": zones, **changes}
             database = DatabaseDefined(volume=volume, kms_key=arn, data_key=data_key, **fields)
             creation.check_server_ports(database, None, others)
         elif previous.external:
             raise errors.UsageError(f"{name} protects a server of your own; change it with: sixfold mysql protect")
         else:
-            database = msgspec.structs.replace(previous, **changes)
+            zones = await _choose_zones_of_existing(process, previous)
+            _check_host(zones, changes)
+            is_moving = bool(zones) and not previous.zones
+            if is_moving:
+                changes.setdefault("servers", creation.generate_server_names(max(len(zones), len(previous.servers))))
+            database = msgspec.structs.replace(previous, zones=zones or previous.zones, **changes)
             creation.check_server_ports(database, previous, others)
             secrets = await keys.unlock(process, database, wait=False)
+            if is_moving:  # two servers must never have the same name
+                single = msgspec.structs.replace(previous, servers=previous.servers[:1])
+                await _apply_settings(process, previous, single, others)
+                previous = single
             await _apply_settings(process, previous, database, others)
         await creation.start(process, database)
-        connection_info = connection_files.write(process, database, secrets)
-        return msgspec.structs.replace(connection_info, hosts=await creation.load_hosts(process, database))
+        return await creation.write_connection_info(process, database, secrets)
+
+
+async def _choose_zones_of_existing(process: Process, database: DatabaseDefined) -> list[str]:
+    """Returns the zones for the servers of `database`. They follow its copies, which only the operator moves."""
+    bus = process.require_bus()
+    reports = await zone_client.load_reports(bus)
+    if not reports:
+        return []
+    if database.zones:
+        return database.zones
+    is_spread = await volumes.is_spread(bus, process.registry, database.volume, addresses.find_home_zone(reports))
+    return await creation.choose_zones(process) if is_spread else []
+
+
+def _check_host(zones: list[str], changes: dict[str, Any]) -> None:
+    if zones and "host" in changes:
+        raise errors.UsageError("in zones, a database listens at the --host of each `sixfold up`; omit --host")
 
 
 async def _apply_settings(
@@ -162,23 +194,25 @@ async def _apply_settings(
         process, previous, [server for server in previous.servers if server not in database.servers]
     )
     if (previous.host, previous.port) != (database.host, database.port):
-        await creation.remove_processes(process, [f"mysql.endpoint.{name}"])
+        await processes.remove(process, [f"mysql.endpoint.{name}"])
         try:
             creation.find_free_port(database.host, others, database.port)
         except errors.UsageError:
             await creation.start(process, previous)
             raise
     await topics.define(process, database)
-    for server in set(previous.servers) - set(database.servers):
-        await creation.remove_processes(process, [f"mysql.server.{name}.{server}"])
-        shutil.rmtree(topics.get_database_directory(process.data_dir, name) / "servers" / server, ignore_errors=True)
+    if removed := [server for server in previous.servers if server not in database.servers]:
+        await processes.remove(process, [processes.get_server_process(database, server) for server in removed])
+        await instances.delete_removed_servers(process, database)
+    if previous.zones != database.zones:
+        await processes.start(process, database, [f"mysql.endpoint.{name}"], restart=True)
     if msgspec.structs.replace(previous, servers=database.servers, port=database.port) != database:
         try:
             await restart.restart_servers(process, database)
         except BaseException:
             # With the earlier settings stored, the same command finds the change again and completes it.
-            addresses = {"servers": database.servers, "host": database.host, "port": database.port}
-            await topics.define(process, msgspec.structs.replace(previous, **addresses))
+            applied = {field: getattr(database, field) for field in ("servers", "host", "port", "zones")}
+            await topics.define(process, msgspec.structs.replace(previous, **applied))
             raise
 
 
@@ -206,7 +240,7 @@ def _render_status(database_status: client.DatabaseStatus) -> RenderableType:
         address = f"{server.host}:{server.port}" if server.port else ""
         notes = client.format_notes(server)
         table.add_row(server.server, role, *map(output.escape_markup, (address, server.gtid, lag, notes)))
-    title = Text(f"database {database_status.name} at {database_status.host}:{database_status.port}", style="bold")
+    title = Text(f"database {database_status.name} at {database_status.address}", style="bold")
     tables_without_key = [name for server in database_status.servers for name in server.tables_without_key]
     key_warning = Text(f"without a primary key, which slows replicas down: {', '.join(tables_without_key)}", "yellow")
     return Group(
@@ -221,10 +255,10 @@ def _render_status(database_status: client.DatabaseStatus) -> RenderableType:
 
 def _render_quorum(database_status: client.DatabaseStatus) -> Text:
     line = Text()
-    for zone in sorted({node.zone for node in database_status.volume.nodes}):
-        line.append(f"zone {zone} ")
-        for node in (node for node in database_status.volume.nodes if node.zone == zone):
-            line.append(*{"up": ("●", "green"), "down": ("○", "red")}.get(node.state, ("◐", "yellow")))
+    for location, nodes in database_status.volume.group_by_location().items():
+        line.append(f"{location} ")
+        for node in nodes:
+            line.append(*_NODE_SYMBOLS.get(node.state, ("◐", "yellow")))
         line.append("  ")
     count = f"{database_status.volume.responding_nodes} of {len(database_status.volume.nodes)} nodes respond, and a commit needs 4"
     if not database_status.volume.writable:
@@ -253,7 +287,7 @@ async def list_all(process: Process) -> Result:
         )
         table.add_row(
             database_status.name,
-            output.escape_markup(f"{database_status.host}:{database_status.port}"),
+            output.escape_markup(database_status.address),
             *roles,
             _render_quorum(database_status),
         )
@@ -348,16 +382,9 @@ async def delete(
             if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):
                 raise errors.UsageError("nothing was deleted")
         await protect.release(process, database, force=force)
-        await topics.define(process, msgspec.structs.replace(database, deleted=True))
-        with Wait("stopping its processes"), contextlib.suppress(control.NoSystemError):
-            names = await creation.list_processes(process, database.name)
-            await creation.remove_processes(process, {f"mysql.endpoint.{database.name}"} & set(names))
+        with Wait("stopping its processes"):
+            await processes.remove(process, [f"mysql.endpoint.{database.name}"])
             with contextlib.suppress(errors.SixfoldError):  # the last seconds stay restorable too
                 await volumes.Backup(process, database.volume).complete(backups.DELETE_TIMEOUT_S)
-            for storage in (False, True):  # the primary needs its volume until it has stopped
-                await creation.remove_processes(
-                    process,
-                    [process_name for process_name in names if process_name.startswith("mysql.storage.") == storage],
-                )
-        await creation.delete_data(process, database)
+            await creation.delete(process, database)
     return Result({"deleted": name}, f"database {name} is deleted")

@@ -22,9 +22,9 @@ from sixfold_events.types.mysql import (
     DatabaseGapFound,
     DatabaseSnapshotRequested,
 )
-from sixfold_functions.mysql import client, connection_files, keys, topics
+from sixfold_functions.mysql import client, keys, topics
 from sixfold_functions.mysql.backup import cycle, gaps, snapshots
-from sixfold_functions.mysql.cli import creation, verify
+from sixfold_functions.mysql.cli import creation, processes, verify
 from sixfold_functions.mysql.cli.creation import Name
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.replication.log import TransactionLog, parse_label
@@ -243,9 +243,8 @@ async def retain(
     if database != previous:
         await topics.define(process, database)
         with Wait("restarting its backup"), contextlib.suppress(control.NoSystemError):
-            if (service := f"mysql.backup.{database.name}") in await creation.list_processes(process, database.name):
-                await control.send_request(process.data_dir, "stop", [service])
-                await control.send_request(process.data_dir, "start", [service])
+            away = await processes.start(process, database, [f"mysql.backup.{database.name}"], restart=True)
+            processes.warn_about_away(away)
     status = await _load_backup_status(process, database)
     return Result(status, _render_status(status))
 
@@ -259,7 +258,7 @@ def restore(
         str | None,
         typer.Option("--to", help="For example 2026-12-24T10:15:03Z; by default the latest.", metavar="TIMESTAMP"),
     ] = None,
-    replicas: creation.Replicas = 1,
+    replicas: creation.Replicas = None,
     port: creation.Port = None,
 ) -> Result:
     """Make a new database with all that another one had committed at a time. That one may be running, lost or deleted.
@@ -267,7 +266,7 @@ def restore(
     Example:  sixfold mysql restore yesterday --from shop --to 2026-12-24T10:15:03Z
     """
     at_ms = None if to is None else times.parse_time(to)
-    return _create_from_backup(ctx, new, source, at_ms, replicas or 0, port, shared=False)
+    return _create_from_backup(ctx, new, source, at_ms, replicas, port, shared=False)
 
 
 @command()
@@ -278,7 +277,7 @@ def clone(
 
     Example:  sixfold mysql clone experiment --from shop
     """
-    return _create_from_backup(ctx, new, source, None, replicas or 0, port, shared=True)
+    return _create_from_backup(ctx, new, source, None, replicas, port, shared=True)
 
 
 def _create_from_backup(
@@ -286,7 +285,7 @@ def _create_from_backup(
     new: str,
     source_name: str,
     at_ms: int | None,
-    replicas: int,
+    replicas: int | None,
     port: int | None,
     *,
     shared: bool,
@@ -299,11 +298,13 @@ def _create_from_backup(
             if new == source.name:
                 raise errors.UsageError(f"expected another name than {new}, so that its backup stays restorable")
             existing = await topics.load_definitions(bus, process.registry, deleted=True)
+            zones = await creation.choose_zones(process)
             database = DatabaseDefined(
+                zones=zones,
                 name=new,
                 volume=creation.choose_volume_name(new, existing.values()),
                 port=creation.find_free_port("127.0.0.1", existing.values(), port),
-                servers=creation.generate_server_names(replicas + 1),
+                servers=creation.generate_server_names(max(len(zones), 2) if replicas is None else replicas + 1),
                 **{field: getattr(source, field) for field in _INHERITED},
             )
             secrets = await keys.unlock(process, source, wait=False)
@@ -315,7 +316,7 @@ def _create_from_backup(
                 await _wait_for_primary_snapshot(process, source)
             await _check_time(process, source, at_ms)
             if new in existing:  # what an interrupted command has left
-                await volumes.delete_volume(bus, process.data_dir, existing[new].volume)
+                await volumes.delete_volume(process, existing[new].volume)
             # After a crash from here on, the next database with this name gets another volume.
             await topics.define(process, msgspec.structs.replace(database, deleted=True))
             with Wait("making its volume"):
@@ -328,7 +329,7 @@ def _create_from_backup(
                     raise
                 return None
             is_verified = await _warn_if_unverified(process, database, secrets, started_ms)
-            connection_info = connection_files.write(process, database, secrets)
+            connection_info = await creation.write_connection_info(process, database, secrets)
         at = times.format_optional_time(restored.origin.at_ms)
         origin = f"{new} has what {source.name} had at {at}" if is_verified else f"{new} has the commits up to {at}"
         return Result(connection_info, [origin, creation.render_connection_info(connection_info)])
@@ -353,7 +354,7 @@ _INHERITED = (
     "snapshot_every_s",
     "retention_days",
 )
-"""The fields that a new database takes from its source. The address is not one of them: it starts on loopback."""
+"""The fields that a new database takes from its source. The address is not one of them."""
 
 
 async def _complete_backup(process: Process, source: DatabaseDefined) -> None:
@@ -446,7 +447,5 @@ async def _move_gaps(process: Process, database: DatabaseDefined, source: Databa
         key = gap.id.replace(database.volume, source.volume, 1)
         await topics.publish_to_backups(process, msgspec.structs.replace(gap, id=key, volume=source.volume))
     with Wait(f"removing {database.name}"):
-        await topics.define(process, msgspec.structs.replace(database, deleted=True))
-        await creation.remove_processes(process, await creation.list_processes(process, database.name))
-        await creation.delete_data(process, database)
+        await creation.delete(process, database)
     return True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
+import contextlib
 import string
 import subprocess
 import sys
@@ -11,31 +11,32 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 from rich.table import Table
+from rich.text import Text
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, zones
 from sixfold.cli import base, output, progress
-from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.supervisor import control
+from sixfold.supervisor import zone_client
 from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_events.types.zones import ZoneReported
 from sixfold_functions.iam.client import open_session
 from sixfold_functions.kms import client as kms
-from sixfold_functions.mysql import addresses, client, engine, topics
+from sixfold_functions.mysql import accounts, addresses, client, connection_files, engine, instances, topics
+from sixfold_functions.mysql.cli import processes
 from sixfold_functions.mysql.connection_files import ConnectionInfo
-from sixfold_functions.mysql.errors import EngineError
-from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.rows import progress as row_progress
+from sixfold_functions.mysql.errors import DatabaseError, EngineError
+from sixfold_functions.mysql.keys import Keys, unlock
+from sixfold_functions.mysql.replication import protocol
 from sixfold_functions.volume import client as volumes
 
 KMS_KEY = "alias/mysql"
 FIRST_PORT = 3306
-START_TIMEOUT_S = 600.0
-"""Time limit for the start of a database. A server may have to apply much of the log."""
-_WATCH_S = 0.25
+ENDPOINT_TIMEOUT_S = 30.0
 
 Name = Annotated[str, typer.Argument(help="Name of the database; not needed if there is only one.", metavar="[NAME]")]
 Database = Annotated[str, typer.Option("--database", help="Name of the database; not needed if there is only one.")]
@@ -54,6 +55,8 @@ def prepare(ctx: typer.Context) -> None:
     with progress.report_waits():
         engine.find_programs()
     if base.find_running_system(ctx) is None:
+        if zones.is_multi_zone():
+            raise errors.UsageError(f"zone {zones.get_name()} is not running; start it: sixfold up --host 0.0.0.0")
         settings = base.get_settings(ctx)
         location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
         apps = [arg for app in settings.apps for arg in ("--app", app)]
@@ -110,7 +113,57 @@ def check_server_ports(
             )
 
 
-async def load_hosts(process: Process, database: DatabaseDefined) -> list[str]:
+async def choose_zones(process: Process) -> list[str]:
+    """Returns the zones for a new database, the home zone first; nothing in a system without zones.
+
+    Raises UsageError unless all three are ready for it.
+    """
+    reports, away = await zone_client.sync(process)
+    if not reports:
+        return []
+    if not away:  # the home zone may just have named another store
+        reports, away = await zone_client.sync(process)
+    home = addresses.find_home_zone(reports)
+    present = [zone for zone in reports if zone not in away]
+    if home not in volumes.ZONES or not set(volumes.ZONES) <= set(present):
+        raise errors.UsageError(
+            f"expected the zones {', '.join(volumes.ZONES)}, one of them the home zone, but found "
+            f"{', '.join(present) or 'none'}; run `sixfold up` in each, with its name in SIXFOLD_ZONE"
+        )
+    for zone in volumes.ZONES:
+        if reports[zone].problems:
+            raise errors.UsageError(f"zone {zone}: {reports[zone].problems[0]}")
+    check_addresses([reports[zone] for zone in volumes.ZONES])
+    return sorted(volumes.ZONES, key=lambda zone: zone != home)
+
+
+def check_addresses(reports: Sequence[ZoneReported]) -> None:
+    """Raises UsageError if a zone has an address at which the others cannot reach it."""
+    first_names = [report.names[0] for report in reports]
+    is_one_machine = len({report.machine for report in reports}) == 1
+    for report in reports:
+        name = report.names[0]
+        is_private = not is_one_machine and (engine.is_loopback(report.host) or engine.is_loopback(name))
+        if is_private or first_names.count(name) > 1:
+            raise errors.UsageError(
+                f"expected an address of its own for zone {report.zone} that the others reach, but it listens at "
+                f"{report.host} and calls itself {name}; start it with `sixfold up --host 0.0.0.0`, and with that "
+                "address first in SIXFOLD_GATEWAY_NAMES"
+            )
+
+
+async def write_connection_info(process: Process, database: DatabaseDefined, keys: Keys) -> ConnectionInfo:
+    """Writes the files for the clients of the running `database`, and warns if a zone's loss would stop it."""
+    connection_info = connection_files.write(process, database, keys)
+    status = await client.status(process, database)
+    for problem in status.placement_problems:
+        output.errors.print(Text(f"warning: {problem.description}; {problem.fix}", "yellow"))
+    hosts = await _load_server_hosts(process, database) or status.endpoints
+    copies = {location: len(nodes) for location, nodes in status.volume.group_by_location().items()}
+    return msgspec.structs.replace(connection_info, hosts=hosts, copies=copies)
+
+
+async def _load_server_hosts(process: Process, database: DatabaseDefined) -> list[str]:
     """Returns `HOST:PORT` of each server that has a fixed port and has ever run."""
     reports = await topics.load_last_reports(process, database.name)
     return [
@@ -151,69 +204,47 @@ async def create_data_key(ctx: typer.Context, process: Process, name: str, kms_k
     return response.key_id, response.ciphertext_blob, Keys(response.plaintext)
 
 
-async def list_processes(process: Process, name: str) -> list[str]:
-    """Returns the names of the processes that the running system has for the database `name`."""
-    statuses = (await control.send_request(process.data_dir, "status")).processes
-    return [status.name for status in statuses if status.name.split(".")[:3:2] == ["mysql", name]]
-
-
 async def start(process: Process, database: DatabaseDefined) -> None:
     """Stores `database`, starts its processes in the running system, and waits for its primary."""
     await topics.define(process, database)
     started_at_ms = clocks.now_ms(process.clock)
-    await control.send_request(process.data_dir, "plan")
-    await start_processes(process, database, await list_processes(process, database.name))
-    await client.wait_for_primary(process, database, timeout_s=START_TIMEOUT_S, since_ms=started_at_ms)
+    away = await processes.start(process, database, processes.list_prefixes(database))
+    processes.warn_about_away(away)
+    await client.wait_for_primary(process, database, timeout_s=processes.START_TIMEOUT_S, since_ms=started_at_ms)
+    reports = await zone_client.load_reports(process.require_bus())
+    for zone in database.zones:
+        if zone in reports and zone not in away:
+            await _check_endpoint(process, database, reports[zone])
 
 
-async def start_processes(process: Process, database: DatabaseDefined, names: Sequence[str]) -> None:
-    """Starts the processes `names` of `database`, and waits until they are ready.
-
-    Raises DatabaseError as soon as one of these servers fails again and again, and ControlError if a process crashes.
-    """
-    process_names = {server: f"mysql.server.{database.name}.{server}" for server in database.servers}
-    starting = {server for server, name in process_names.items() if name in names}
-
-    async def watch_servers() -> None:
-        while True:
-            servers = [
-                report for report in await client.load_server_reports(process, database) if report.server in starting
-            ]
-            for report in servers:
-                if client.is_failing(report) and report.at_ms >= started_at_ms:
-                    raise client.failing_error(database, report)
-            wait.update(client.describe(servers))
-            await process.clock.sleep(_WATCH_S)
-
-    async def start_all() -> None:
-        await control.send_request(process.data_dir, "start", names, timeout_s=START_TIMEOUT_S)
-
-    with Wait(f"starting database {database.name}") as wait:
-        for report in await client.load_server_reports(process, database):
-            if report.failures and report.server in starting:  # the cause may be fixed, so try again immediately
-                await control.send_request(process.data_dir, "stop", [process_names[report.server]])
-        started_at_ms = clocks.now_ms(process.clock)
-        await race(start_all(), watch_servers())
-
-
-async def remove_processes(process: Process, names: Collection[str]) -> None:
-    """Stops the processes `names`, and takes them off the system's list."""
-    await asyncio.gather(*(control.remove(process.data_dir, name) for name in names))
-
-
-async def delete_data(process: Process, database: DatabaseDefined) -> None:
-    """Deletes the volume, the topics and the files of `database`, but not its backup. Remove its processes first."""
-    bus = process.require_bus()
-    await volumes.delete_volume(bus, process.data_dir, database.volume)
-    own_topics = {
-        topics.build_servers_topic(database.name).name,
-        row_progress.build_checkpoint_topic(database.name).name,
-    }
-    for topic in await bus.topics(own_topics):
-        await bus.delete_topic(topic)
-    await asyncio.to_thread(
-        shutil.rmtree, topics.get_database_directory(process.data_dir, database.name), ignore_errors=True
+async def _check_endpoint(process: Process, database: DatabaseDefined, zone: ZoneReported) -> None:
+    """Raises DatabaseError unless the endpoint in `zone` leads to `database`. Another program may have its port."""
+    keys = await unlock(process, database, wait=False)
+    address = zone.names[0], database.port
+    password = keys.derive_password(accounts.OPERATOR)
+    reason = "it does not respond"
+    with Wait(f"connecting through zone {zone.zone}"), contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(ENDPOINT_TIMEOUT_S):
+            while True:
+                try:
+                    (await protocol.connect(address, accounts.OPERATOR, password, keys.client_context())).close()
+                    return
+                except DatabaseError as error:
+                    reason = str(error)
+                await process.clock.sleep(1.0)
+    raise DatabaseError(
+        f"{database.name} runs, but not at {addresses.format_address(*address)} in zone {zone.zone}: {reason}. Check "
+        f"the firewall and `sixfold logs mysql.endpoint.{database.name}` there, or repeat `create` with another --port"
     )
+
+
+async def delete(process: Process, database: DatabaseDefined) -> None:
+    """Ends the processes of `database`, and deletes all but its backup. A zone that is away does its part later."""
+    await topics.define(process, msgspec.structs.replace(database, deleted=True))
+    if away := await processes.remove(process, processes.list_prefixes(database)):
+        processes.warn_about_away(away)
+    else:
+        await instances.delete_data(process, database)
 
 
 def format_option_file(**options: object) -> bytes:
@@ -243,6 +274,8 @@ def render_connection_info(connection_info: ConnectionInfo) -> Table:
     table.add_row("replicas", output.escape_markup(connection_info.replicas_dsn))
     if connection_info.hosts:
         table.add_row("list of hosts", output.escape_markup(",".join(connection_info.hosts)))
+    copies = ", ".join(f"{location} has {count}" for location, count in connection_info.copies.items())
+    table.add_row("copies", output.escape_markup(copies))
     table.add_row("password in", output.escape_markup(connection_info.password_file))
     table.add_row("TLS with", output.escape_markup(connection_info.ca_file))
     table.add_row("try it", f"sixfold mysql shell {connection_info.name}")

@@ -36,7 +36,7 @@ from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported, 
 from sixfold_functions.mysql import accounts, client, election, engine, keys, protect, topics
 from sixfold_functions.mysql.access import PASSWORD_VARIABLE
 from sixfold_functions.mysql.backup import gaps, snapshots
-from sixfold_functions.mysql.cli import creation
+from sixfold_functions.mysql.cli import creation, processes
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.mysql.replication.log import TransactionLog
@@ -219,6 +219,7 @@ async def _protect(
         else:
             name = name or DEFAULT_NAME
             volume = creation.choose_volume_name(name, existing.values())
+            await creation.choose_zones(process)  # for its copies; only the home zone is known to reach the server
             arn, data_key, secrets = await creation.create_data_key(ctx, process, name, kms_key)
             database = DatabaseDefined(
                 name=name,
@@ -236,9 +237,7 @@ async def _protect(
             and _decrypt_login(former.external, secrets) != (server.user, password, server.ca_pem)
         ):
             await topics.define(process, database)
-            await creation.remove_processes(
-                process, [f"mysql.server.{former.name}.{server_name}" for server_name in former.servers]
-            )
+            await processes.remove(process, [f"mysql.server.{former.name}"])
         await creation.start(process, database)
         await _wait_for_recorder(process, database, server, password)
         if not await volumes.Snapshots(process, database.volume).all() or await gaps.load_open(

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.supervisor import control
+from sixfold.supervisor import zone_client
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import client, election
-from sixfold_functions.mysql.cli import creation
+from sixfold_functions.mysql.cli import processes
 
 
 async def restart_servers(process: Process, database: DatabaseDefined) -> None:
@@ -17,15 +17,16 @@ async def restart_servers(process: Process, database: DatabaseDefined) -> None:
 
     The replicas restart first, one at a time. Then one of them takes over, and the former primary restarts.
     """
-    planned = await creation.list_processes(process, database.name)
-    primary = client.find_primary(await client.load_server_reports(process, database))
+    reports = await client.load_server_reports(process, database)
+    primary = client.find_primary(reports)
+    has_zones = bool(await zone_client.load_reports(process.require_bus()))
     restarted: list[str] = []
     for server in sorted(database.servers, key=lambda server: bool(primary and primary.server == server)):
-        if (process_name := f"mysql.server.{database.name}.{server}") in planned:
+        names = [processes.get_server_process(database, server)]
+        if has_zones or await processes.list_local(process, names):
             await hand_over(process, database, [server], restarted=restarted)
             with Wait(f"restarting server {server}"):
-                await control.send_request(process.data_dir, "stop", [process_name])
-                await creation.start_processes(process, database, [process_name])
+                await processes.start(process, database, names, restart=True)
             restarted.append(server)
 
 
@@ -45,7 +46,7 @@ async def hand_over(
         for report in servers
         if report.server not in leaving
         and not report.disk_problem
-        and (report.role == election.REPLICA or report.server in restarted)
+        and (report.role == election.REPLICA or (report.server in restarted and report.role != client.SILENT))
     ]
     if candidates:
         await client.switch_over(process, database, min(candidates, key=lambda report: report.lag_ms).server)

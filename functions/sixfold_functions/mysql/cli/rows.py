@@ -23,7 +23,7 @@ from sixfold.schema_registry import settings as registry_settings
 from sixfold.supervisor import control
 from sixfold_events.types.mysql import DatabaseDefined, RowSubscription, TableProgress
 from sixfold_functions.mysql import keys, topics
-from sixfold_functions.mysql.cli import creation
+from sixfold_functions.mysql.cli import processes
 from sixfold_functions.mysql.cli.creation import Database
 from sixfold_functions.mysql.rows import catalog, columns, progress, tables
 
@@ -213,12 +213,11 @@ async def _store(process: Process, database: DatabaseDefined, subscriptions: lis
     """
     name = f"mysql.rows.{database.name}"
     await topics.define(process, msgspec.structs.replace(database, rows=subscriptions))
-    await creation.remove_processes(process, [name])
-    if subscriptions:
-        with contextlib.suppress(control.NoSystemError):
-            await control.send_request(process.data_dir, "plan")
-            if name in await creation.list_processes(process, database.name):  # unless it runs on another machine
-                await control.send_request(process.data_dir, "start", [name])
+    if not subscriptions:
+        processes.warn_about_away(await processes.remove(process, [name]))
+        return
+    with contextlib.suppress(control.NoSystemError):
+        processes.warn_about_away(await processes.start(process, database, [name], restart=True))
 
 
 @command(app, "list")

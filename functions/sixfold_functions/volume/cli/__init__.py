@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import string
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated
@@ -17,7 +18,7 @@ from sixfold.cli import base, output, progress
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.supervisor import control
+from sixfold.supervisor import control, zone_client
 from sixfold_functions.volume import client
 from sixfold_functions.volume.cli import backups as backup_commands
 from sixfold_functions.volume.cli import keys, nodes, records, retention, status
@@ -40,8 +41,6 @@ app.command()(retention.trim)
 app.command()(retention.retain)
 
 VolumeOption = Annotated[str, typer.Option("--volume", help="Name of the volume.")]
-STORAGE = "volume.storage."
-"""Prefix of the names of storage processes."""
 
 
 @command(app)
@@ -164,7 +163,7 @@ app.command()(records.follow)
 
 @command(app, "status")
 async def show_status(process: Process, volume: VolumeOption = placement.DEFAULT_VOLUME) -> Result:
-    """Show the six copies in their zones, with their LSNs and the durable LSN.
+    """Show the six copies and where they are, with their LSNs and the durable LSN.
 
     Example:  sixfold volume status
     """
@@ -221,15 +220,16 @@ async def _replace(
 ) -> tuple[nodes.Replacement, str]:
     async with _create_client(process, name) as volume:
         replacement = await nodes.start_replacement(volume, node, undo=undo, timeout_s=timeout_s)
-        note = "" if undo else await _start_process(process.data_dir, name, replacement.replacement)
+        note = "" if undo else await _start_process(process, name, replacement.replacement)
         if not wait:
             return replacement, note
         if note:
             output.errors.print(note)
+        has_zones = bool(await zone_client.load_reports(process.require_bus()))
         with Wait(
             f"filling {replacement.replacement}",
             outcome=_format_replacement(replacement),
-            needs=_find_node_process(name, replacement),
+            needs="" if replacement.undone or has_zones else placement.get_process_name(name, replacement.replacement),
         ) as catch_up:
 
             def show_progress(state: VolumeState) -> None:
@@ -243,23 +243,23 @@ async def _replace(
                 raise
 
 
-def _find_node_process(name: str, replacement: nodes.Replacement) -> str:
-    """Returns the supervised process that a replacement needs; empty if that is not known."""
-    is_known = name == placement.DEFAULT_VOLUME and not replacement.undone
-    return f"{STORAGE}{replacement.replacement}" if is_known else ""
-
-
-async def _start_process(data_dir: Path, name: str, node: str) -> str:
+async def _start_process(process: Process, name: str, node: str) -> str:
     """Asks the running system to start the storage node `node`.
 
     Returns an empty string on success, and otherwise a message that tells the user what to do.
     """
     volume_option = "" if name == placement.DEFAULT_VOLUME else f" --volume {name}"
     manual_hint = f"start the new node on its machine: sixfold run volume.storage --node {node}{volume_option}"
-    if volume_option:  # the running system only has the default volume
+    process_name = placement.get_process_name(name, node)
+    if not process_name:
         return manual_hint
+    reports, away = await zone_client.sync(process)
+    if reports:
+        zone = node.rstrip(string.digits)
+        is_present = zone in reports and zone not in away
+        return "" if is_present else f"zone {zone} is away; `sixfold up` there starts {node}"
     try:
-        await control.request(data_dir, "start", [f"{STORAGE}{node}"])
+        await control.request(process.data_dir, "start", [process_name])
     except control.ControlError as error:
         return str(error)
     except errors.SixfoldError:

@@ -61,7 +61,7 @@ async def start_replacement(volume: VolumeClient, node: str, *, undo: bool, time
     if not status.writable:
         raise QuorumLostError(
             f"node {node} cannot be replaced",
-            [node_state.node for node_state in status.nodes if node_state.state != "down"],
+            [node_state.node for node_state in status.nodes if node_state.is_responding],
             volume=volume.volume,
             membership=members,
             joining=[node_state.node for node_state in status.nodes if node_state.state == "joining"],

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import signal
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -19,8 +16,7 @@ from sixfold.cli.command import Result, command
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store, system_file
-from sixfold.files.lock import FileLock, LockHeldError
-from sixfold_functions.volume import client, discovery, disk, topics
+from sixfold_functions.volume import deletion, discovery, disk, topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
 from sixfold_functions.volume.cli import backups
@@ -121,19 +117,24 @@ def delete(
 ) -> Result:
     """Delete the topics of a stopped volume, and its nodes in this data directory. Its backup stays.
 
-    Nodes on other machines keep their directories; delete those before they start again.
+    In a system with zones, run it in each zone. Nodes that you run elsewhere keep their directories; delete those
+    before they start again.
 
     Example:  sixfold volume delete yesterday --force
     """
     if not yes and not typer.confirm(f"Delete volume {volume} with all records that its backup lacks?", err=True):
         raise errors.UsageError("nothing was deleted")
-    base.run(_delete(ctx, volume, force=force))
+    if zones := base.run(_delete(ctx, volume, force=force)):
+        raise errors.UsageError(
+            f"the copies of volume {volume} in this data directory are deleted, but zone {', '.join(zones)} still has "
+            "some; repeat this command there"
+        )
     hint = "" if force else f" To bring it back from its backup: sixfold volume restore {volume} --volume {volume}"
     message = f"volume {volume} is deleted.{hint}"
     return Result({"deleted": volume}, message)
 
 
-async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
+async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> list[str]:
     specs = topics.build_specs(volume)
     async with base.process(ctx) as process:
         bus = process.require_bus()
@@ -151,10 +152,10 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
             node_client.set_membership((await discovery.load(bus, process.registry, volume))[0].membership)
             if running := await node_client.request_all(timeout_s=REPLY_TIMEOUT_S):
                 raise errors.UsageError(f"nodes {', '.join(running)} of volume {volume} are running; stop them first")
-        with _lock_nodes(data_dir, volume):
+        with deletion.lock_nodes(data_dir, volume):
             if not force:
                 await _check_backup(ctx, volume)
-            await client.delete_volume(bus, data_dir, volume)
+        return await deletion.delete_volume(process, volume)
 
 
 async def _check_backup(ctx: typer.Context, volume: str) -> None:
@@ -162,23 +163,6 @@ async def _check_backup(ctx: typer.Context, volume: str) -> None:
     await asyncio.to_thread(backup.refresh)
     if not backup.chain.last_lsn:
         raise errors.UsageError(f"{backup.url} has no records of volume {volume}; to lose them all, add --force")
-
-
-@contextlib.contextmanager
-def _lock_nodes(data_dir: Path, volume: str) -> Iterator[None]:
-    """Keeps the nodes of `volume` in `data_dir` from starting. Raises UsageError if one runs, even if it is busy."""
-    with contextlib.ExitStack() as locks:
-        for path in disk.get_node_directory(data_dir, volume, "").glob(f"*/{disk.LOCK_FILE}"):
-            lock = FileLock(path)
-            try:
-                lock.acquire()
-            except LockHeldError as error:
-                raise errors.UsageError(
-                    f"node {path.parent.name} of volume {volume} is running as process {error.holder}, but does not "
-                    "respond; stop the command that runs it first, such as `sixfold volume serve`"
-                ) from None
-            locks.callback(lock.release)
-        yield
 
 
 @command()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rich.columns import Columns
 from rich.console import Group, RenderableType
 from rich.panel import Panel
 from rich.table import Table
@@ -12,15 +13,12 @@ from rich.text import Text
 from sixfold.cli import output
 from sixfold.cli.functions import format_duration
 from sixfold_functions.volume.client import ReadResult
-from sixfold_functions.volume.protocol import placement, quorum
+from sixfold_functions.volume.protocol import quorum
 from sixfold_functions.volume.status import BackupState, NodeState, ReplicaState, VolumeState
 
 BAR_ROWS = 6
-ZONE_COLUMNS = 26
-"""Width of a zone. Three zones fit side by side into a terminal of 80 columns."""
-NARROW_COLUMNS = 22
-WIDE_COLUMNS = 32
-"""Widths of the zones while a node is being replaced: one zone then has three nodes and needs more columns."""
+NODE_COLUMNS = 13
+"""Width of a node. Six nodes fit side by side into a terminal of 80 columns."""
 TABLE_ROWS_MAX = 1000
 PAGE_ROWS = 5000
 BACKUP_SILENT_S = 120.0
@@ -34,6 +32,7 @@ _COLOURS = {
     "older epoch": "yellow",
     "joining": "magenta",
     "down": "red",
+    "unknown": "yellow",
     "damaged": "magenta",
     "full": "red",
 }
@@ -42,8 +41,8 @@ _COLOURS = {
 def render_volume(state: VolumeState) -> RenderableType:
     """Draws a volume: a bar for each node with its LSN and lag. `━` marks the durable LSN."""
     highest = max([state.durable_lsn, 1, *(node.complete_lsn for node in state.nodes)])
-    zones = Table.grid(padding=(0, 1))
-    zones.add_row(*(_render_zone(zone, state, highest) for zone in placement.ZONES))
+    groups = state.group_by_location()
+    boxes = Columns(_render_location(location, nodes, state, highest) for location, nodes in groups.items())
     line = Text.assemble(
         ("━━ ", "bold cyan"), f"durable to LSN {state.durable_lsn}", f", epoch {state.epoch}: ", _render_health(state)
     )
@@ -58,7 +57,7 @@ def render_volume(state: VolumeState) -> RenderableType:
         *backups,
     ]
     encryption = {True: " (encrypted)", False: " (not encrypted)", None: ""}[state.encrypted]
-    return Group(Text.assemble((f"volume {state.volume}", "bold"), encryption), zones, *lines)
+    return Group(Text.assemble((f"volume {state.volume}", "bold"), encryption), boxes, *lines)
 
 
 def _render_health(state: VolumeState) -> Text:
@@ -79,6 +78,7 @@ def _render_health(state: VolumeState) -> Text:
             style="red",
         )
     down = [node.node for node in state.nodes if node.state == "down"]
+    unknown = [node.node for node in state.nodes if node.state == "unknown"]
     verb = "is" if len(down) == 1 else "are"
     return Text.assemble(
         ("writes and reads", "green"),
@@ -86,6 +86,7 @@ def _render_health(state: VolumeState) -> Text:
             f"; {', '.join(down)} {verb} down: see sixfold status" if down else "",
             "yellow",
         ),
+        (f"; no reply from {', '.join(unknown)}" if unknown else "", "yellow"),
     )
 
 
@@ -161,12 +162,10 @@ def _format_joining(state: VolumeState) -> str:
     return f" ({', '.join(names)} {cause} and do not count until they have caught up)" if names else ""
 
 
-def _render_zone(zone: str, state: VolumeState, highest: int) -> RenderableType:
-    nodes = Table.grid(padding=(0, 1))
-    nodes.add_row(*(_render_node(node, state.durable_lsn, highest) for node in state.nodes if node.zone == zone))
-    widths = (ZONE_COLUMNS, ZONE_COLUMNS) if not state.replaced else (NARROW_COLUMNS, WIDE_COLUMNS)
-    width = widths[len(nodes.columns) > 2]
-    return Panel(nodes, title=f"zone {zone}", border_style="dim", padding=0, width=width)
+def _render_location(location: str, nodes: list[NodeState], state: VolumeState, highest: int) -> RenderableType:
+    bars = Table.grid(padding=(0, 1), expand=True)
+    bars.add_row(*(_render_node(node, state.durable_lsn, highest) for node in nodes))
+    return Panel(bars, title=Text(location), border_style="dim", padding=0, width=NODE_COLUMNS * max(len(nodes), 2))
 
 
 def _render_node(node: NodeState, durable_lsn: int, highest: int) -> RenderableType:

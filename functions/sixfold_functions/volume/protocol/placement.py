@@ -50,6 +50,7 @@ class Topics(NamedTuple):
     retention: str
     log: str
     keys: str
+    locations: str
 
 
 def topics(volume: str) -> Topics:
@@ -74,6 +75,13 @@ def belongs_to_database(volume: str) -> bool:
 def belongs_to_system(volume: str) -> bool:
     """Whether `sixfold up` runs `volume`: the default volume and those of databases. `volume serve` runs any other."""
     return volume == DEFAULT_VOLUME or belongs_to_database(volume)
+
+
+def get_process_name(volume: str, node: str) -> str:
+    """Returns the name under which `sixfold up` runs `node`; empty if it does not run `volume`."""
+    if database := _parse_database(volume):
+        return f"mysql.storage.{database}.{node}"
+    return f"volume.storage.{node}" if volume == DEFAULT_VOLUME else ""
 
 
 def start_command(volume: str, nodes: str = "all") -> str:

@@ -6,9 +6,10 @@ import asyncio
 import dataclasses
 from collections.abc import Callable
 
-from sixfold import errors
+from sixfold import errors, zones
 from sixfold.files import object_store
 from sixfold.process import Process
+from sixfold.supervisor import zone_client
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, system, uploader
 from sixfold_functions.volume.protocol import placement
@@ -27,6 +28,8 @@ async def run_backup(process: Process) -> None:
         return
     while not process.stopping.is_set():
         await _back_up_to_current_url(process, volume, backup_settings)
+        if zones.is_multi_zone() and not process.stopping.is_set():
+            await zone_client.notify(process)  # the store has changed
 
 
 async def _back_up_to_current_url(process: Process, volume: str, backup_settings: settings.BackupSettings) -> None:

@@ -20,7 +20,7 @@ from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRestored
-from sixfold_functions.volume import discovery, topics
+from sixfold_functions.volume import discovery, locations, topics
 from sixfold_functions.volume.backup import archive, restore, system
 from sixfold_functions.volume.backup.ancestor import AncestorBackup
 from sixfold_functions.volume.disk import FreeSpace, LogDamagedError, LogError, OsDisk, get_node_directory
@@ -97,7 +97,8 @@ async def run_storage(process: Process) -> None:
         )
         if shared_origin := node.shared.origin:  # a clone reads its first records from its source's backup
             node.shared.reader = AncestorBackup(_open_origin_archive(shared_origin), shared_origin)
-        await service.run(process.stopping, process.ready)
+        async with locations.announce(process, volume, name):
+            await service.run(process.stopping, process.ready)
         process.finished = node.acceptor.is_removed
     finally:
         node.close()

@@ -89,8 +89,8 @@ export function quorum({ nodes, durable_lsn, caption }, cell) {
       svg("rect", { class: "held", x: 22, width: 56, y: top(lsn), height: 100 - top(lsn) }),
       svg("line", { x1: 0, x2: 100, y1: top(durable_lsn), y2: top(durable_lsn) })),
     html("strong", {}, name), html("span", {}, `LSN ${number(lsn)}`), cell(status));
-  const zones = [...new Set(nodes.map((node) => node.zone))].map((zone) =>
-    html("div", { class: "zone" }, html("h3", {}, `Zone ${zone}`), html("ul", {}, nodes.filter((node) => node.zone === zone).map(bar))));
+  const zones = [...new Set(nodes.map((node) => node.location))].map((location) =>
+    html("div", { class: "zone" }, html("h3", {}, location), html("ul", {}, nodes.filter((node) => node.location === location).map(bar))));
   return html("figure", { class: "quorum" }, html("div", { class: "zones" }, zones), html("figcaption", {}, `Quorum line: ${caption}`));
 }
 

@@ -1,0 +1,43 @@
+"""Events between commands and the supervisors of a system in several zones."""
+
+from __future__ import annotations
+
+import msgspec
+
+from sixfold_events.event import Event
+
+
+class ZoneReported(Event, topic="system.zones", key="zone"):
+    """The state of a zone's supervisor. It is sent at the start, at the end, and in response to each request."""
+
+    zone: str
+    generation: int
+    """Increases with each start of the zone, on whichever machine. Only the highest one may run."""
+    is_home: bool
+    machine: str
+    """The host name."""
+    data_dir: str
+    host: str
+    """The address on which its services listen."""
+    names: list[str]
+    """Its host names and addresses. The other zones reach it at the first one."""
+    is_stopped: bool = False
+    received_offset: int = -1
+    """Offset of the last request that it has read."""
+    applied_offset: int = -1
+    """Offset of the last request that it has executed."""
+    problems: list[str] = msgspec.field(default_factory=list)
+    """What failed when it last compared its processes and files with the stored definitions."""
+
+
+class ZoneSyncRequested(Event, topic="system.zones", key="subject"):
+    """Asks each zone to run the processes that the stored definitions need."""
+
+    subject: str
+    """Equal for equal requests, so that compaction keeps the last of each. It has a space, unlike a zone's name."""
+    stop: list[str] = msgspec.field(default_factory=list)
+    """Names or name prefixes of processes to stop."""
+    start: list[str] = msgspec.field(default_factory=list)
+    """Those to start afterwards, even if an operator has stopped them."""
+    is_probe: bool = False
+    """Whether the zones only respond."""

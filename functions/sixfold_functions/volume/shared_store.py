@@ -1,0 +1,69 @@
+"""Makes all zones use the store of the home zone's backups.
+
+The same path can be another directory on another machine. So the home zone puts a random id into the store, and the
+other zones use the store only while they find that id there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import uuid
+from pathlib import Path
+
+from sixfold import zones
+from sixfold.files import object_store, private_files
+from sixfold.process import Process
+from sixfold.supervisor import zone_client
+from sixfold_events.types.volume import VolumeStoreLocated
+from sixfold_functions.volume import locations, settings
+from sixfold_functions.volume.protocol.placement import DEFAULT_VOLUME
+
+_ID_OBJECT = "_store-id"
+
+
+async def sync(process: Process) -> None:
+    """Announces the store in the home zone. In another zone, stores its URL and checks it. Raises SixfoldError."""
+    path = process.data_dir / settings.HOME_STORE.pattern
+    announced = (await locations.load(process.require_bus(), process.registry, DEFAULT_VOLUME)).store
+    if not zones.get_home_url():
+        path.unlink(missing_ok=True)
+        current = await asyncio.to_thread(_identify, process.data_dir)
+        if current != announced:
+            await locations.publish(process, DEFAULT_VOLUME, current)
+            await zone_client.notify(process)
+        return
+    if announced is None:
+        raise object_store.StoreError(
+            "the home zone has not named the store of its backups; see `sixfold doctor` there"
+        )
+    home_store = settings.HomeStore(announced.url, announced.store_id)
+    if settings.HOME_STORE.read(path) != home_store:
+        private_files.make_directory(path.parent)
+        settings.HOME_STORE.write(path, home_store)
+    await asyncio.to_thread(open_store, process.data_dir)
+
+
+def open_store(data_dir: Path) -> object_store.Store:
+    """Opens the store of the system's volumes. This call blocks. Raises StoreError if this zone does not reach it."""
+    store = object_store.open_store(settings.list_backup_urls(data_dir)[-1])
+    home_store = settings.HOME_STORE.read(data_dir / settings.HOME_STORE.pattern)
+    if home_store is not None and _read_id(store) != home_store.store_id:
+        raise object_store.StoreError(
+            f"expected the home zone's backups in {store.url}, but this machine does not see them; run `sixfold backup "
+            "start URL` in the home zone, with a bucket or a directory that all zones reach"
+        )
+    return store
+
+
+def _read_id(store: object_store.Store) -> str:
+    with contextlib.suppress(object_store.ObjectMissingError):
+        return store.read(_ID_OBJECT).decode(errors="replace")
+    return ""
+
+
+def _identify(data_dir: Path) -> VolumeStoreLocated:
+    store = open_store(data_dir)
+    if not _read_id(store):
+        store.replace(_ID_OBJECT, uuid.uuid4().hex.encode())
+    return VolumeStoreLocated(url=store.url, store_id=_read_id(store))

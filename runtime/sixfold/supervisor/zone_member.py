@@ -1,0 +1,158 @@
+"""The supervisor as one zone of a system: it reports on the bus, and executes the requests of `zone_client`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+
+import msgspec
+import structlog
+
+from sixfold import errors, zones
+from sixfold.bus.base import BusError
+from sixfold.concurrency.tasks import race
+from sixfold.process import Process
+from sixfold.supervisor import zone_client
+from sixfold.tls import settings as tls_settings
+from sixfold_events import Event
+from sixfold_events.types.zones import ZoneReported, ZoneSyncRequested
+
+RESYNC_S = 60.0
+"""Interval of reconciling without a request. A command may have ended between its definition and its request."""
+LEAVE_TIMEOUT_S = 2.0
+
+Reconcile = Callable[[Sequence[ZoneSyncRequested]], Awaitable[list[str]]]
+"""Executes requests, and returns the problems of the zone. After an error, it gets the same requests again."""
+
+
+def list_names(host: str) -> list[str]:
+    """Returns the names of this machine, which listens at `host`. Other zones use the first one."""
+    addresses = [] if host in ("0.0.0.0", "::") else [host]  # noqa: S104 (nothing listens here)
+    return list(dict.fromkeys([*tls_settings.parse_names(os.environ), *addresses])) or [socket.gethostname()]
+
+
+class ZoneMember:
+    """This zone, whose services listen at `host`."""
+
+    def __init__(self, process: Process, host: str) -> None:
+        self._process = process
+        self._report = ZoneReported(
+            zone=zones.get_name(),
+            generation=1,
+            is_home=not zones.get_home_url(),
+            machine=socket.gethostname(),
+            data_dir=str(process.data_dir),
+            host=host,
+            names=list_names(host),
+        )
+        self._next_offset = 0
+        self._requests: list[ZoneSyncRequested] = []
+        self._request_received = asyncio.Event()
+        self._report_changed = asyncio.Event()
+        self._is_replaced = False
+
+    async def join(self) -> None:
+        """Announces this zone. Raises BusError, and UsageError if another machine runs it or is also the home zone."""
+        bus = self._process.require_bus()
+        await bus.create_topics([zone_client.TOPIC])
+        reports = await zone_client.load_reports(bus)
+        if rivals := [report for report in reports.values() if self._is_rival(report)]:
+            away = (await zone_client.probe(self._process)).away
+            for rival in rivals:
+                if rival.zone not in away:
+                    raise errors.UsageError(
+                        f"{'the home ' if rival.is_home else ''}zone {rival.zone} already runs in {rival.data_dir} on "
+                        f"{rival.machine}; stop it there, or check SIXFOLD_ZONE and {zones.HOME_URL} here"
+                    )
+        if previous := reports.get(self._report.zone):
+            self._update(generation=previous.generation + 1)
+        self._next_offset = await zone_client.publish(self._process, self._report)
+        self._update(received_offset=self._next_offset)
+
+    def _is_rival(self, other: ZoneReported) -> bool:
+        own = self._report
+        if other.zone != own.zone:
+            return other.is_home and own.is_home
+        return (other.machine, other.data_dir, other.names) != (own.machine, own.data_dir, own.names)
+
+    async def leave(self) -> None:
+        """Reports that this zone has stopped, so that no command waits for it."""
+        if self._is_replaced:
+            return
+        self._update(is_stopped=True)
+        with contextlib.suppress(BusError, TimeoutError):
+            async with asyncio.timeout(LEAVE_TIMEOUT_S):
+                await zone_client.publish(self._process, self._report)
+
+    async def run(self, reconcile: Reconcile) -> None:
+        """Runs until cancelled. Raises ZoneError when another machine has taken this zone over."""
+        await race(self._listen(), self._publish(), self._apply(reconcile))
+
+    def _update(self, **fields: object) -> None:
+        report = msgspec.structs.replace(self._report, **fields)
+        if report != self._report:
+            self._report = report
+            self._report_changed.set()
+
+    async def _listen(self) -> None:
+        while True:
+            try:
+                async with contextlib.aclosing(zone_client.follow(self._process, self._next_offset)) as batches:
+                    async for events in batches:
+                        for offset, event in events.items():
+                            self._on_event(offset, event)
+            except BusError as error:
+                await self._wait_after(error)
+
+    def _on_event(self, offset: int, event: Event) -> None:
+        self._next_offset = offset + 1
+        if isinstance(event, ZoneSyncRequested):
+            self._update(received_offset=offset)
+            if not event.is_probe:
+                self._requests.append(event)
+                self._request_received.set()
+        elif isinstance(event, ZoneReported) and event.zone == self._report.zone:
+            if event.generation > self._report.generation:
+                self._is_replaced = True
+                raise zone_client.ZoneError(
+                    f"zone {event.zone} now runs in {event.data_dir} on {event.machine}, so it has stopped here; "
+                    f"delete {self._process.data_dir}, whose copies are outdated"
+                )
+            if event.generation < self._report.generation:
+                self._report_changed.set()  # compaction keeps the last report
+
+    async def _publish(self) -> None:
+        while True:
+            await self._report_changed.wait()
+            self._report_changed.clear()
+            try:
+                await zone_client.publish(self._process, self._report)
+            except BusError as error:
+                self._report_changed.set()
+                await self._wait_after(error)
+
+    async def _apply(self, reconcile: Reconcile) -> None:
+        while True:
+            self._request_received.clear()
+            requests = list(self._requests)
+            offset = self._report.received_offset
+            try:
+                problems = await reconcile(requests)
+            except (errors.SixfoldError, OSError) as error:
+                self._update(problems=[str(error)])
+                await self._wait_after(error)
+                continue
+            del self._requests[: len(requests)]
+            self._update(applied_offset=offset, problems=problems)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RESYNC_S):
+                    await self._request_received.wait()
+
+    async def _wait_after(self, error: Exception) -> None:
+        structlog.get_logger().warning(
+            "this zone cannot follow the system; retrying", action="zone.sync_failed", reason=str(error)
+        )
+        await self._process.clock.sleep(zone_client.RETRY_S)
