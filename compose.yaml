@@ -1,4 +1,5 @@
-# Sixfold on a real Kafka cluster in three zones. Each zone has a broker, a gateway with functions, and two storage nodes.
+# Sixfold on a real Kafka cluster in three zones. Each zone has a broker, a gateway with functions, and two copies of each
+# volume. `docker compose exec functions-a sixfold mysql create shop` adds a database server and an endpoint to each.
 # Zone a is the home zone: it also has the repositories and the builds (docs/operations/zones.md).
 # Start it with `docker compose up --build` (or podman's), and look at http://127.0.0.1:6480/health.
 # All other requests need https://, and the CA that `docker compose exec functions-a sixfold tls ca` prints.
@@ -7,6 +8,7 @@
 #   SIXFOLD_IMAGE         an image with `sixfold` on its path; built from this directory unless it exists
 #   SIXFOLD_PYTHON_IMAGE  what that is built from: Debian with Python 3.11 or newer and pip
 # SIXFOLD_PORT, SIXFOLD_PORT_B and SIXFOLD_PORT_C are the gateways' ports on this host: 6480, 6481 and 6482 unless set.
+# SIXFOLD_MYSQL_PORT, SIXFOLD_MYSQL_PORT_B and SIXFOLD_MYSQL_PORT_C are those of the first database: 6490, 6491 and 6492.
 
 # All of them: whoever starts while a zone is lost finds the cluster all the same.
 x-brokers: &brokers kafka://kafka-a:9092,kafka-b:9092,kafka-c:9092
@@ -47,8 +49,6 @@ x-sixfold: &sixfold
     kafka-c: {condition: service_healthy}
 
 x-zones: &zones
-  # What the other containers call the gateways: they answer to their own names only.
-  SIXFOLD_GATEWAY_NAMES: functions-a,functions-b,functions-c
   # Zone a creates it. It never changes, so on separate machines each zone has a copy of the file.
   SIXFOLD_ZONE_SECRET_FILE: /data/zones/secret
 
@@ -71,40 +71,45 @@ services:
 
   functions-a:
     <<: *sixfold
+    hostname: functions-a
     labels: {sixfold.zone: a}
     build:
       context: .
       dockerfile: packaging/Containerfile
       args: {PYTHON_IMAGE: "${SIXFOLD_PYTHON_IMAGE:-python:3.12-slim}"}
-    # Everything but builds and the storage nodes, which are services of their own below.
-    command: [--bus, *brokers, up, --without, volume.storage, --without, pipeline.build, --host, 0.0.0.0]
-    environment: {<<: *zones, SIXFOLD_ZONE: a}
-    ports: ["127.0.0.1:${SIXFOLD_PORT:-6480}:6480"]
+    # Everything but builds, which are a service of their own below.
+    command: [--bus, *brokers, up, --without, pipeline.build, --host, 0.0.0.0]
+    environment: {<<: *zones, SIXFOLD_ZONE: a, SIXFOLD_GATEWAY_NAMES: functions-a}
+    ports: ["127.0.0.1:${SIXFOLD_PORT:-6480}:6480", "127.0.0.1:${SIXFOLD_MYSQL_PORT:-6490}:3306"]
     volumes:
       - functions-a:/data
       - repositories:/data/git
       - &artifacts artifacts:/data/artifacts
       - &builds builds:/data/pipeline
       - zone-secret:/data/zones
+      # The store of the volumes' backups. On separate machines, `sixfold backup start` names a bucket instead.
+      - &backups backups:/data/backups
     healthcheck: &gateway
       <<: *soon
       test: [CMD, python3, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:6480/health', timeout=15)"]
       timeout: 20s
   functions-b:
     <<: *sixfold
+    hostname: functions-b
     labels: {sixfold.zone: b}
     command: [--bus, *brokers, up, --host, 0.0.0.0]
-    environment: {<<: *zones, SIXFOLD_ZONE: b, SIXFOLD_HOME_URL: "https://functions-a:6480"}
-    ports: ["127.0.0.1:${SIXFOLD_PORT_B:-6481}:6480"]
-    volumes: ["functions-b:/data", "zone-secret:/data/zones:ro"]
+    environment: {<<: *zones, SIXFOLD_ZONE: b, SIXFOLD_GATEWAY_NAMES: functions-b, SIXFOLD_HOME_URL: "https://functions-a:6480"}
+    ports: ["127.0.0.1:${SIXFOLD_PORT_B:-6481}:6480", "127.0.0.1:${SIXFOLD_MYSQL_PORT_B:-6491}:3306"]
+    volumes: ["functions-b:/data", "zone-secret:/data/zones:ro", *backups]
     healthcheck: *gateway
   functions-c:
     <<: *sixfold
+    hostname: functions-c
     labels: {sixfold.zone: c}
     command: [--bus, *brokers, up, --host, 0.0.0.0]
-    environment: {<<: *zones, SIXFOLD_ZONE: c, SIXFOLD_HOME_URL: "https://functions-a:6480"}
-    ports: ["127.0.0.1:${SIXFOLD_PORT_C:-6482}:6480"]
-    volumes: ["functions-c:/data", "zone-secret:/data/zones:ro"]
+    environment: {<<: *zones, SIXFOLD_ZONE: c, SIXFOLD_GATEWAY_NAMES: functions-c, SIXFOLD_HOME_URL: "https://functions-a:6480"}
+    ports: ["127.0.0.1:${SIXFOLD_PORT_C:-6482}:6480", "127.0.0.1:${SIXFOLD_MYSQL_PORT_C:-6492}:3306"]
+    volumes: ["functions-c:/data", "zone-secret:/data/zones:ro", *backups]
     healthcheck: *gateway
 
   # Builds run commands that people push. No secret is mounted here, and no repository can be written.
@@ -117,50 +122,6 @@ services:
     volumes: ["repositories:/data/git:ro", *artifacts, *builds]
     healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/run.pipeline.build+pipeline.build.pull-request.ready]}
 
-  # A storage node is healthy from its own word that it serves to its end.
-  storage-a1:
-    <<: *sixfold
-    labels: {sixfold.zone: a}
-    environment: {SIXFOLD_ZONE: a}
-    command: [--bus, *brokers, run, volume.storage, --node, a1]
-    volumes: ["storage-a1:/data"]
-    healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.a1.ready]}
-  storage-a2:
-    <<: *sixfold
-    labels: {sixfold.zone: a}
-    environment: {SIXFOLD_ZONE: a}
-    command: [--bus, *brokers, run, volume.storage, --node, a2]
-    volumes: ["storage-a2:/data"]
-    healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.a2.ready]}
-  storage-b1:
-    <<: *sixfold
-    labels: {sixfold.zone: b}
-    environment: {SIXFOLD_ZONE: b}
-    command: [--bus, *brokers, run, volume.storage, --node, b1]
-    volumes: ["storage-b1:/data"]
-    healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.b1.ready]}
-  storage-b2:
-    <<: *sixfold
-    labels: {sixfold.zone: b}
-    environment: {SIXFOLD_ZONE: b}
-    command: [--bus, *brokers, run, volume.storage, --node, b2]
-    volumes: ["storage-b2:/data"]
-    healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.b2.ready]}
-  storage-c1:
-    <<: *sixfold
-    labels: {sixfold.zone: c}
-    environment: {SIXFOLD_ZONE: c}
-    command: [--bus, *brokers, run, volume.storage, --node, c1]
-    volumes: ["storage-c1:/data"]
-    healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.c1.ready]}
-  storage-c2:
-    <<: *sixfold
-    labels: {sixfold.zone: c}
-    environment: {SIXFOLD_ZONE: c}
-    command: [--bus, *brokers, run, volume.storage, --node, c2]
-    volumes: ["storage-c2:/data"]
-    healthcheck: {<<: *soon, test: [CMD, test, -e, /data/run/volume.storage.c2.ready]}
-
 volumes:
   kafka-a:
   kafka-b:
@@ -172,9 +133,4 @@ volumes:
   repositories:
   artifacts:
   builds:
-  storage-a1:
-  storage-a2:
-  storage-b1:
-  storage-b2:
-  storage-c1:
-  storage-c2:
+  backups:

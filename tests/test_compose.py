@@ -12,10 +12,8 @@ import yaml
 from tests.support import commandline
 
 from sixfold import catalog
-from sixfold.catalog import load_catalog
 from sixfold.cli import run
 from sixfold.gateway.host_names import HostNames
-from sixfold.supervisor import plan
 from sixfold.testing.containers import KAFKA_IMAGE
 from sixfold.tls import settings as tls_settings
 from sixfold_functions.volume.protocol import placement
@@ -26,10 +24,6 @@ BROKERS = {name: service for name, service in SERVICES.items() if "KAFKA_NODE_ID
 SIXFOLD_SERVICES = {name: service for name, service in SERVICES.items() if name not in BROKERS}
 GATEWAYS = {name: service for name, service in SIXFOLD_SERVICES.items() if "up" in service["command"]}
 ZONE = "sixfold.zone"
-
-
-STORAGE = {name: service["command"][-1] for name, service in SIXFOLD_SERVICES.items() if "--node" in service["command"]}
-"""The node of each storage node."""
 
 
 def test_a_broker_stands_in_each_zone() -> None:
@@ -44,25 +38,15 @@ def test_a_broker_stands_in_each_zone() -> None:
         assert f":{service['environment']['KAFKA_LOG_DIRS']}" in service["volumes"][0]
 
 
-def test_every_storage_node_is_in_its_zone_with_its_own_disk() -> None:
-    """Six nodes, two a zone; what one wrote is on no other's disk."""
-    assert sorted(STORAGE.values()) == sorted(placement.NODES)
-    zones = {node_placement.node: node_placement.zone for node_placement in placement.INITIAL_PLACEMENTS}
-    for name, node in STORAGE.items():
-        assert SERVICES[name]["labels"][ZONE] == zones[node], name
-    disks = [disk.partition(":")[0] for name in (*STORAGE, *BROKERS) for disk in SERVICES[name]["volumes"]]
-    assert len(set(disks)) == len(disks) == len(STORAGE) + len(BROKERS)
-
-
-def test_each_zone_has_a_gateway_and_shares_no_disk_but_the_secrets() -> None:
-    """That file never changes, so a copy of it does the same on separate machines."""
+def test_each_zone_has_a_gateway_and_shares_no_disk_but_the_secret_and_the_store() -> None:
+    """On separate machines, a copy of that file and a bucket do the same."""
     assert [service["environment"]["SIXFOLD_ZONE"] for service in GATEWAYS.values()] == list(placement.ZONES)
     users = collections.defaultdict(set)
     for service in SERVICES.values():
         assert service.get("environment", {}).get("SIXFOLD_ZONE", service["labels"][ZONE]) == service["labels"][ZONE]
         for disk in service["volumes"]:
             users[disk.partition(":")[0]].add(service["labels"][ZONE])
-    assert [disk for disk, zones in users.items() if len(zones) > 1] == ["zone-secret"]
+    assert [disk for disk, zones in users.items() if len(zones) > 1] == ["zone-secret", "backups"]
 
 
 def test_builds_run_where_no_secret_is_mounted() -> None:
@@ -77,6 +61,7 @@ def test_builds_run_where_no_secret_is_mounted() -> None:
         "functions-a:/data",
         "repositories:/data/git",
         "zone-secret:/data/zones",
+        "backups:/data/backups",
         *builds["volumes"][1:],
     }
     assert "environment" not in builds
@@ -90,14 +75,11 @@ def test_a_services_command_is_one_of_the_command_line(name: str) -> None:
     assert command[command.index("--bus") + 1] == "kafka://" + ",".join(f"{broker}:9092" for broker in BROKERS)
 
 
-def test_what_one_service_leaves_out_others_run() -> None:
-    """The process tree without the storage nodes, and the storage nodes, are the whole system."""
-    up = SERVICES["functions-a"]["command"]
-    left_out = [up[index + 1] for index, word in enumerate(up) if word == "--without"]
-    capabilities = load_catalog().capabilities
-    everything = {spec.name for spec in plan.plan(capabilities, plan.Settings(data_dir=Path()))}
-    tree = {spec.name for spec in plan.plan(capabilities, plan.Settings(data_dir=Path(), without=tuple(left_out)))}
-    assert everything - tree == {f"volume.storage.{node}" for node in STORAGE.values()}
+def test_each_zone_supervises_its_copies_and_servers_at_its_own_name() -> None:
+    for name, service in GATEWAYS.items():
+        up = service["command"]
+        assert {up[index + 1] for index, word in enumerate(up) if word == "--without"} <= {"pipeline.build"}
+        assert tls_settings.parse_names(service["environment"])[0] == name
 
 
 def test_the_kafka_that_is_pulled_is_named_by_its_digest() -> None:

@@ -20,6 +20,7 @@ from typing import Any
 import boto3
 import docker  # type: ignore[import-untyped]
 import httpx
+import pymysql
 import pytest
 import yaml
 from botocore.config import Config
@@ -173,13 +174,15 @@ class Stack:
         files = ("--file", "compose.yaml", "--file", str(directory / "app.yaml"))
         self._compose = [*compose_tool(), "--project-name", self._project, *files]
         self.ports = {zone: brokers.free_port() for zone in ZONES}
+        self.mysql_ports = {zone: brokers.free_port() for zone in ZONES}
         self.ca_file = directory / "ca.pem"
         self._engine = docker.from_env(timeout=10 * HANG_TIMEOUT_S)
 
     def compose(self, *args: str) -> None:
-        ports = dict(
-            zip(("SIXFOLD_PORT", "SIXFOLD_PORT_B", "SIXFOLD_PORT_C"), map(str, self.ports.values()), strict=True)
-        )
+        ports = {}
+        for zone, suffix in zip(ZONES, ("", "_B", "_C"), strict=True):
+            ports[f"SIXFOLD_PORT{suffix}"] = str(self.ports[zone])
+            ports[f"SIXFOLD_MYSQL_PORT{suffix}"] = str(self.mysql_ports[zone])
         subprocess.run([*self._compose, *args], cwd=ROOT, env={**os.environ, **ports}, check=True)
 
     def _container(self, service: str) -> Any:
@@ -334,6 +337,17 @@ async def test_events_keys_and_the_volume_continue_while_a_zone_is_cut_off(
     [read] = await until(lambda: stack.sixfold("c", "volume", "read", "--from", "1", "--count", "1000"), "it is read")
     payloads = {record["lsn"]: base64.b64decode(record["data"]).decode() for record in read["records"]}
     assert client.appended.items() <= payloads.items()
+
+
+@pytest.mark.long
+def test_a_database_is_in_three_zones_and_this_host_reaches_it_through_each(stack: Stack) -> None:
+    [info] = stack.sixfold("a", "mysql", "create", "shop")
+    assert info["copies"] == {f"zone {zone} on functions-{zone}": 2 for zone in ZONES}
+    password = stack.run("functions-a", "cat", info["password_file"])
+    context = ssl.create_default_context(cadata=stack.run("functions-a", "cat", info["ca_file"]))
+    for zone, port in stack.mysql_ports.items():
+        with pymysql.connect(host="127.0.0.1", port=port, user="admin", password=password, ssl=context) as connection:
+            connection.cursor().execute(f"CREATE TABLE shop.{zone} (id INT PRIMARY KEY)")
 
 
 PUSH = """\

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 
-from sixfold import errors, zones
+from sixfold import errors
 from sixfold.bus.base import UnknownTopicError
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import Process
@@ -59,10 +58,8 @@ async def delete_local_nodes(process: Process, volume: str) -> None:
 
 
 def _is_local(process: Process, location: VolumeNodeLocated) -> bool:
-    if process.bus_url.startswith("embedded"):  # the data directory may have been moved or copied
-        return True
-    is_same_zone = zones.is_multi_zone() and location.zone == zones.get_name()  # a new container has another host name
-    return location.data_dir == str(process.data_dir) and (is_same_zone or location.machine == socket.gethostname())
+    """The embedded log has only local nodes, also after its data directory was moved or copied."""
+    return process.bus_url.startswith("embedded") or locations.is_here(location, process.data_dir)
 
 
 async def _load_locations(process: Process, volume: str) -> locations.Locations:

@@ -11,6 +11,7 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import msgspec
 
@@ -57,6 +58,12 @@ class Locations:
 def has_ended(location: VolumeNodeLocated) -> bool:
     """Whether the node's process has certainly ended. A node that only does not reply may still run."""
     return location.state != RUNNING or platform.has_process_ended(location.pid, location.pid_namespace)
+
+
+def is_here(location: VolumeNodeLocated, data_dir: Path) -> bool:
+    """Whether the node has its log in `data_dir` on this machine."""
+    is_same_zone = zones.is_multi_zone() and location.zone == zones.get_name()  # a new container has another host name
+    return location.data_dir == str(data_dir) and (is_same_zone or location.machine == socket.gethostname())
 
 
 async def load(bus: Bus, registry: TypeRegistry, volume: str) -> Locations:

@@ -23,7 +23,7 @@ _TONES: dict[str, Tone] = {
     ),
     **dict.fromkeys(("inprogress", "starting", "stopping", "catching up", "baking", "open"), "busy"),
     **dict.fromkeys(
-        ("waiting", "paused", "ready", "stopped", "joining", "older epoch", "missing", "warning"), "warning"
+        ("waiting", "paused", "ready", "stopped", "joining", "older epoch", "missing", "unknown", "warning"), "warning"
     ),
     **dict.fromkeys(("failed", "failure", "error", "critical", "stalled", "halted", "gone"), "bad"),
     **dict.fromkeys(("down", "damaged", "full", "pendingdeletion"), "bad"),

@@ -136,3 +136,15 @@ async def test_both_sockets_of_a_connection_send_keepalives(monkeypatch: pytest.
         assert client.other is not None
         for transport in (client.transport, client.other):
             assert transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+
+def test_after_a_long_silence_one_report_of_the_former_primary_ends_no_isolation() -> None:
+    routes = endpoint.Routes(silence_s=3.0)
+    report = DatabaseServerReported(server="a", role="primary", at_ms=0, epoch=1)
+    routes.on_status(report, 100.0)
+    assert [routes.is_isolated(now_s) for now_s in (129.0, 131.0)] == [False, True]
+    isolated = []
+    for step in range(12):
+        routes.on_status(report, 200 + step / 4)
+        isolated.append(routes.is_isolated(200 + step / 4))
+    assert isolated == [True] * 10 + [False] * 2

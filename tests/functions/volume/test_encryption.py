@@ -177,7 +177,7 @@ async def test_a_used_volume_cannot_be_encrypted_but_a_new_one_with_its_name_can
             async with volumes.VolumeWriter(volume.bus, registry=volume.registry, name="late", key_settings=named):
                 pass
         await volume.close()
-        await volumes.delete_volume(volume.bus, volume.data_dir, volume.name)
+        await volumes.delete_volume(volume.process("command"), volume.name)
         volume.writer_options = {"kms-key": KMS_KEY}
         await volume.start(*placement.NODES, "writer")
         with contextlib.suppress(
@@ -325,7 +325,7 @@ async def test_a_backup_and_the_kms_key_are_enough_to_read_records_and_snapshots
         await eventually(lambda: open_archive(store).chain.last_lsn == 2, "the backup has the second record")
         assert len(keys.read(open_archive(store))) == 2
     await volume.close()
-    await volumes.delete_volume(volume.bus, volume.data_dir, volume.name)
+    await volumes.delete_volume(volume.process("command"), volume.name)
     assert [record async for record in owner.records(1, 2)] == [(1, SECRET + b"1"), (2, SECRET + b"2")]
     if way == "same name":
         await volumes.restore_volumes(volume.process("restore"), str(store))

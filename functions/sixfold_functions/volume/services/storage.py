@@ -24,7 +24,9 @@ from sixfold_functions.volume import discovery, locations, topics
 from sixfold_functions.volume.backup import archive, restore, system
 from sixfold_functions.volume.backup.ancestor import AncestorBackup
 from sixfold_functions.volume.disk import FreeSpace, LogDamagedError, LogError, OsDisk, get_node_directory
+from sixfold_functions.volume.node_client import NodeClient, poll
 from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.protocol.membership import Membership
 from sixfold_functions.volume.services.quarantine import quarantine
 from sixfold_functions.volume.storage import scrub
 from sixfold_functions.volume.storage.node import StorageNode
@@ -53,6 +55,7 @@ async def run_storage(process: Process) -> None:
         process.finished = True
         return
     await discovery.add_partitions(bus, volume, announced)
+    await _check_runs_nowhere_else(process, volume, name, announced)
     await process.unless_stopped(system.complete_restore(process, volume))
     # Nodes that were added later get the first records of a restored volume from the others.
     origin = await restore.read_origin(bus, volume, name, process.registry) if name in placement.NODES else None
@@ -102,6 +105,21 @@ async def run_storage(process: Process) -> None:
         process.finished = node.acceptor.is_removed
     finally:
         node.close()
+
+
+async def _check_runs_nowhere_else(process: Process, volume: str, name: str, membership: Membership) -> None:
+    """Raises UsageError if the node `name` replies from another place. Two logs would count as one copy."""
+    bus = process.require_bus()
+    last = (await locations.load(bus, process.registry, volume)).nodes.get(name)
+    if last is None or locations.has_ended(last) or locations.is_here(last, process.data_dir):
+        return
+    async with NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume) as client:
+        client.set_membership(membership)
+        if name in await poll(client.request_all, lambda replies: name in replies):
+            raise errors.UsageError(
+                f"node {name} of volume {volume} already runs in {last.data_dir} on {last.machine}; stop one of the two, "
+                "or leave it out of `sixfold up` with --without"
+            )
 
 
 async def _restore_first_records(
