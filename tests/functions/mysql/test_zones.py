@@ -36,7 +36,7 @@ def zones(tmp_path: Path) -> Iterator[Zones]:
     with run_zones(tmp_path, has_one_broker=True) as zones:
         for zone in zones:
             zone.environment["SIXFOLD_KMS_PASSPHRASE_FILE"] = str(passphrase)
-            zone.sixfold("kms", "init", "--seal", "passphrase")
+            zone.sixfold("kms", "init", "--passphrase-file", passphrase)
         yield zones
 
 

@@ -32,6 +32,9 @@ from sixfold_functions.volume.storage import scrub
 from sixfold_functions.volume.storage.node import StorageNode
 from sixfold_functions.volume.storage.service import StorageService
 
+RIVAL_TIMEOUT_S = 3.0
+"""How long a node that has moved waits for a reply from its former place."""
+
 
 async def run_storage(process: Process) -> None:
     """Runs one storage node: `sixfold run volume.storage --node a1`.
@@ -115,7 +118,7 @@ async def _check_runs_nowhere_else(process: Process, volume: str, name: str, mem
         return
     async with NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume) as client:
         client.set_membership(membership)
-        if name in await poll(client.request_all, lambda replies: name in replies):
+        if name in await poll(client.request_all, lambda replies: name in replies, timeout_s=RIVAL_TIMEOUT_S):
             raise errors.UsageError(
                 f"node {name} of volume {volume} already runs in {last.data_dir} on {last.machine}; stop one of the two, "
                 "or leave it out of `sixfold up` with --without"
