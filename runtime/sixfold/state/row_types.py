@@ -199,10 +199,26 @@ def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_P
         convention = f"number {index}" if is_tuple else ""
         yield _Part(field_path, str(field.get_default is None), is_field=not is_tuple, convention=convention)
         if field.get_default is not None and not field.has_computed_default:
-            yield _Default(field_path, _compute_checksum(field.get_default()))
+            yield from _walk_default(field.get_default(), field_path)
         yield from _walk(field.type, field_path, ancestors)
     if config is not None:
         yield from _walk_struct(cls, path, omits_defaults=config.omit_defaults)
+
+
+def _walk_default(default: Any, path: str) -> Iterator[_Default]:
+    """A default with objects has a checksum for each part, so that their classes can get new fields."""
+    checksum = _compute_checksum(default)
+    yield _Default(path, checksum)
+    if checksum:
+        return
+    if models.has_fields(type(default)):
+        for field in models.list_fields(type(default)):
+            yield from _walk_default(getattr(default, field.name), f"{field.name} of {path}")
+    elif isinstance(default, list | tuple | dict):
+        elements = default if isinstance(default, dict) else dict(enumerate(default))
+        yield _Default(f"the keys of {path}", _compute_checksum(sorted(map(str, elements))))
+        for key, element in elements.items():
+            yield from _walk_default(element, f"[{key}] of {path}")
 
 
 def _compute_checksum(default: Any) -> str:
