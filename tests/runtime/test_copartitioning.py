@@ -53,10 +53,12 @@ async def note(event: Any, ctx: Context) -> None: ...
 KEYED: dict[str, Callable[..., AnyFunction]] = {
     "join": lambda **more: function(tables="rows", **more)(join),
     "window": lambda **more: function(windows=WINDOW, **more)(count),
-    "named timer": lambda **more: function(emits=Bill, ordering="partition", **more)(remind),
+    "named timer": lambda **more: function(emits=Bill, ordering="partition", delivery="at-least-once", **more)(remind),
     "deduplication": lambda **more: function(delivery="effectively-once", **more)(note),
     "batch": lambda **more: batched(function(tables="rows", **more)(join)),
-    "batch of named timers": lambda **more: batched(function(emits=Bill, ordering="partition", **more)(remind)),
+    "batch of named timers": lambda **more: batched(
+        function(emits=Bill, ordering="partition", delivery="at-least-once", **more)(remind)
+    ),
 }
 keyed = pytest.mark.parametrize("make", KEYED.values(), ids=KEYED)
 

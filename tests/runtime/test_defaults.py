@@ -31,6 +31,7 @@ from sixfold import (
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.errors import DeclarationError
+from sixfold.state import row_types
 from sixfold.testing import Harness, simulation
 from sixfold.worker import changes
 
@@ -482,3 +483,65 @@ def test_a_sum_of_floats_can_begin_at_zero_and_its_last_window_is_reported() -> 
 def test_a_table_of_a_collection_that_cannot_be_stored_is_rejected(row_type: Any) -> None:
     with pytest.raises(FunctionDefinitionError, match="declare and store a dict or a list"):
         function(on=Visit, tables={"counts": row_type})(count)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_a_forgotten_await_of_a_window_stops_the_function() -> None:
+    minutes = Tumbling(name="minutes", size_s=60, grace_s=0, initial=0, add=operator.add, result=lambda window: None)
+
+    @function(windows=minutes, emits=Counted)
+    async def total(visit: Visit, ctx: Context) -> None:
+        _ = ctx.window(minutes).add("a", ctx.record.timestamp_ms, 1)
+        ctx.emit(Counted(page="a"))
+
+    async with Harness(total) as harness:
+        await harness.publish(Visit(page="a"))
+        with pytest.raises(DeclarationError, match=r"'minutes'.*await ctx\.window"):
+            await harness.until_idle()
+
+
+async def test_named_timers_in_the_order_of_arrival_need_a_delivery() -> None:
+    async def remind(event: Visit | Left, ctx: Context) -> None:
+        if isinstance(event, Visit):
+            ctx.schedule(datetime.timedelta(seconds=60), Counted(page="a"), name="a")
+        else:
+            ctx.unschedule("a")
+
+    async def list_reminders(**options: Any) -> list[Counted]:
+        async with Harness(function(emits=Counted, ordering="partition", **options)(remind)) as harness:
+            for event in (Visit(page="a"), Left(page="a"), Visit(page="a")):
+                await harness.publish(event, event_id=type(event).__name__)
+            await harness.advance(120)
+            return await harness.emitted(Counted)
+
+    with pytest.raises(DeclarationError, match='Set delivery="effectively-once"'):
+        await list_reminders()
+    assert await list_reminders(delivery="effectively-once") == []
+
+
+async def test_an_outside_event_expires_no_id_of_another_input() -> None:
+    @function()
+    async def forward(left: Left, ctx: Context) -> Counted:
+        return Counted(page="a")
+
+    counter = function(on=[Visit, Counted], tables="counts", ordering="partition")(count)
+    async with Harness(forward, counter) as harness:
+        await harness.publish(Left(page="a"), event_id="1")
+        await harness.advance(1000)
+        await harness.publish(Visit(page="a"))
+        await harness.until_idle()
+        await harness.publish(Left(page="a"), event_id="1")
+        await harness.until_idle()
+        assert await harness.table(counter, "counts") == {"a": 2}
+
+
+def test_a_changed_part_of_a_default_object_is_rejected_for_an_old_row() -> None:
+    def create_type(*defaults: tuple[str, type, str]) -> Any:
+        price = msgspec.defstruct("Price", defaults, frozen=True)
+        return msgspec.defstruct("Row", [("count", int), ("price", price, price())])
+
+    stored = row_types.describe(create_type(("currency", str, "EUR")))
+    old_row = msgspec.msgpack.encode({"count": 1})
+    row_types.RowCheck(stored, create_type(("currency", str, "EUR"), ("note", str, ""))).check(old_row)
+    with pytest.raises(DeclarationError, match=r"Row\.price.*Keep the old default"):
+        row_types.RowCheck(stored, create_type(("currency", str, "USD"))).check(old_row)

@@ -14,7 +14,7 @@ from tests.support.waiting import deliver
 
 from sixfold import Batch, BatchContext, Context, Event, PermanentError, SyncContext, function
 from sixfold.declaration.window_specs import Tumbling
-from sixfold.errors import AttemptEndedError
+from sixfold.errors import AttemptEndedError, DeclarationError
 from sixfold.testing import Harness
 
 
@@ -94,6 +94,7 @@ async def test_a_task_that_the_handler_did_not_await_cannot_add_to_a_window() ->
         tasks.append(asyncio.create_task(ctx.window(sums).add(key, ctx.record.timestamp_ms, 1)))
 
     async with Harness(add, topics=ONE) as harness:
-        await deliver(harness, Order(number=1))
+        with pytest.raises(DeclarationError, match="await ctx"):
+            await deliver(harness, Order(number=1))
         with pytest.raises(AttemptEndedError):
             await tasks[0]

@@ -136,7 +136,12 @@ add("protobuf", emit, orders_pb2.OrderCancelled)
 add("tables", count, tables="totals", shared_tables="shared", standby=True, dedupe_s=60)
 add("exactly-once", emit, delivery="exactly-once", ordering="key", concurrency=2, timeout_s=30)
 add(
-    "timers", set_timer, start=datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC), tombstones=True, ordering="partition"
+    "timers",
+    set_timer,
+    start=datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC),
+    tombstones=True,
+    ordering="partition",
+    delivery="at-least-once",
 )
 add("retry-topic", fail_once, retry=Retry(mode="topic", backoff_s=0.01), breaker=Breaker(), on_failure="failures")
 add("batch", emit_all, batch=Batch(window_s=0), filter={"value": {"order_id": [{"exists": True}]}})

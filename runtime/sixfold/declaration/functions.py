@@ -299,6 +299,8 @@ class Function(Generic[P, R]):
     - `effectively-once`: an event is skipped if one with the same source and id was handled within `dedupe_s`.
     - `exactly-once`: in addition, emitted events, table rows and the offset are committed in one transaction, also on
       Kafka. Consumers must read committed records only."""
+    has_default_delivery: bool = False
+    """Whether the declaration has no `delivery=`."""
     dedupe_s: float = DEDUPE_S
     """How long the id of a handled event is remembered, in seconds. The time that a duplicate waits in a backlog does not
     count. Older ids are dropped earlier if more than 2 million newer events arrived in partitions of the same number.
@@ -581,6 +583,7 @@ def function(
             on_failure=on_failure,
             cpu_bound=cpu_bound,
             delivery=delivery or ("effectively-once" if has_state else "at-least-once"),
+            has_default_delivery=delivery is None,
             dedupe_s=DEDUPE_S if dedupe_s is None else dedupe_s,
             on_decrypt_error=on_decrypt_error,
             tombstones=tombstones,

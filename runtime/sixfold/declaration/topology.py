@@ -124,6 +124,11 @@ class Topology:
         """
         return self._writers.get(name, {}).get(topic, frozenset())
 
+    def has_mixed_lags(self, function: AnyFunction) -> bool:
+        """Whether some input of `function` can wait in a backlog while it handles newer outside events."""
+        has_writers = any(self._writers.get(function.name, {}).values())
+        return function.ordering != "time" and (has_writers or len(function.topics) > 1)
+
     def list_consumers(self, topic: str) -> list[str]:
         """Returns the names of the functions that name `topic` as an input."""
         return [name for name, function in self.functions.items() if topic in function.topics]
@@ -148,6 +153,16 @@ def check_clock_use(function: AnyFunction, use: str, risk: str) -> None:
             f"{function.name} {use} and has no ordering=. After a backlog, {risk}. {_advise_time_order(function)} to "
             'follow the times of the events, which delays them by a second. Set ordering="partition" if the clock at '
             "the handling gives the right result, as for a cache"
+        )
+
+
+def check_timer_delivery(function: AnyFunction) -> None:
+    """Raises DeclarationError unless `function`, which uses named timers, skips duplicates or has chosen not to."""
+    if function.has_default_delivery and not function.skips_duplicates:
+        raise errors.DeclarationError(
+            f"{function.name} uses named timers and has no delivery=. A duplicate of an event would set a timer again "
+            'that a later event has cancelled or replaced. Set delivery="effectively-once" to skip duplicates, or '
+            'delivery="at-least-once" if such a timer does no harm'
         )
 
 

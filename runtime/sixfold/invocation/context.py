@@ -126,7 +126,8 @@ class BaseContext(msgspec.Struct, eq=False):
         With `ordering="time"`, the delay counts from the origin of the handled event, also in a replay.
         The timer is durable once the handler returned. `name` identifies it: setting a timer with the same name again
         replaces it, and `unschedule` cancels it. As with a row's key, it must be the event's key, or begin with it and
-        `/`, and the function must have `ordering=`. Raises UndeclaredEmitError, as `emit` does.
+        `/`, and the function must have `ordering=`. Unless it skips duplicates, it must also have `delivery=`.
+        Raises UndeclaredEmitError, as `emit` does.
         """
         self._check_declared(event)
         if self.function.ordering == "time" and type(event) in self.function.key_by:

@@ -19,7 +19,7 @@ from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record, Rows, State, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import ALL, NAMED_TIMERS_TABLE, AnyFunction
-from sixfold.declaration.topology import check_clock_use, describe_new_key
+from sixfold.declaration.topology import check_clock_use, check_timer_delivery, describe_new_key
 from sixfold.declaration.window_specs import Spec
 from sixfold.invocation import outputs, request_reply
 from sixfold.process import Process
@@ -224,8 +224,15 @@ class Effects(msgspec.Struct, eq=False):
     def encode_writes(self) -> State:
         """Returns the changes to tables and timers, as rows.
 
-        Raises DeclarationError for effects that would depend on the number of partitions, or on a lag.
+        Raises DeclarationError for effects that would depend on the number of partitions, or on a lag, and for a call
+        of `Window.add` that has not finished.
         """
+        for changes in self.windows:
+            if changes.pending_adds:
+                raise errors.DeclarationError(
+                    f"{self.function.name} returned before it had added a value to the window "
+                    f"{changes.store.spec.name!r}, so the value would be lost; write `await ctx.window(…).add(…)`"
+                )
         if self.owner is not None and self.owner.is_broadcast:
             self._check_broadcast(self.owner.event)
         if self.function.name in self.process.topology.same_key_readers:
@@ -277,6 +284,7 @@ class Effects(msgspec.Struct, eq=False):
                 check_clock_use(
                     self.function, "uses named timers", "a timer could fire before the event that cancels it"
                 )
+                check_timer_delivery(self.function)
             scheduled_types = {type(timer.event) for timer in self.timers.values() if timer is not None}
             if self.function.tables and not scheduled_types.isdisjoint(self.function.on):
                 check_clock_use(self.function, "sets a timer for itself", "the timer would see other rows")

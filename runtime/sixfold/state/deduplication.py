@@ -107,15 +107,18 @@ class Deduplicator:
         *,
         ids_max: int = IDS_MAX,
         read_certain_ms: Callable[[], int] | None = None,
+        has_mixed_lags: bool = False,
     ) -> None:
         """Creates a deduplicator that remembers events for `keep_s` seconds, but only about `ids_max` of them.
 
         `read_certain_ms` is `ClockGuard.compute_certain_now_ms`, so that a step of the clock does not drop any.
+        With `has_mixed_lags`, the time of one record says nothing about the next, so only `GENERATIONS_MAX` applies.
         """
         self._number = number
         self._reader = reader
         self._keep_ms = round(keep_s * 1000)
         self._ids_max = ids_max
+        self._has_mixed_lags = has_mixed_lags
         self._read_certain_ms = read_certain_ms
         self._lead_ms = self._lead_read_ms = 0
         """How far the clock is ahead of the certain time, and when that was read."""
@@ -159,7 +162,7 @@ class Deduplicator:
     def has(self, digest: int, now_ms: int, published_ms: int) -> bool:
         """Whether the event with the hash `digest` was handled recently, or shortly before `find_published_ms`."""
         if now_ms != self._expired_ms:
-            self._needed_from_ms = published_ms - self._keep_ms
+            self._needed_from_ms = -1 if self._has_mixed_lags else published_ms - self._keep_ms
             self._expire(now_ms)
         if digest in self._recent or (self._sorted and _contains(self._sorted, digest)):
             return True

@@ -302,6 +302,8 @@ class WindowChanges(msgspec.Struct, eq=False):
     """The written rows that the store does not have."""
     is_closed: bool = False
     """Whether the attempt has ended."""
+    pending_adds: int = 0
+    """The calls of `Window.add` that have not finished within the attempt."""
 
     def find(self, row: bytes) -> bytes | msgspec.UnsetType | None:
         """Does the same as `WindowStore.find`, including these changes."""

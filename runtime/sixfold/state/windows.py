@@ -37,6 +37,7 @@ import copy
 import datetime
 import functools
 import struct
+from collections.abc import Coroutine
 from typing import Any, NamedTuple
 
 import msgspec
@@ -258,23 +259,29 @@ class Window:
         self._now_ms = now_ms
         self._owner = owner
 
-    async def add(self, key: str, at_ms: int, value: Any) -> Any:
+    def add(self, key: str, at_ms: int, value: Any) -> Coroutine[Any, Any, Any]:
         """Adds `value` to the windows of `key` that contain the time `at_ms`, and returns the new aggregate.
 
         For `Hopping`, this is the aggregate of the earliest of these windows. Raises LateEventError if one of them is
         closed, and InvalidTimeError if `at_ms` is not in Unix milliseconds. `key` follows the rule for row keys.
         A call that raises an error changes nothing. Concurrent calls run in the order in which they start.
+        The function stops if its handler returns without awaiting the result.
         """
+        self._changes.pending_adds += 1
+        return self._add(key, at_ms, value)
+
+    async def _add(self, key: str, at_ms: int, value: Any) -> Any:
         spec = self._spec
         changes = self._changes
-        encoded_key = self._encode_key(key)
-        if type(at_ms) is not int or not _UNIX_SECONDS.stop <= at_ms <= _AT_MAX_MS:
-            _check_time(spec, at_ms)
         store = changes.store
-        needs_lock = store.lock_users or not store.has_all_rows  # a call that reads nothing never waits
-        if needs_lock:
-            await store.acquire()
+        has_lock = False
         try:
+            encoded_key = self._encode_key(key)
+            if type(at_ms) is not int or not _UNIX_SECONDS.stop <= at_ms <= _AT_MAX_MS:
+                _check_time(spec, at_ms)
+            if store.lock_users or not store.has_all_rows:  # a call that reads nothing never waits
+                await store.acquire()
+                has_lock = True
             previous = changes.progress or store.progress or await store.load_progress()
             if changes.is_closed:
                 raise errors.AttemptEndedError
@@ -288,7 +295,9 @@ class Window:
                 aggregate = await self._add_to_sliding(spec, encoded_key, at_ms, value, closing_ms, progress)
             changes.progress = progress
         finally:
-            if needs_lock:
+            if not changes.is_closed:
+                changes.pending_adds -= 1
+            if has_lock:
                 store.release()
         return aggregate
 

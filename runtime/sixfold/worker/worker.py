@@ -700,7 +700,11 @@ class Worker:
         if self.function.skips_duplicates:
             read_certain_ms = self._process.clock_guard.compute_certain_now_ms
             state.deduplicator = Deduplicator(
-                number, state.tables, self.function.dedupe_s, read_certain_ms=read_certain_ms
+                number,
+                state.tables,
+                self.function.dedupe_s,
+                read_certain_ms=read_certain_ms,
+                has_mixed_lags=self._process.topology.has_mixed_lags(self.function),
             )
         return state
 

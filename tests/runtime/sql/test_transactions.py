@@ -362,7 +362,13 @@ async def test_a_repeated_step_returns_its_first_result(bank: Bank) -> None:
 
 
 async def test_timers_and_emitted_events_survive_a_crash_after_the_commit(bank: Bank) -> None:
-    @function(name="bank.remind", resources=[bank.opener], emits=[Booked, Unlisted], ordering="partition")
+    @function(
+        name="bank.remind",
+        resources=[bank.opener],
+        emits=[Booked, Unlisted],
+        ordering="partition",
+        delivery="at-least-once",
+    )
     @bank.inbox.transactional
     def remind(event: Deposited | Unlisted, ctx: Context, connection: Any) -> None:
         if isinstance(event, Deposited):

@@ -22,7 +22,7 @@ from sixfold_events.types.system import ScheduleFired
 HOUR = datetime.timedelta(hours=1)
 
 
-@function(on=[Order, Payment], emits=Bill, ordering="partition")
+@function(on=[Order, Payment], emits=Bill, ordering="partition", delivery="at-least-once")
 async def remind(event: Order | Payment, ctx: Context) -> None:
     """The text of an order is the name of its timer."""
     if isinstance(event, Payment):
@@ -81,7 +81,13 @@ async def test_a_named_timer_can_be_replaced_and_cancelled() -> None:
 
 
 async def test_a_retry_can_set_timers() -> None:
-    @function(on=Order, emits=Bill, retry=Retry(attempts_max=3, backoff_s=10, mode="topic"), ordering="partition")
+    @function(
+        on=Order,
+        emits=Bill,
+        retry=Retry(attempts_max=3, backoff_s=10, mode="topic"),
+        ordering="partition",
+        delivery="at-least-once",
+    )
     async def later(order: Order, ctx: Context) -> None:
         if ctx.attempt == 1 and order.text == "old":
             ctx.schedule(HOUR, Bill(number=-1))  # a failed attempt sets no timer
