@@ -527,6 +527,7 @@ async def test_an_outside_event_expires_no_id_of_another_input() -> None:
     counter = function(on=[Visit, Counted], tables="counts", ordering="partition")(count)
     async with Harness(forward, counter) as harness:
         await harness.publish(Left(page="a"), event_id="1")
+        await harness.until_idle()
         await harness.advance(1000)
         await harness.publish(Visit(page="a"))
         await harness.until_idle()
