@@ -28,7 +28,8 @@ SYNC_INTERVAL_S = 60.0
 """Interval of requests."""
 JOIN_INTERVAL_S = 2.0
 """Interval of requests until this zone has its first copy."""
-TIMEOUT_S = 5.0
+TIMEOUT = httpx.Timeout(5.0, read=60.0)
+"""With a passphrase, each reply takes seconds of CPU time. Early retries would queue up faster than they are served."""
 MESSAGE_BYTES_MAX = 4096
 
 
@@ -68,7 +69,8 @@ async def run(process: Process) -> None:
     while not process.stopping.is_set():
         try:
             async with open_client(process.data_dir) as home:
-                while await fetch(process, home):  # the next request tells the home zone that it is stored
+                # The next request tells the home zone that it is stored.
+                while await process.unless_stopped(fetch(process, home)):
                     log.info("stored the key set of the home zone", action="kms.sync.stored")
             last_error = ""
         except (errors.SixfoldError, httpx.HTTPError) as error:
@@ -87,7 +89,7 @@ def open_client(data_dir: Path) -> httpx.AsyncClient:
     context = trust.create_context(url, None)
     zones_ca = authority.open_authority(data_dir).certificate
     context.load_verify_locations(cadata=authority.to_pem([zones_ca]).decode())
-    return httpx.AsyncClient(base_url=url, verify=context, timeout=TIMEOUT_S)
+    return httpx.AsyncClient(base_url=url, verify=context, timeout=TIMEOUT)
 
 
 async def fetch(process: Process, home: httpx.AsyncClient) -> bool:
