@@ -19,8 +19,10 @@ from tests.support.zones import Machine, Zones, run_zones
 
 from sixfold import zones as variables
 from sixfold_functions.mysql import engine
+from sixfold_functions.shared.root_key import root_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.kafka, pytest.mark.integrity, pytest.mark.timeout(1500)]
+CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
 WAIT_S = 120
 CANNOT_CONNECT = 2003
 
@@ -32,11 +34,11 @@ def zones(tmp_path: Path) -> Iterator[Zones]:
     engine.find_programs()
     passphrase = tmp_path / "passphrase"
     passphrase.touch(0o600)
-    passphrase.write_text("the passphrase of a test\n")
+    passphrase.write_text("the passphrase of a test")
     with run_zones(tmp_path, has_one_broker=True) as zones:
         for zone in zones:
             zone.environment["SIXFOLD_KMS_PASSPHRASE_FILE"] = str(passphrase)
-            zone.sixfold("kms", "init", "--passphrase-file", passphrase)
+            root_key.create(zone.data_dir, passphrase=passphrase.read_text(), cost=CHEAP)
         yield zones
 
 
