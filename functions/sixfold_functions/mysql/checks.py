@@ -8,8 +8,15 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from sixfold import clock as clocks
 from sixfold.capability import Problem
 from sixfold.process import Process
-from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined, DatabaseServerReported, TableProgress
+from sixfold_events.types.mysql import (
+    DatabaseBackupChecked,
+    DatabaseDefined,
+    DatabaseGapFound,
+    DatabaseServerReported,
+    TableProgress,
+)
 from sixfold_functions.mysql import client, election, endpoint, topics
+from sixfold_functions.mysql.backup import gaps
 from sixfold_functions.mysql.backup import service as backup_service
 from sixfold_functions.mysql.rows import progress
 
@@ -29,6 +36,7 @@ async def check_databases(process: Process) -> AsyncIterator[Problem]:
             *find_commit_problems(status),
             *find_server_problems(status),
             *find_activity_problems(status),
+            *find_repairs(status, await gaps.load(process, database.volume)),
             *find_backup_problems(database, status.backup_check, clocks.now_ms(process.clock)),
             *find_row_problems(database.name, await progress.load(process, database)),
         ):
@@ -156,6 +164,21 @@ def list_warnings(status: client.DatabaseStatus) -> list[str]:
             f"{client.describe_unverified(primary)}; check them, and end this warning with: sixfold mysql verify"
         )
     return warnings
+
+
+def find_repairs(status: client.DatabaseStatus, known_gaps: Sequence[DatabaseGapFound]) -> Iterator[Problem]:
+    """Finds the first gap since all tables were last compared. Its repair may have removed acknowledged rows."""
+    primary = client.find_primary(status.servers)
+    if primary is None or status.external:
+        return
+    if new_gaps := [gap for gap in known_gaps if gap.at_ms > primary.compared_ms]:
+        first = min(new_gaps, key=lambda gap: gap.good)
+        yield Problem(
+            f"{status.name}: {gaps.describe(first)}; {gaps.REPAIR}",
+            "check the tables that were loaded or altered then (`mysql.compare.differs` in the log names those that "
+            f"differ), and end this warning with: sixfold mysql verify {status.name}",
+            is_warning=True,
+        )
 
 
 def find_backup_problems(

@@ -667,14 +667,14 @@ class Engine:
         await self.admin.execute("SET GLOBAL rpl_semi_sync_master_enabled=1")
         await self.disconnect(await diagnostics.list_clients(self.admin))  # they came to read, and could soon write
         with contextlib.closing(await self.connect()) as stream, contextlib.closing(await self.connect()) as connection:
-            self._bulk_insert_guard = BulkInsertGuard(connection, self._clock)
-            async with self._bulk_insert_guard.sample_counters():
-                yield stream
+            self._bulk_insert_guard = BulkInsertGuard(connection)
+            await self._bulk_insert_guard.start()
+            yield stream
 
-    async def check_commits(self, events: list[bytes]) -> None:
-        """Raises DatabaseError if the next `events` of the binlog stream may differ from the rows that InnoDB has."""
+    async def check_commits(self, events: list[bytes], ddl: DdlHistory) -> None:
+        """Raises DatabaseError if InnoDB lacks rows of the stream's next `events`. Adds undecided commits to `ddl`."""
         assert self._bulk_insert_guard is not None, "call open_binlog_stream first"
-        await self._bulk_insert_guard.check(events)
+        await self._bulk_insert_guard.check(events, ddl)
 
     async def bootstrap(self, schema: str) -> None:
         """Creates the application's `schema`, its user and the schema `sixfold`, unless a primary has done so."""

@@ -319,7 +319,7 @@ class Server:
         """Gets the binlog's events before they are stored. Raises DatabaseError to reject them."""
         for event in events:
             self._member.feed.ddl.add(event)
-        await self._engine.check_commits(events)
+        await self._engine.check_commits(events, self._member.feed.ddl)
 
     async def _catch_up(self, last: Gtid) -> None:
         """Applies the log up to `last`. Withdraws the claim if that takes long, and another server has done it."""

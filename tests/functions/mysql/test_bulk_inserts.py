@@ -15,8 +15,10 @@ from tests.functions.mysql.databases import Database
 from tests.functions.mysql.test_recorder import Volume
 from tests.functions.mysql.test_replication import KEYS
 from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold.concurrency.tasks import race
+from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, SqlError
 from sixfold_functions.mysql.replication import protocol
@@ -27,6 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.integrity]
 CHECKS_OFF = "unique_checks=0, foreign_key_checks=0"
 FILL = "INSERT INTO t VALUES (1), (2)"
 FAIL = "INSERT INTO t VALUES (3), (2)"
+MORE = "INSERT INTO t VALUES (4)"
 IGNORE = "INSERT IGNORE INTO t VALUES (1), (1)"
 UPSERT = "INSERT INTO used VALUES (0) ON DUPLICATE KEY UPDATE id=0"
 """It counts as a partial rollback, as in any busy database."""
@@ -50,6 +53,10 @@ LOSING = {
     f"START TRANSACTION; {FILL}; {FAIL}; COMMIT; END",
     "prepared statement": f"PREPARE fill FROM '{FILL}' | BEGIN | EXECUTE fill | EXECUTE fill | COMMIT",
     "beside another loader": f"2:BEGIN | 2:INSERT INTO parts VALUES (1) | BEGIN | {FILL} | {FAIL} | COMMIT",
+    "IGNORE beside another loader": f"2:BEGIN | 2:INSERT INTO parts VALUES (1) | BEGIN | {IGNORE} | {MORE} | COMMIT",
+    "IGNORE after another loader": f"BEGIN | {IGNORE} | 2:INSERT INTO parts VALUES (1) | {MORE} | COMMIT",
+    "IGNORE, then UPDATE": f"BEGIN | {IGNORE} | {MORE} | UPDATE t SET id=5 | COMMIT",
+    "only rows of another table": f"BEGIN | INSERT INTO used VALUES (1) | INSERT INTO t VALUES (1), (1) | {MORE} | COMMIT",
     "several appends": f"BEGIN | INSERT INTO t SELECT seq FROM seq_1_to_900000 | {FAIL} | COMMIT",
 }
 HARMLESS = {
@@ -63,6 +70,19 @@ HARMLESS = {
     "several empty tables": f"BEGIN | {FILL} | INSERT INTO parts VALUES (1), (2) | 2:{UPSERT} | COMMIT",
     "no rollback anywhere": f"BEGIN | UPDATE used SET id=1 | {FILL} | UPDATE t SET id=id+10 | COMMIT",
     "IGNORE without duplicates": f"BEGIN | INSERT IGNORE INTO t VALUES (1) | 2:{UPSERT} | COMMIT",
+    "error of another session": f"BEGIN | {FILL} | 2:INSERT INTO used VALUES (0) | UPDATE used SET id=1 | COMMIT",
+    "earlier error": f"INSERT INTO used VALUES (0) | BEGIN | {FILL} | 2:{UPSERT} | COMMIT",
+    "deleted rows": f"BEGIN | {FILL} | 2:{UPSERT} | DELETE FROM t | {MORE} | REPLACE INTO t VALUES (4) | COMMIT",
+    "cascade": "CREATE TABLE child (id INT PRIMARY KEY REFERENCES t (id) ON DELETE CASCADE) | "
+    f"BEGIN | {FILL} | INSERT INTO child VALUES (1) | 2:{UPSERT} | SET foreign_key_checks=1 | DELETE FROM t | COMMIT",
+    "logged rollback": "CREATE TEMPORARY TABLE early (id INT) | "
+    f"BEGIN | {FILL} | SAVEPOINT s | {MORE} | DROP TEMPORARY TABLE early | ROLLBACK TO s | COMMIT",
+    "history": "CREATE TABLE h (id INT PRIMARY KEY, n INT) WITH SYSTEM VERSIONING | "
+    f"BEGIN | {FILL} | 2:{UPSERT} | INSERT INTO h VALUES (1, 1) | UPDATE h SET n=2 | DELETE FROM h | COMMIT",
+    "sequence": f"CREATE SEQUENCE s NOCACHE | BEGIN | INSERT INTO t VALUES (NEXTVAL(s)), (NEXTVAL(s)) | 2:{UPSERT} | COMMIT",
+    "one empty partition": f"INSERT INTO parts VALUES (1) | BEGIN | INSERT INTO parts VALUES (2), (4) | 2:{UPSERT} | COMMIT",
+    "XA": f"XA START 'y' | {FILL} | 2:{UPSERT} | XA END 'y' | XA PREPARE 'y' | XA COMMIT 'y'",
+    "several appends": f"BEGIN | INSERT INTO t SELECT seq FROM seq_1_to_500000 | 2:{UPSERT} | COMMIT",
 }
 
 
@@ -94,7 +114,9 @@ async def is_rejected(engine: Engine, script: str) -> bool:
     gtid = await engine.read_gtid()
     try:
         async with asyncio.timeout(HANG_TIMEOUT_S), engine.open_binlog_stream(gtid) as stream:
-            recording = Recorder(volume, KEYS, gtid).run(stream, engine.data, engine.check_commits)
+            recording = Recorder(volume, KEYS, gtid).run(
+                stream, engine.data, lambda events: engine.check_commits(events, DdlHistory())
+            )
             await race(recording, run_script(engine, f"after{gtid.sequence}", script))
     except DatabaseError as error:
         if "rejected a commit" not in str(error):
@@ -114,7 +136,7 @@ async def test_only_transactions_that_lost_rows_are_rejected(mariadb: debian.Pro
     with engine.replace_data_dir() as data:
         await engine.install(data)
     try:
-        await engine.start(options=["--performance-schema"])
+        await engine.start()
         await engine.admin.execute("GRANT ALL ON *.* TO loader@localhost IDENTIFIED BY 'secret'")
         assert await list_rejected(engine, LOSING) == list(LOSING)
         assert await list_rejected(engine, HARMLESS) == []
@@ -123,7 +145,7 @@ async def test_only_transactions_that_lost_rows_are_rejected(mariadb: debian.Pro
 
 
 def test_no_server_keeps_a_rejected_transaction(shop: Database) -> None:
-    shop.run("CREATE TABLE t (id INT PRIMARY KEY)")
+    shop.run("CREATE OR REPLACE TABLE t (id INT PRIMARY KEY)")
     shop.wait_until_synced()
     with shop.connect(autocommit=False, init_command=f"SET {CHECKS_OFF}") as connection:
         cursor = connection.cursor()
@@ -135,3 +157,24 @@ def test_no_server_keeps_a_rejected_transaction(shop: Database) -> None:
             connection.commit()
     for server in shop.wait_until_synced().values():
         assert shop.run("SELECT * FROM t", port=server["port"]) == []
+
+
+def test_a_loss_without_proof_is_found_by_a_comparison_and_reported(shop: Database) -> None:
+    def is_reported() -> bool:
+        return "removes any rows" in shop.sixfold.run("doctor", "--json").stdout
+
+    shop.run("CREATE OR REPLACE TABLE t (id INT PRIMARY KEY)")
+    shop.wait_until_synced()
+    with shop.connect(autocommit=False, init_command=f"SET {CHECKS_OFF}") as connection:
+        cursor = connection.cursor()
+        cursor.execute("LOCK TABLES t WRITE")  # so nobody can count its rows
+        cursor.execute(FILL)
+        with pytest.raises(pymysql.IntegrityError):
+            cursor.execute(FAIL)
+        cursor.execute(MORE)
+        connection.commit()
+    eventually_sync(is_reported, "doctor reports the repair")
+    shop.wait_until_synced()
+    assert is_reported()
+    assert shop.sixfold.run("mysql", "verify", "shop").returncode == 0
+    assert not is_reported()

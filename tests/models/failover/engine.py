@@ -307,7 +307,7 @@ class FakeEngine:
         with contextlib.closing(BinlogStream(self._mariadb)) as stream:
             yield stream
 
-    async def check_commits(self, events: list[bytes]) -> None:
+    async def check_commits(self, events: list[bytes], ddl: object) -> None:
         pass
 
     async def bootstrap(self, schema: str) -> None:

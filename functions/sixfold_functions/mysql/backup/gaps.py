@@ -27,6 +27,7 @@ from sixfold_functions.volume import client as volumes
 Gaps = Sequence[DatabaseGapFound]
 EMPTY = SnapshotLabel(START)
 """The label of a new server, for a restore without a snapshot."""
+REPAIR = "the repair keeps the primary's data, and removes any rows that only the log and the replicas have"
 
 
 class Period(msgspec.Struct, frozen=True):
@@ -135,5 +136,7 @@ async def report(process: Process, log: TransactionLog, *, good: int, bad: int, 
         at_ms=clocks.now_ms(process.clock),
     )
     if all(known_gap.id != gap.id for known_gap in await load(process, log.volume)):
-        structlog.get_logger().warning(describe(gap), action="mysql.backup.gap", volume=log.volume, good=good, bad=bad)
+        structlog.get_logger().warning(
+            f"{describe(gap)}; {REPAIR}", action="mysql.backup.gap", volume=log.volume, good=good, bad=bad
+        )
         await topics.publish_to_backups(process, gap)

@@ -41,7 +41,7 @@ def _select_from(view: str, schema: str = "table_schema") -> str:
     return f"FROM information_schema.{view} WHERE BINARY {schema} NOT IN {_SYSTEM_SCHEMAS}"
 
 
-def _match_name(name: Name) -> str:
+def match_name(name: Name) -> str:
     """Returns a condition with which a view of `information_schema` opens only this table."""
     schema, table = map(protocol.quote, name)
     return f"table_schema = {schema} AND table_name = {table}"
@@ -139,7 +139,7 @@ class Table(NamedTuple):
     @property
     def definition_checksum(self) -> str:
         """An expression for the checksum of its options and columns, like `DEFINITIONS`."""
-        condition = _match_name((self.schema, self.name))
+        condition = match_name((self.schema, self.name))
         return f"{_sum_view('tables', _TABLE_FIELDS, condition)} + {_sum_view('columns', _COLUMN_FIELDS, condition)}"
 
     def may_differ(self, risk: Risk, *, has_rows: bool = True) -> bool:
@@ -169,7 +169,7 @@ async def read_named_tables(connection: protocol.Connection, names: Sequence[Nam
     files = await _read_files(connection) if names else {}
     tables = {}
     for name in names:
-        for table in await _read_matching(connection, _match_name(name), files, is_strict=True):
+        for table in await _read_matching(connection, match_name(name), files, is_strict=True):
             tables[name] = table
     return tables
 

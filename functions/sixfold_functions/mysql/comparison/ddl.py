@@ -103,11 +103,15 @@ class DdlHistory:
                 and _CHANGES_NO_TABLE.match(binlog.parse_statement(event))
             ):
                 return
-            if len(self.statements) >= STATEMENTS_MAX:
-                last = max(ddl.sequence for ddl in self.statements)
-                self.statements = [Ddl(self.statements[0].sequence, Risk.UNKNOWN), Ddl(last, Risk.UNKNOWN)]
             risk, names = classify(Statement(event))
-            self.statements.append(Ddl(self._open_sequence, risk, tuple(names)))
+            self.append(Ddl(self._open_sequence, risk, tuple(names)))
+
+    def append(self, ddl: Ddl) -> None:
+        """Adds a statement, or another transaction whose tables need a comparison."""
+        if len(self.statements) >= STATEMENTS_MAX:
+            last = max(earlier.sequence for earlier in self.statements)
+            self.statements = [Ddl(self.statements[0].sequence, Risk.UNKNOWN), Ddl(last, Risk.UNKNOWN)]
+        self.statements.append(ddl)
 
     def mark_compared(self, sequence: int) -> None:
         """Notes that all DDL up to the transaction `sequence` is compared."""
