@@ -98,7 +98,7 @@ class ServerActivity(msgspec.Struct, frozen=True, kw_only=True):
     deadlocks: int
 
 
-class DatabaseServerReported(Event, topic="mysql.servers", key="server"):
+class DatabaseServerReported(Event, topic="mysql.servers", key="server", version=2):
     """The status of one server, four times a second, on the topic `mysql.servers.DATABASE`."""
 
     server: str
@@ -142,6 +142,8 @@ class DatabaseServerReported(Event, topic="mysql.servers", key="server"):
     """The client whose lock blocks its replication, or did so in the last minutes."""
     tables_without_key: list[str] = msgspec.field(default_factory=list)
     """For the primary, the first few tables without a primary key."""
+    tables_with_versioned_cascade: list[str] = msgspec.field(default_factory=list)
+    """For the primary, the first few tables with system versioning whose rows a foreign key changes."""
     proxy_networks: list[str] = msgspec.field(default_factory=list)
     """The database's `proxy_networks` when the server started."""
     activity: ServerActivity | None = None

@@ -131,8 +131,14 @@ def _find_problems_of_server(name: str, server: DatabaseServerReported, *, has_s
 
 
 def find_activity_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
-    """Finds what an operator should know about the settings, scheduled events and versions of the running servers."""
+    """Finds what an operator should know about the tables, settings, scheduled events and versions of the servers."""
     name = status.name
+    if (primary := client.find_primary(status.servers)) and primary.tables_with_versioned_cascade:
+        yield Problem(
+            f"foreign keys of {name} cascade into tables with system versioning, so each server and each restore gets "
+            f"other times in their history: {', '.join(primary.tables_with_versioned_cascade)}",
+            f"change these keys to RESTRICT, or drop the versioning; then run: sixfold mysql verify {name}",
+        )
     activities = {report.server: report.activity for report in status.servers if report.activity}
     for server, activity in activities.items():
         if activity.different_settings:

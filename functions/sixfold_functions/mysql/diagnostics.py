@@ -1,4 +1,4 @@
-"""Queries that find out why replication is slow: sessions whose locks block it, and tables without a key."""
+"""Queries that find what harms replication: sessions whose locks block it, and the definitions of some tables."""
 # ruff: noqa: S608 (the statements contain only constants)
 
 from __future__ import annotations
@@ -99,15 +99,24 @@ async def disconnect(admin: protocol.Connection, sessions: Iterable[Session]) ->
             await admin.execute(f"KILL {session.id}")
 
 
-async def watch_tables_without_key(
-    admin: protocol.Connection, clock: clocks.Clock, on_change: Callable[[list[str]], None]
+class ProblemTables(NamedTuple):
+    """Tables that replicate badly, each as `schema.table`."""
+
+    without_key: list[str]
+    with_versioned_cascade: list[str]
+    """A foreign key changes their rows, and they have system versioning. The binlog has neither those rows nor the
+    microseconds of their time, so each server writes other history."""
+
+
+async def watch_tables(
+    admin: protocol.Connection, clock: clocks.Clock, on_change: Callable[[ProblemTables], None]
 ) -> None:
-    """Calls `on_change` with `schema.table` for each table without a key, now and after DDL, until cancelled."""
+    """Calls `on_change` with the tables that replicate badly, now and after DDL, until cancelled."""
     checked_state = None
     while True:
         started_s = clock.monotonic()
         if (state := await _read_ddl_state(admin)) != checked_state:
-            on_change(await _find_tables_without_key(admin))
+            on_change(ProblemTables(await _find_tables_without_key(admin), await _find_versioned_cascades(admin)))
             checked_state = state
         await clock.sleep(KEYS_CHECK_S + min(100 * (clock.monotonic() - started_s), 600))  # 1 % of the time
 
@@ -122,6 +131,20 @@ async def _read_ddl_state(admin: protocol.Connection) -> tuple[int, int]:
         "WHERE id<>CONNECTION_ID() AND LEFT(info, 200) RLIKE '(create|alter|drop|rename).+(table|index)'"
     )
     return sum(int(counter["Value"]) for counter in counters), len(running)
+
+
+async def _find_versioned_cascades(admin: protocol.Connection) -> list[str]:
+    versioned = await admin.query(
+        "SELECT CONCAT(table_schema, '.', table_name) AS name FROM information_schema.tables "
+        f"WHERE {_USER_TABLES} AND table_type = 'SYSTEM VERSIONED'"
+    )
+    if not versioned:
+        return []
+    children = await admin.query(
+        "SELECT CONCAT(constraint_schema, '.', table_name) AS name FROM information_schema.referential_constraints "
+        "WHERE CONCAT(update_rule, delete_rule) RLIKE 'CASCADE|SET'"
+    )
+    return sorted({row["name"] for row in versioned} & {row["name"] for row in children})
 
 
 async def _find_tables_without_key(admin: protocol.Connection) -> list[str]:

@@ -779,11 +779,11 @@ class Engine:
         """Closes the connections `sessions`."""
         await diagnostics.disconnect(self.admin, sessions)
 
-    async def watch_tables_without_key(self, on_change: Callable[[list[str]], None]) -> None:
-        """Calls `on_change` with the tables without a primary key, now and after DDL, until cancelled."""
+    async def watch_tables(self, on_change: Callable[[diagnostics.ProblemTables], None]) -> None:
+        """Calls `on_change` with the tables that replicate badly, now and after DDL, until cancelled."""
         while True:
             with contextlib.suppress(SqlError, ProtocolError), contextlib.closing(await self.connect()) as connection:
-                await diagnostics.watch_tables_without_key(connection, self._clock, on_change)
+                await diagnostics.watch_tables(connection, self._clock, on_change)
             await self._clock.sleep(diagnostics.KEYS_CHECK_S)
 
 

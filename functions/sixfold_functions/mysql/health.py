@@ -12,6 +12,7 @@ import errno
 from sixfold import clock as clocks
 from sixfold import times
 from sixfold_functions.mysql import election
+from sixfold_functions.mysql.diagnostics import ProblemTables
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.member import Member
@@ -74,21 +75,29 @@ async def watch_disk(member: Member, engine: Engine) -> None:
 
 
 async def watch_keys(member: Member, engine: Engine) -> None:
-    """Reports the tables without a key, until cancelled. A replica scans such a table for each changed row."""
+    """Reports the tables whose primary or foreign keys harm replication, until cancelled."""
 
-    def report(tables: list[str]) -> None:
-        if new_tables := set(tables[:TABLES_REPORTED_MAX]) - set(member.report.tables_without_key):
+    def report(tables: ProblemTables) -> None:
+        without_key = tables.without_key[:TABLES_REPORTED_MAX]
+        with_cascade = tables.with_versioned_cascade[:TABLES_REPORTED_MAX]
+        if new_tables := set(without_key) - set(member.report.tables_without_key):
             member.logger.warning(
                 "tables without a primary key slow replicas and failovers down; add one",
                 action="mysql.server.tables_without_key",
                 tables=sorted(new_tables),
             )
-        member.update(tables_without_key=tables[:TABLES_REPORTED_MAX])
+        if new_tables := set(with_cascade) - set(member.report.tables_with_versioned_cascade):
+            member.logger.error(
+                "cascades into tables with system versioning give each server other history; use RESTRICT",
+                action="mysql.server.versioned_cascade",
+                tables=sorted(new_tables),
+            )
+        member.update(tables_without_key=without_key, tables_with_versioned_cascade=with_cascade)
 
     try:
-        await engine.watch_tables_without_key(report)
+        await engine.watch_tables(report)
     finally:
-        member.update(tables_without_key=[])
+        member.update(tables_without_key=[], tables_with_versioned_cascade=[])
 
 
 class BlockerMonitor:

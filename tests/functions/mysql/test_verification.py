@@ -158,3 +158,18 @@ def test_without_a_replica_a_clone_and_the_check_find_other_values(sixfold: Sixf
     assert (len(status["restorable"]), status["open_gap"], status["check"]["error"]) == (3, None, "")
     for name in ("copy", "solo"):
         sixfold.run_ok("mysql", "delete", name, "--yes")
+
+
+def test_doctor_names_the_versioned_tables_that_a_cascade_changes(shop: Database) -> None:
+    def diagnose() -> str:
+        return shop.sixfold.run("doctor", "--json").stdout
+
+    columns = "id INT PRIMARY KEY, parent INT REFERENCES parents (id)"
+    shop.run("CREATE TABLE parents (id INT PRIMARY KEY) WITH SYSTEM VERSIONING")
+    shop.run(f"CREATE TABLE plain ({columns} ON DELETE CASCADE)")
+    shop.run(f"CREATE TABLE restricted ({columns}) WITH SYSTEM VERSIONING")
+    shop.run(f"CREATE TABLE deleted ({columns} ON DELETE CASCADE) WITH SYSTEM VERSIONING")
+    shop.run(f"CREATE TABLE updated ({columns} ON UPDATE SET NULL)")
+    shop.run("ALTER TABLE updated ADD SYSTEM VERSIONING")
+    eventually_sync(lambda: "their history: shop.deleted, shop.updated" in diagnose(), "doctor names the tables")
+    shop.run("DROP TABLE plain, restricted, deleted, updated, parents")

@@ -386,7 +386,7 @@ class FakeEngine:
         await self._mariadb.respond()
         self._mariadb.close_blocker()
 
-    async def watch_tables_without_key(self, on_change: object) -> None:
+    async def watch_tables(self, on_change: object) -> None:
         await asyncio.Event().wait()
 
     async def ping(self) -> None:
