@@ -8,8 +8,15 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from sixfold import clock as clocks
 from sixfold.capability import Problem
 from sixfold.process import Process
-from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined, DatabaseServerReported, TableProgress
+from sixfold_events.types.mysql import (
+    DatabaseBackupChecked,
+    DatabaseDefined,
+    DatabaseGapFound,
+    DatabaseServerReported,
+    TableProgress,
+)
 from sixfold_functions.mysql import client, election, endpoint, topics
+from sixfold_functions.mysql.backup import gaps
 from sixfold_functions.mysql.backup import service as backup_service
 from sixfold_functions.mysql.rows import progress
 
@@ -30,6 +37,7 @@ async def check_databases(process: Process) -> AsyncIterator[Problem]:
             *status.placement_problems,
             *find_server_problems(status),
             *find_activity_problems(status),
+            *find_repairs(status, await gaps.load(process, database.volume)),
             *find_backup_problems(database, status.backup_check, clocks.now_ms(process.clock)),
             *find_row_problems(database.name, await progress.load(process, database)),
         ):
@@ -124,8 +132,14 @@ def _find_problems_of_server(name: str, server: DatabaseServerReported, *, has_s
 
 
 def find_activity_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
-    """Finds what an operator should know about the settings, scheduled events and versions of the running servers."""
+    """Finds what an operator should know about the tables, settings, scheduled events and versions of the servers."""
     name = status.name
+    if (primary := client.find_primary(status.servers)) and primary.tables_with_versioned_cascade:
+        yield Problem(
+            f"foreign keys of {name} cascade into tables with system versioning, so each server and each restore gets "
+            f"other times in their history: {', '.join(primary.tables_with_versioned_cascade)}",
+            f"change these keys to RESTRICT, or drop the versioning; then run: sixfold mysql verify {name}",
+        )
     activities = {report.server: report.activity for report in status.servers if report.activity}
     for server, activity in activities.items():
         if activity.different_settings:
@@ -158,6 +172,21 @@ def list_warnings(status: client.DatabaseStatus) -> list[str]:
             f"{client.describe_unverified(primary)}; check them, and end this warning with: sixfold mysql verify"
         )
     return warnings
+
+
+def find_repairs(status: client.DatabaseStatus, known_gaps: Sequence[DatabaseGapFound]) -> Iterator[Problem]:
+    """Finds the first gap since all tables were last compared. Its repair may have removed acknowledged rows."""
+    primary = client.find_primary(status.servers)
+    if primary is None or status.external:
+        return
+    if new_gaps := [gap for gap in known_gaps if gap.at_ms > primary.compared_ms]:
+        first = min(new_gaps, key=lambda gap: gap.good)
+        yield Problem(
+            f"{status.name}: {gaps.describe(first)}; {gaps.REPAIR}",
+            "check the tables that were loaded or altered then (`mysql.compare.differs` in the log names those that "
+            f"differ), and end this warning with: sixfold mysql verify {status.name}",
+            is_warning=True,
+        )
 
 
 def find_backup_problems(

@@ -665,14 +665,14 @@ class Engine:
         await self.admin.execute("SET GLOBAL rpl_semi_sync_master_enabled=1")
         await self.disconnect(await diagnostics.list_clients(self.admin))  # they came to read, and could soon write
         with contextlib.closing(await self.connect()) as stream, contextlib.closing(await self.connect()) as connection:
-            self._bulk_insert_guard = BulkInsertGuard(connection, self._clock)
-            async with self._bulk_insert_guard.sample_counters():
-                yield stream
+            self._bulk_insert_guard = BulkInsertGuard(connection)
+            await self._bulk_insert_guard.start()
+            yield stream
 
-    async def check_commits(self, events: list[bytes]) -> None:
-        """Raises DatabaseError if the next `events` of the binlog stream may differ from the rows that InnoDB has."""
+    async def check_commits(self, events: list[bytes], ddl: DdlHistory) -> None:
+        """Raises DatabaseError if InnoDB lacks rows of the stream's next `events`. Adds undecided commits to `ddl`."""
         assert self._bulk_insert_guard is not None, "call open_binlog_stream first"
-        await self._bulk_insert_guard.check(events)
+        await self._bulk_insert_guard.check(events, ddl)
 
     async def bootstrap(self, schema: str) -> None:
         """Creates the application's `schema`, its user and the schema `sixfold`, unless a primary has done so."""
@@ -777,11 +777,11 @@ class Engine:
         """Closes the connections `sessions`."""
         await diagnostics.disconnect(self.admin, sessions)
 
-    async def watch_tables_without_key(self, on_change: Callable[[list[str]], None]) -> None:
-        """Calls `on_change` with the tables without a primary key, now and after DDL, until cancelled."""
+    async def watch_tables(self, on_change: Callable[[diagnostics.ProblemTables], None]) -> None:
+        """Calls `on_change` with the tables that replicate badly, now and after DDL, until cancelled."""
         while True:
             with contextlib.suppress(SqlError, ProtocolError), contextlib.closing(await self.connect()) as connection:
-                await diagnostics.watch_tables_without_key(connection, self._clock, on_change)
+                await diagnostics.watch_tables(connection, self._clock, on_change)
             await self._clock.sleep(diagnostics.KEYS_CHECK_S)
 
 
