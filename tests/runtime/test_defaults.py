@@ -411,6 +411,21 @@ async def test_a_sum_that_is_emitted_before_a_failure_counts_each_event_once(fai
         assert sum(int(visit.user) for visit in await harness.emitted(Visit)) == 11111
 
 
+@pytest.mark.parametrize("error", [OSError("once"), PermanentError("never")], ids=str)
+async def test_a_sum_that_is_stored_before_a_failure_counts_each_event_once(error: Exception) -> None:
+    @function(tables="sums", batch=Batch(size=3, window_s=60))
+    async def add(events: list[Counted], ctx: BatchContext) -> None:
+        sums = ctx[0].table("sums")
+        sums.put("a", await sums.get("a", 0) + len(events))
+        if events[-1].count == 2 and ctx[-1].attempt == 1:
+            ctx.fail(len(events) - 1, error)
+
+    async with Harness(add, allow_dead_letters=True) as harness:
+        await harness.publish(*(Counted(page="a", count=number) for number in range(3)))
+        await harness.until_idle()
+        assert await harness.table(add, "sums") == {"a": 2 if isinstance(error, PermanentError) else 3}
+
+
 async def test_a_batch_handler_that_returns_at_a_failure_repeats_no_finished_event() -> None:
     finished = []
 

@@ -73,8 +73,8 @@ async def load_server_reports(process: Process, database: DatabaseDefined) -> li
 
     A server without a recent report is given the role `silent`. A replaced primary is given the role `stopped`.
     """
+    now_ms = clocks.now_ms(process.clock)  # first, so that a slow read makes no server look silent
     reports = await topics.load_last_reports(process, database.name)
-    now_ms = clocks.now_ms(process.clock)
     recent = {name: report for name, report in reports.items() if now_ms - report.at_ms <= SILENT_MS}
     epoch = max((report.epoch for report in recent.values()), default=0)
     servers = [

@@ -30,7 +30,7 @@ from sixfold_functions.volume.protocol import placement
 RUNNING = "running"
 STOPPED = "stopped"
 DELETED = "deleted"
-STOP_REPORT_TIMEOUT_S = 1.0
+STOP_REPORT_TIMEOUT_S = 3.0
 
 
 @dataclass

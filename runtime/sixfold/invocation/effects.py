@@ -445,7 +445,7 @@ class BatchEffects:
         counts = {index: effects.count_results() for index, effects in self.by_index.items()}
         counts = {index: count for index, count in counts.items() if any(count)}
         succeeded = set(range(len(self))) - self.failures.keys()
-        if self.function.delivery == "exactly-once":
+        if self.function.delivery == "exactly-once" or any(count.rows for count in counts.values()):
             return bool(counts) and succeeded != repeated
         dropped = counts.keys() & (self.failures.keys() | repeated)
         if succeeded == repeated or not (repeated or dropped):
@@ -454,7 +454,7 @@ class BatchEffects:
             return True
         first, *others = [counts.get(index) for index in succeeded | dropped]
         is_uneven = any(other != first for other in others)
-        return is_uneven and (bool(dropped) or any(count.rows for count in counts.values()))
+        return is_uneven and bool(dropped)
 
     def close(self) -> None:
         """See `Effects.close`."""

@@ -97,7 +97,7 @@ class Application:
 
         eventually_sync(try_insert, f"zone {zone.name} commits", WAIT_S)
 
-    def is_refused(self, zone: Machine) -> bool:
+    def is_port_closed(self, zone: Machine) -> bool:
         try:
             self.query(zone, "SELECT 1")
         except pymysql.OperationalError as error:
@@ -128,7 +128,7 @@ def test_a_database_is_in_three_zones_and_survives_the_loss_of_the_home_zone(zon
     zones.cut("a")
     application.insert(second, 3)
     assert [fault for fault in list_faults(second) if fault.startswith("zone a is away")]
-    eventually_sync(lambda: application.is_refused(home), "the cut-off zone closes the primary's port", WAIT_S)
+    eventually_sync(lambda: application.is_port_closed(home), "the cut-off zone closes the primary's port", WAIT_S)
 
     zones.destroy("a")
     application.insert(third, 4)
@@ -167,13 +167,13 @@ def test_commands_act_on_all_zones_and_one_that_was_away_catches_up(zones: Zones
     zones.cut("c")
     assert "zone c is away" in second.sixfold("mysql", "delete", "shop", "--yes").stderr
     assert list_files(zones, "volume/mysql-shop") == ["", "", "c1 c2"]
-    assert "volume.redo.mysql-shop" in home.sixfold("topics", "list", "--all", "--json").stdout
+    assert "volume.redo.mysql-shop" in home.sixfold("topics", "list", "--json").stdout
     zones.heal("c")
     restored = Application(run_json(third, "mysql", "restore", "copy", "--from", "shop"))
     assert restored.query(second, "SELECT id FROM orders ORDER BY id") == [1, 2]
     assert list_files(zones, "volume/mysql-copy") == ["a1 a2", "b1 b2", "c1 c2"]
     assert list_files(zones, "volume/mysql-shop") == list_files(zones, "mysql/shop") == ["", "", ""]
-    assert "mysql-shop" not in home.sixfold("topics", "list", "--all", "--json").stdout
+    assert "mysql-shop" not in home.sixfold("topics", "list", "--json").stdout
 
 
 @pytest.mark.long
