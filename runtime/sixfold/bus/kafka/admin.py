@@ -91,6 +91,7 @@ class TopicAdmin:
                 request_timeout_ms=int(self._settings.request_timeout_s * 1000),
                 retry_backoff_ms=self._settings.retry_backoff_ms,
             )
+            aiokafka_internals.disable_controller_retries(client)
             try:
                 await self.connector.start(client, max(0.1, deadline - self._clock.monotonic()), servers)
             except (asyncio.CancelledError, errors.SixfoldError):

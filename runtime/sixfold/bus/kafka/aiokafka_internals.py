@@ -56,6 +56,14 @@ async def send_request(admin: AIOKafkaAdminClient, request: Request, node_id: in
     return await admin._send_request(request, node_id)
 
 
+def disable_controller_retries(admin: AIOKafkaAdminClient) -> None:
+    """Makes a request for the controller fail if that broker is down, so that the caller's retry can choose another.
+
+    aiokafka tries the same broker for the whole request timeout.
+    """
+    admin._send_request_to_node = admin._client.send
+
+
 def get_replica_count(network: AIOKafkaClient, topic: str, partition: int) -> int | None:
     """Returns a partition's number of replicas, or None if it is unknown. The public metadata has only the leader."""
     metadata = network.cluster._partitions.get(topic, {}).get(partition)
@@ -222,6 +230,11 @@ async def create_connection(host: str, port: int, **options: Any) -> AIOKafkaCon
     connection = _Connection(host, port, **options)
     await connection.connect()
     return connection
+
+
+def abort_connection(connection: AIOKafkaConnection) -> None:
+    """Breaks an open connection, also after `take_over_transport`. `close` would wait until all data is sent."""
+    connection._writer.transport.abort()
 
 
 def guard_requests(connection: AIOKafkaConnection) -> None:
@@ -455,14 +468,17 @@ def watch_sender(
     """Calls `before_drain` whenever a started producer looks for batches to send, and `on_stopped` when it ends.
 
     `before_drain` gets the brokers that have a request and the partitions that must wait. If it returns False, nothing
-    is sent until the metadata was refreshed. aiokafka does not report the end of its sending task, and wraps most
-    errors that end it in a plain KafkaError.
+    is sent until the metadata was refreshed. It must look for missing leaders, which aiokafka would do without any
+    pause. aiokafka does not report the end of its sending task, and wraps most errors that end it in a plain KafkaError.
     """
     accumulator = producer._message_accumulator
     drain = accumulator.drain_by_nodes
 
     def fill_and_drain(ignore_nodes: set[int], muted_partitions: set[TopicPartition]) -> Any:
-        return drain(ignore_nodes, muted_partitions) if before_drain(ignore_nodes, muted_partitions) else ({}, True)
+        if not before_drain(ignore_nodes, muted_partitions):
+            return {}, True
+        batches, _has_unknown_leaders = drain(ignore_nodes, muted_partitions)
+        return batches, False
 
     accumulator.drain_by_nodes = fill_and_drain
     producer._sender.sender_task.add_done_callback(

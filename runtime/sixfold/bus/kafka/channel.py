@@ -316,6 +316,7 @@ class Outbox:
     async def _deliver(self, topic: str, partitions: Collection[int], data: bytes) -> None:
         deadline_s = self._clock.monotonic() + self._settings.publish_timeout_s
         remaining = {TopicPartition(topic, index) for index in partitions}
+        failures = 0
         while True:
             leaderless = {partition for partition in remaining if self._brokers.get_connection(partition) is None}
             stored = await self._produce(remaining - leaderless, data)
@@ -327,7 +328,8 @@ class Outbox:
                 reason = problem or "the broker did not store them"
                 raise connection.unavailable_error(self._bootstrap, f"storing records in {topic}", reason)
             if problem or leaderless != remaining:
-                await self._clock.sleep(self._settings.retry_backoff_ms / 1000)
+                failures += 1
+                await self._clock.sleep(aiokafka_internals.BROKER_BACKOFF.compute_delay_s(failures))
 
     async def _produce(self, partitions: Collection[TopicPartition], data: bytes) -> set[TopicPartition]:
         """Sends the record batch `data` to the leaders of `partitions`.

@@ -21,6 +21,7 @@ from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, ClusterChangedError
 from sixfold.bus.kafka import aiokafka_internals, api_versions, auth, connection
 from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.silent_brokers import SilentBrokerDetector
 
 RECONNECT_BACKOFF_S = 0.25
 """Wait after a failed connection while a client has none to any broker, and after a rejected login. `retry_backoff_ms`
@@ -55,6 +56,7 @@ class Connector:
         self._clock = clock
         self._settings = settings
         self._credentials = auth.Credentials(settings)
+        self._detector = SilentBrokerDetector(bootstrap)
         self._api_versions: Mapping[int, tuple[int, int]] | None = None
         """Those of the broker that was connected last."""
         self._cluster_change = ""
@@ -91,10 +93,11 @@ class Connector:
         return await connection.find_reachable_brokers(self.bootstrap, self._settings.connect_timeout_s)
 
     async def close(self) -> None:
-        """Stops looking for new addresses. Close the clients first."""
+        """Stops probing brokers and looking for new addresses. Close the clients first."""
         self._disconnected.clear()
         if self._rebootstrap_task is not None:
             await connection.cancel_and_wait(self._rebootstrap_task, connection.CANCEL_WAIT_S)
+        await self._detector.close()
 
     async def connect(self, host: str, port: int, **options: Any) -> Any:
         """Returns a new aiokafka connection to a broker. Raises `CONNECTION_ERRORS`.
@@ -141,7 +144,7 @@ class Connector:
         options = {"request_timeout_ms": int(self._settings.request_timeout_s * 1000), **options}
         address = f"{host}:{port}"
         try:
-            with contextlib.ExitStack() as on_failure:
+            async with self._detector.watch_attempt(host, port), contextlib.AsyncExitStack() as on_failure:
                 auth_options = self._credentials.read_options()
                 kafka_connection = await aiokafka_internals.create_connection(host, port, **options, **auth_options)
                 on_failure.callback(kafka_connection.close)
@@ -152,6 +155,7 @@ class Connector:
         except CONNECTION_ERRORS as error:
             self._on_failure(address, error)
             raise
+        self._detector.watch(kafka_connection)
         self._api_versions = aiokafka_internals.get_api_versions(kafka_connection)
         self._rejection = ""
         self._logged.clear()

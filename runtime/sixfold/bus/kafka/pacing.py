@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import structlog
@@ -85,6 +85,13 @@ class Pacer:
         self._is_upload_fast = False
         self._fetch_bytes_max: int | None = None
         self._starved_since_s = math.inf
+        self.on_stall: Callable[[], None] = lambda: None
+        """Called at each check of a request, if nothing has arrived since the previous one."""
+
+    @property
+    def received_s(self) -> float:
+        """When a response, or a part of one, last arrived."""
+        return max(self._responded_s, self._receiving_s)
 
     @property
     def active_s(self) -> float:
@@ -126,6 +133,8 @@ class Pacer:
             if received_bytes and received_bytes != self._received_bytes:
                 self._receiving_s = now_s
             self._received_bytes = received_bytes
+            if self.received_s <= max(sent_s, now_s - CHECK_INTERVAL_S):
+                self.on_stall()
             progress_s = max(sent_s, self._responded_s, self.throttled_until_s, self.active_s)
             remaining_s = progress_s + self._timeout_s - now_s
             if remaining_s > 0:

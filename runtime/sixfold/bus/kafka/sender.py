@@ -214,6 +214,8 @@ class Sender:
         for partition in aiokafka_internals.list_queued_partitions(self.producer):
             if error := _find_fenced_error(self._queues[partition].check_owned):
                 aiokafka_internals.fail_queued_batch(self.producer, partition, error)
+            else:
+                self._find_ready_leader(partition, busy_brokers)  # the batch may have lost its leader
         if self._has_sequence_gap:
             self._has_sequence_gap = False
             if not aiokafka_internals.restart_sequences(self.producer):

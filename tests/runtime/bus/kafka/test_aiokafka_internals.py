@@ -66,7 +66,7 @@ async def test_every_private_member_that_the_adapter_uses_exists(
     records = PartitionRecords(partition, MemoryRecords(b""), [], 0, None, None, True, READ_COMMITTED)
     result = FetchResult(partition, assignment=None, partition_records=records, backoff=0)
     members_by_owner = [
-        (AIOKafkaAdminClient(), "_client _send_request"),
+        (AIOKafkaAdminClient(), "_client _send_request _send_request_to_node"),
         (producer.client, "_conns _get_conn _metadata_update _sync_task _topics"),
         (producer.client, "_client_id _connections_max_idle_ms _md_synchronizer _metadata_update"),
         (producer.client, "_on_connection_closed _request_timeout_ms"),
