@@ -120,6 +120,7 @@ bench.workflows = bench.workflows
 bench.outbox = bench.outbox --only=$(ONLY)
 bench.serverless = bench.serverless
 bench.kubernetes = bench.kubernetes --only=$(ONLY)
+bench.zones = bench.zones
 bench.kms = bench.kms
 bench.volume = bench.volume
 bench.deploy = bench.deploy

@@ -1,0 +1,87 @@
+"""`python -m bench.zones`: each step as it comes; the last line is one JSON object.
+
+The exit code is 1 if a result exceeds its limit. The logs of the zones are then kept.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from tests.faults import cell
+from tests.support.zones import Zones, run_zones
+
+from bench.zones import clients
+from bench.zones.faults import Trial, log
+from bench.zones.installation import Installation
+from sixfold_functions.mysql import engine
+
+LIMITS = {
+    "lost": 0,
+    "servers_differ": 0,
+    "zone_pause_s": 25,
+    "failovers_without_fault": 0,
+    "stale_primary_s": 35,
+    "zone_return_s": 60,
+    "commands": 12,
+}
+CUT_ORDER = ("a", "c", "b")
+"""Server b usually follows server a, so two of these zones have the primary, and one does not."""
+
+
+def measure(zones: Zones) -> dict[str, Any]:
+    log("setting up the zones and the database")
+    installation = Installation(zones)
+    login = installation.set_up()
+    login.query(zones.outside, login.hosts[0], clients.CREATE_TABLE)
+    command_count = installation.command_count + 1  # with the client
+
+    trial = Trial(zones, login)
+    with contextlib.ExitStack() as stack:
+        for writer in trial.writers.values():
+            writer.start()
+            stack.callback(writer.stop)
+        outages = [trial.cut_off(name) for name in CUT_ORDER]
+        outages.append(trial.replace_home(installation))
+        trial.run_without_fault()
+    return {
+        **trial.compare_rows(),
+        "zone_pause_s": max(outage.pause_s for outage in outages),
+        "failovers_without_fault": trial.failovers_without_fault,
+        "stale_primary_s": max(outage.stale_primary_s for outage in outages),
+        "zone_return_s": max(outage.return_s for outage in outages),
+        "commands": command_count,
+        "outages": [round_values(msgspec.structs.asdict(outage)) for outage in outages],
+        "cores": os.cpu_count(),
+        "load": os.getloadavg()[1],
+    }
+
+
+def round_values(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: round(value, 1) if isinstance(value, float) else value for name, value in values.items()}
+
+
+def main() -> int:
+    if reason := cell.unavailable_reason():
+        sys.exit(f"this benchmark needs root and network namespaces: {reason}")
+    engine.find_programs()
+    directory = Path(tempfile.mkdtemp(prefix="sixfold-zones-"))
+    log(f"starting three brokers in {directory}")
+    with run_zones(directory) as zones:
+        results = measure(zones)
+    missed = [name for name, limit in LIMITS.items() if results[name] > limit]
+    if not missed:
+        shutil.rmtree(directory)
+    print(json.dumps({**round_values(results), "missed": missed}))
+    return int(bool(missed))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
