@@ -335,6 +335,20 @@ async def test_appends_are_acknowledged_without_a_zone_and_it_is_level_once_it_i
         await eventually(is_joint, "all six get a batch in one call again")
 
 
+async def test_a_writer_that_takes_over_without_a_zone_waits_for_no_stall(
+    volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with volume.writer(settings=LONG_TIMEOUTS) as writer:
+        await writer.append([b"all six"])
+    monkeypatch.setattr(senders, "STALL_S", 3600)
+    volume.bus = bus = FaultyBus(volume.bus)
+    bus.hang(REDO, ("c1", "c2"))
+    async with volume.writer(settings=LONG_TIMEOUTS) as writer:
+        await eventually(writer.sender.has_capacity, "the writer may send")
+        assert await writer.append([b"four"]) == AppendResult(2, 2)
+        bus.heal()
+
+
 @pytest.mark.slow
 @pytest.mark.integrity
 @in_process_cluster.on_virtual_time

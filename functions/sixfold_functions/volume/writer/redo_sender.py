@@ -3,6 +3,7 @@
 Normally each batch is published to all nodes in one call. If a call hangs or fails because a zone's broker is
 unavailable, each node gets its own bounded queue, with one call at a time. A full queue drops new batches. Its
 node then has a gap, which is repaired later. Once all queues are empty, batches are published in joint calls again.
+A writer starts with separate queues, because it often takes over after the loss of a zone.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class PartitionSender:
         self._clock = clock
         self._calls: dict[asyncio.Task[None], float] = {}
         self._queues: dict[str, _NodeQueue] = {}
-        self._joint = True
+        self._joint = False
         self._closed = False
         self._log = structlog.get_logger()
         self._send_due = send_due
@@ -167,6 +168,7 @@ class PartitionSender:
         queue.size_bytes += len(batch.value)
         if queue.task is None:
             queue.task = asyncio.create_task(self._drain(node, queue), name=f"volume-redo-{node}")
+            queue.task.add_done_callback(self._on_call_done)
 
     async def _drain(self, node: str, queue: _NodeQueue) -> None:
         while queue.batches:
@@ -179,7 +181,6 @@ class PartitionSender:
             queue.size_bytes -= size
             self._send_due.set()
         queue.task = None
-        self._rejoin()
 
     def check(self) -> None:
         """Switches to a separate send queue for each node if a publish to all nodes hangs. Call it regularly."""
