@@ -13,6 +13,7 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus import own_events
 from sixfold.bus.base import LATEST, Bus, BusError, TopicPartition
+from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.errors import DecodeError
@@ -31,6 +32,7 @@ COMMAND_TIMEOUT_S = 15.0
 """How long a command waits for the responses that it needs. On a busy machine, all nodes can miss a short timeout."""
 _FIRST_TIMEOUT_S = 1.0
 State = TypeVar("State")
+_READ_ONE_TIMEOUTS = Backoff(2.0, 8.0)
 
 
 class NodeUnavailableError(errors.SixfoldError):
@@ -91,6 +93,7 @@ class NodeClient:
         self._consumer = bus.assign([self._results], start=LATEST)
         self._pending = PendingReplies[VolumeReadReplied]()
         self._task: asyncio.Task[None] | None = None
+        self._read_one_failures = 0
         self.set_membership(INITIAL)
 
     def set_membership(self, membership: Membership) -> None:
@@ -204,10 +207,13 @@ class NodeClient:
         """Returns the durable record at `lsn` from the first node that sends it; None if the nodes have deleted it.
 
         The caller must know that all records up to `durable_lsn` are durable in `epoch`. Raises NodeUnavailableError if
-        no node that replies has the record yet.
+        no node that replies has the record yet. Later calls then wait longer, because the nodes may only be slow.
         """
+        timeout_s = _READ_ONE_TIMEOUTS.compute_delay_s(self._read_one_failures + 1)
         tasks = [
-            asyncio.ensure_future(self.request(node, from_lsn=lsn, count=1, epoch=epoch, durable_lsn=durable_lsn))
+            asyncio.ensure_future(
+                self.request(node, from_lsn=lsn, count=1, epoch=epoch, durable_lsn=durable_lsn, timeout_s=timeout_s)
+            )
             for node in self._members
         ]
         try:
@@ -221,6 +227,7 @@ class NodeClient:
                     continue
         finally:
             await cancel_and_wait(*tasks)
+        self._read_one_failures += 1
         raise NodeUnavailableError(
             f"volume {self.volume}: no available node has LSN {lsn}; start the others: {placement.start_command(self.volume)}"
         )

@@ -514,3 +514,15 @@ async def test_the_writer_tracks_replica_read_points_and_replicas_receive_the_lo
 
 def test_control_characters_of_a_record_do_not_reach_the_terminal() -> None:
     assert drawing.format_line(1, b"a\x07b\n").split() == ["1", r"a\u0007b\n"]
+
+
+@in_process_cluster.on_virtual_time
+async def test_a_search_of_the_log_ends_although_all_nodes_are_slow(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume, volume.client() as client:
+        await volume.append_each([b"1", b"2"])
+        epoch, durable_lsn = await client.fetch_durable_point()
+        with delay_replies(client, placement.NODES, 3.0):
+            with pytest.raises(NodeUnavailableError):
+                await client.node_client.read_one(2, epoch=epoch, durable_lsn=durable_lsn)
+            for lsn in (2, 1):
+                assert await client.node_client.read_one(lsn, epoch=epoch, durable_lsn=durable_lsn) == b"%d" % lsn

@@ -16,6 +16,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from typing import IO, NamedTuple
 
+import structlog
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -253,9 +254,16 @@ class TransactionLog:
         async with volumes.VolumeClient(
             process.require_bus(), registry=process.registry, volume=self.volume, clock=process.clock
         ) as client:
+            last_error = ""
             while True:
-                with contextlib.suppress(volumes.NodeUnavailableError):
+                try:
                     return await self.search(client.node_client, *await client.fetch_durable_point(), gtid)
+                except volumes.NodeUnavailableError as error:
+                    if str(error) != last_error:
+                        last_error = str(error)
+                        structlog.get_logger().warning(
+                            "cannot search the log; retrying", action="mysql.log.unavailable", error=last_error
+                        )
                 await process.clock.sleep(RETRY_S)
 
     async def find_last_ms(self, sequence: int) -> int:
