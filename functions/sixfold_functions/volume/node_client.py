@@ -32,7 +32,8 @@ COMMAND_TIMEOUT_S = 15.0
 """How long a command waits for the responses that it needs. On a busy machine, all nodes can miss a short timeout."""
 _FIRST_TIMEOUT_S = 1.0
 State = TypeVar("State")
-_READ_ONE_TIMEOUTS = Backoff(2.0, 8.0)
+READ_TIMEOUTS = Backoff(2.0, 8.0)
+"""Timeouts of reads that are repeated until they succeed. With a fixed one, slow nodes would never be in time."""
 
 
 class NodeUnavailableError(errors.SixfoldError):
@@ -209,7 +210,7 @@ class NodeClient:
         The caller must know that all records up to `durable_lsn` are durable in `epoch`. Raises NodeUnavailableError if
         no node that replies has the record yet. Later calls then wait longer, because the nodes may only be slow.
         """
-        timeout_s = _READ_ONE_TIMEOUTS.compute_delay_s(self._read_one_failures + 1)
+        timeout_s = READ_TIMEOUTS.compute_delay_s(self._read_one_failures + 1)
         tasks = [
             asyncio.ensure_future(
                 self.request(node, from_lsn=lsn, count=1, epoch=epoch, durable_lsn=durable_lsn, timeout_s=timeout_s)

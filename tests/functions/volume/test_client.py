@@ -94,7 +94,7 @@ async def test_a_client_that_cannot_open_leaves_no_task(tmp_path: Path, monkeypa
 
 
 @contextlib.contextmanager
-def delay_replies(client: VolumeClient, nodes: Collection[str], delay_s: float) -> Iterator[None]:
+def delay_replies(client: VolumeClient | VolumeReplica, nodes: Collection[str], delay_s: float) -> Iterator[None]:
     """Delays the replies of `nodes` to `client`, as on a busy machine."""
     on_reply = client.node_client.on_reply
 
@@ -526,3 +526,13 @@ async def test_a_search_of_the_log_ends_although_all_nodes_are_slow(tmp_path: Pa
                 await client.node_client.read_one(2, epoch=epoch, durable_lsn=durable_lsn)
             for lsn in (2, 1):
                 assert await client.node_client.read_one(lsn, epoch=epoch, durable_lsn=durable_lsn) == b"%d" % lsn
+
+
+@in_process_cluster.on_virtual_time
+async def test_a_replica_catches_up_although_all_nodes_are_slow(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume:
+        await volume.append_each([b"1", b"2"])
+        replica = VolumeReplica(volume.bus, registry=volume.registry, clock=volume.clock, apply=lambda _: None)
+        with delay_replies(replica, placement.NODES, 3.0):
+            async with replica:
+                assert await replica.wait_for_lsn(2, timeout_s=30) == 2

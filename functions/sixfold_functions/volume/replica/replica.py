@@ -33,7 +33,13 @@ from sixfold_functions.volume.encryption.key_provider import wait_for_kms
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.encryption.settings import KeySettings
 from sixfold_functions.volume.errors import ReadPointLostError
-from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
+from sixfold_functions.volume.node_client import (
+    READ_TIMEOUTS,
+    CompactedError,
+    CorruptLogError,
+    NodeClient,
+    NodeUnavailableError,
+)
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Redo
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
@@ -83,14 +89,16 @@ class CatchUp:
             await self._has_gap.wait()
             first_lsn, _ = replica.core.find_first_gap()
             await replica.clock.sleep(CATCH_UP_DELAY_S)
+            failures = 0
             while replica.core.find_first_gap()[0] == first_lsn != 0:
-                if not await self._fill():
+                if not await self._fill(READ_TIMEOUTS.compute_delay_s(failures + 1)):
+                    failures += 1
                     await replica.clock.sleep(RETRY_S)
                 first_lsn, _ = replica.core.find_first_gap()
             self._has_gap.clear()
             self.check()
 
-    async def _fill(self) -> bool:
+    async def _fill(self, timeout_s: float) -> bool:
         """Reads some of the missing records from the nearest node that has them. Returns False if none has.
 
         Raises RecordsDeletedError if all nodes that reply have deleted them.
@@ -104,7 +112,7 @@ class CatchUp:
                 return True
             try:
                 reply = await replica.node_client.request(
-                    node, from_lsn=first_lsn, count=last_lsn - first_lsn + 1, raw_batches=True
+                    node, from_lsn=first_lsn, count=last_lsn - first_lsn + 1, raw_batches=True, timeout_s=timeout_s
                 )
                 batches = [replica.registry.decode_as(VolumeRedoBatch, value) for value in reply.batches]
             except CompactedError as error:
