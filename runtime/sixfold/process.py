@@ -16,8 +16,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeVar, overload
 
+import structlog
+
 from sixfold import clock as clocks
-from sixfold.bus.base import Bus, Cleanup, TopicPartition, TopicSpec
+from sixfold.bus.base import Bus, BusError, Cleanup, TopicPartition, TopicSpec
 from sixfold.bus.reader import SchemaLookup, TopicView, end_offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.backoff import Backoff
@@ -131,6 +133,8 @@ class Process:
     """All functions of the application, also those that run in other processes."""
     topic_settings: Mapping[str, TopicSpec] = field(default_factory=dict)
     """The topics that capabilities declare, by name. Set in processes that run functions."""
+    bus_change: BusError | None = field(default=None, init=False)
+    """The error of the first call of `on_bus_changed`."""
     resources: Resources = field(init=False)
 
     def __post_init__(self) -> None:
@@ -185,8 +189,30 @@ class Process:
         return state
 
     def create_topic_view(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
-        """Creates a reader of `topic` that the caller updates and closes. For state that the process shares, use `view`."""
-        return TopicView(self.require_bus(), self.registry, self.clock, topic, apply, look_up=self.look_up_schema)
+        """Creates a reader of `topic` that the caller updates and closes. For state that the process shares, use `view`.
+
+        If the topic loses applied events, the reader's updates fail and the process ends.
+        """
+        return TopicView(
+            self.require_bus(),
+            self.registry,
+            self.clock,
+            topic,
+            apply,
+            on_lost_records=self.on_bus_changed,
+            look_up=self.look_up_schema,
+        )
+
+    def on_bus_changed(self, error: BusError) -> None:
+        """Ends this process, because the bus no longer has what it has read. A supervisor starts another one."""
+        if self.bus_change is not None:
+            return
+        self.bus_change = error
+        structlog.get_logger().error("the bus has changed; stopping", action="bus.changed", reason=str(error))
+        if self.replace is None:
+            self.stopping.set()
+        else:
+            self.replace(str(error))
 
     async def unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Returns the result of `work`, or cancels it and returns None if the process is asked to stop first."""

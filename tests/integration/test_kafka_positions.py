@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import shutil
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from aiokafka import AIOKafkaConsumer
 from aiokafka import TopicPartition as KafkaPartition
@@ -21,9 +23,15 @@ from tests.support.payments import DEADLINE_S, Payments
 from tests.support.records import build_changelog_records, create_topic, publish_numbers, values
 
 from sixfold import Publisher, times
+from sixfold.aws_lambda import event_source_mappings
+from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.bus import Bus, Consumer, Record, TopicPartition, open_bus
+from sixfold.bus.base import BusUnavailableError, NewRecord
 from sixfold.process import Process
+from sixfold.publisher import create_record
+from sixfold.supervisor import entrypoint
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(400)]
 Logs = Sequence[Mapping[str, Any]]
@@ -118,6 +126,67 @@ async def test_a_reader_without_a_group_notices_that_its_topic_was_created_again
         consumer.resume([partition])
         assert values(await waiting.collect(consumer, 5)) == [3, 4, 5, 6, 7]
         assert await consumer.pop_truncations() == {partition: 0}
+
+
+@pytest.mark.slow
+@pytest.mark.integrity
+async def test_a_process_ends_and_answers_nothing_from_entries_that_the_log_has_lost(
+    kafka: Bus, names: naming.Names, tmp_path: Path
+) -> None:
+    topic = await create_topic(kafka, names("t"))
+    await kafka.publish([NewRecord(topic, None, b"key")])
+    process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry(()), bus=kafka)
+    view = process.create_topic_view(topic, lambda _: None)
+
+    async def has_failed(age_s_max: float = 0.0) -> bool:
+        try:
+            await view.catch_up(age_s_max=age_s_max)
+        except BusUnavailableError as error:
+            return "has lost records" in str(error)
+        assert not view.has_lost_records
+        return False
+
+    try:
+        await view.catch_up()
+        await kafka.delete_topic(topic)
+        await create_topic(kafka, topic)
+        with pytest.raises(BusUnavailableError, match="has lost records"):
+            async with entrypoint.watch_bus(process):
+                await waiting.eventually(has_failed, "the view has noticed the loss")
+        assert process.stopping.is_set()
+        assert await has_failed(math.inf)
+    finally:
+        await view.close()
+
+
+@pytest.mark.slow
+async def test_an_event_source_mapping_that_the_log_has_lost_is_removed(
+    kafka: Bus, names: naming.Names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = msgspec.structs.replace(MAPPINGS, name=names("mappings"))
+    monkeypatch.setattr(event_source_mappings, "MAPPINGS", spec)
+    process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([EventSourceMappingChanged]), bus=kafka)
+    mapping = EventSourceMappingChanged(
+        uuid="lost",
+        function="f",
+        topic="t",
+        consumer_group="g",
+        starting_position="LATEST",
+        modified_at_ms=0,
+        enabled=False,
+    )
+    await kafka.create_topics([spec])
+    await kafka.publish([create_record(mapping, source="/test", clock=process.clock, topic=spec.name)])
+    mapping_runner = event_source_mappings.EventSourceMappingRunner(process, {})
+    work = asyncio.create_task(mapping_runner.run(process.stopping))
+    try:
+        await waiting.eventually(lambda: mapping_runner._mappings, "it has read the mapping")
+        await kafka.delete_topic(spec.name)
+        await kafka.create_topics([spec])
+        await waiting.eventually(lambda: not mapping_runner._mappings, "it has removed the mapping")
+    finally:
+        process.stopping.set()
+        await work
 
 
 async def test_a_reset_of_one_input_keeps_what_the_tables_reflect_of_another(kafka: Bus, names: naming.Names) -> None:

@@ -11,7 +11,7 @@ from tests.support import naming
 
 from sixfold import App, Context, Event, function
 from sixfold import clock as clocks
-from sixfold.bus import Bus, NewRecord, TopicSpec, reader
+from sixfold.bus import Bus, NewRecord, TopicPartition, TopicSpec, reader
 from sixfold.bus.base import Cleanup
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
@@ -19,6 +19,7 @@ from sixfold.publisher import create_record
 from sixfold.schema_registry import announcements
 from sixfold.testing import Harness
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.types.deploy import DeployCatalogChanged
 
 TOPIC = TopicSpec(name="views.prices", partitions=1)
 
@@ -156,3 +157,34 @@ async def test_a_deletion_that_compaction_would_undo_is_reported() -> None:
             await harness.process.view(spec.name, DeletablePrices)
     reports = [(line["key"], line["partitions"]) for line in lines if line.get("action") == "view.partial_deletion"]
     assert reports == [("moved", [0])]
+
+
+async def test_a_deletion_in_an_own_topic_reaches_each_partition_and_spares_a_newer_value() -> None:
+    class Documents(dict[str, str]):
+        def apply(self, event: Event) -> None:
+            assert isinstance(event, DeployCatalogChanged)
+            self[event.entry] = event.document
+
+        def delete(self, key: str) -> None:
+            self.pop(key, None)
+
+    spec = TopicSpec(name="deploy.catalog", partitions=2, cleanup=Cleanup.COMPACT)
+    async with Harness(events=[DeployCatalogChanged], topics=[spec]) as harness:
+
+        async def put(document: str, partition: int) -> None:
+            event = DeployCatalogChanged(entry="key", document=document, previous="")
+            record = create_record(event, source="/test", clock=harness.clock, partition=partition)
+            await harness.bus.publish([record])
+            await harness.advance(1)
+
+        await put("old", 0)
+        await harness.bus.publish([NewRecord(spec.name, None, b"key", partition=1)])
+        assert await harness.process.view(spec.name, Documents) == {}
+        repair = await reader.record_at(harness.bus, TopicPartition(spec.name, 0), 1)
+        assert repair is not None
+        assert (repair.key, repair.value) == (b"key", None)
+
+        await put("new", 1)
+        late_repair = NewRecord(spec.name, None, b"key", repair.headers, partition=0)  # of another process
+        await harness.bus.publish([late_repair])
+        assert await harness.process.view(spec.name, Documents) == {"key": "new"}

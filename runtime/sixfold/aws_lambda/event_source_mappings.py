@@ -159,6 +159,8 @@ class EventSourceMappingRunner:
                 await self._process.clock.sleep(RETRY_DELAY_S)
 
     async def _follow(self) -> None:
+        """Reads the topic from its start. Returns if it has lost records that were read."""
+        self._mappings = {identifier: replace(mapping, deleted=True) for identifier, mapping in self._mappings.items()}
         bus = self._process.require_bus()
         if MAPPINGS.name not in await bus.topics([MAPPINGS.name]):
             await bus.create_topics([MAPPINGS])
@@ -167,9 +169,11 @@ class EventSourceMappingRunner:
             async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, [partition])):
                 self._apply_records(records)
             await self._reconcile()
-            async for records in reader.follow(consumer):
-                self._apply_records(records)
-                await self._reconcile()
+            while not await consumer.pop_truncations():
+                wait_s = clocks.compute_tick_delay_s(asyncio.get_running_loop().time(), reader.FOLLOW_WAIT_S)
+                for records in (await consumer.fetch(wait_s=wait_s)).values():
+                    self._apply_records(records)
+                    await self._reconcile()
 
     def _apply_records(self, records: list[Record]) -> None:
         for record in records:

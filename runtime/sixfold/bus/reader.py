@@ -17,7 +17,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus import binding, own_events, validation
-from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
+from sixfold.bus.base import EARLIEST, Bus, BusError, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.waits import Wait
 from sixfold_events import DecodeError, Event, cloudevents
@@ -40,6 +40,8 @@ STALL_TIMEOUT_S = 15.0
 (`KafkaSettings.request_timeout_s`)."""
 OUTAGE_TIMEOUT_S = 300.0
 OUTAGE_RETRY_S = 1.0
+_REPAIR_HEADER = ("sixfold_repair", b"1")
+"""Marks a tombstone that deletes only the value in its own partition. The key may have a new value in another one."""
 
 
 async def retry_during_outage(clock: clocks.Clock, read: Callable[[], Awaitable[T]]) -> T:
@@ -276,7 +278,7 @@ async def _decode(registry: TypeRegistry, record: Record, look_up: SchemaLookup 
 
 
 class _DeletionCheck:
-    """Reports keys whose tombstone is in another partition than their value, as after partitions were added.
+    """Finds keys whose tombstone is in another partition than their value, as after partitions were added.
 
     Compaction works on one partition. It removes such a tombstone and keeps the value, so the key returns to the topic.
     """
@@ -287,16 +289,35 @@ class _DeletionCheck:
         """For each key, the partitions in which its last record has a value."""
         self._deleted_keys: set[bytes] = set()
 
-    def add(self, record: Record) -> None:
+    def add(self, record: Record) -> bool:
+        """Notes the next record. Returns whether it deletes its key."""
         if record.key is None:
-            return
-        others = tuple(number for number in self._partitions.pop(record.key, ()) if number != record.partition)
+            return False
+        numbers = self._partitions.pop(record.key, ())
+        others = tuple(number for number in numbers if number != record.partition)
+        if others and numbers[-1] != record.partition and _REPAIR_HEADER in record.headers:
+            self._partitions[record.key] = others
+            return False
         self._deleted_keys.discard(record.key)
         if record.value is not None:
             self._partitions[record.key] = (*others, record.partition)
         elif others:
             self._partitions[record.key] = others
             self._deleted_keys.add(record.key)
+        return record.value is None
+
+    async def repair(self, bus: Bus, registry: TypeRegistry) -> None:
+        """Publishes the missing tombstones if the topic belongs to Sixfold. After a failure, `report` logs them."""
+        if not self._deleted_keys or self._topic not in own_events.list_topics(registry.classes.values()):
+            return
+        tombstones = [
+            NewRecord(self._topic, None, key, [_REPAIR_HEADER], partition=number)
+            for key in sorted(self._deleted_keys)
+            for number in self._partitions[key]
+        ]
+        with contextlib.suppress(BusError):  # this process may only be allowed to read
+            await bus.publish(tombstones)
+            self._deleted_keys.clear()
 
     def report(self) -> None:
         """Logs the incomplete deletions since the last call."""
@@ -329,12 +350,14 @@ class TopicView:
         *,
         stalled_s: float = STALL_TIMEOUT_S,
         on_tombstone: Callable[[str], None] | None = None,
+        on_lost_records: Callable[[BusError], None] | None = None,
         look_up: SchemaLookup | None = None,
     ) -> None:
         """Creates a view of `topic`. The method `catch_up` reads the events and passes each to the callback `apply`.
 
         If the bus returns nothing for `stalled_s` seconds, `catch_up` fails, so that no outdated view is used.
-        `on_tombstone` is called with the key of each tombstone.
+        `on_tombstone` is called with the key of each tombstone. With `on_lost_records`, each `catch_up` fails once the
+        topic has lost applied events, and first passes its error to that callback.
         """
         self._applier = _Applier(bus, registry, apply, look_up)
         self.invalid_offsets = self._applier.invalid_offsets
@@ -342,6 +365,8 @@ class TopicView:
         self.has_lost_records = False
         """Whether the topic has lost events that were applied. A state that must equal the topic needs a new view."""
         self._on_tombstone = on_tombstone
+        self._on_lost_records = on_lost_records
+        self._registry = registry
         self._deletion_check = _DeletionCheck(topic)
         self._topic = topic
         self._bus = bus
@@ -373,10 +398,22 @@ class TopicView:
             for consumer in dict.fromkeys(self._consumers.values()):
                 if await consumer.pop_truncations():
                     self.has_lost_records = True
+                    self._updated_s = float("-inf")
+            self._check_lost_records()
             await self._merger.read(self._consumers, ends, self._stalled_s)
+            await self._deletion_check.repair(self._bus, self._registry)
             self._deletion_check.report()
             self._applier.check_complete()
             self._updated_s = started_s
+
+    def _check_lost_records(self) -> None:
+        if self.has_lost_records and self._on_lost_records is not None:
+            error = BusUnavailableError(
+                f"the topic {self._topic} has lost records that this process has in memory, so the process ends; try "
+                "again after its restart"
+            )
+            self._on_lost_records(error)
+            raise error
 
     async def _list_added_partitions(self) -> list[TopicPartition]:
         """Returns the partitions that have no consumer yet."""
@@ -390,8 +427,8 @@ class TopicView:
         await self._applier.add(record)
         if self._on_tombstone is None:
             return
-        self._deletion_check.add(record)
-        if record.value is None and record.key is not None:
+        is_deletion = self._deletion_check.add(record)
+        if is_deletion and record.key is not None:
             self._on_tombstone(record.key.decode(errors="surrogateescape"))
 
     async def close(self) -> None:

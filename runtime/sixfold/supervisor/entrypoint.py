@@ -230,9 +230,8 @@ async def watch_bus(process: Process, marker: _ReadyMarker | None = None) -> Asy
     """Reports outages of the bus to `marker`, and ends the process if the bus's address leads to another cluster.
 
     Only a new process has no positions, views and producer ids of the old cluster. A supervisor starts one. Without a
-    supervisor, the block raises ClusterChangedError at its end.
+    supervisor, the block raises the error of `Process.on_bus_changed` at its end.
     """
-    changes: list[ClusterChangedError] = []
 
     async def watch(bus: Bus) -> None:
         try:
@@ -244,20 +243,15 @@ async def watch_bus(process: Process, marker: _ReadyMarker | None = None) -> Asy
                 if marker is not None:
                     marker.update(has_outage=False)
         except ClusterChangedError as error:
-            structlog.get_logger().error("the bus has changed; stopping", action="bus.changed", reason=str(error))
-            if process.replace is None:
-                changes.append(error)
-                process.stopping.set()
-            else:
-                process.replace(str(error))
+            process.on_bus_changed(error)
 
     tasks = [] if process.bus is None else [asyncio.create_task(watch(process.bus), name="watch the bus")]
     try:
         yield
     finally:
         await cancel_and_wait(*tasks)
-    if changes:
-        raise changes[0]
+    if process.bus_change is not None and process.replace is None:
+        raise process.bus_change
 
 
 @contextlib.contextmanager
