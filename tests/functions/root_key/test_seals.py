@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -240,6 +241,23 @@ async def test_a_process_gets_its_keys_when_the_token_is_back(
     keys.watch()
     await eventually(lambda: isinstance(keys._keys, vault.UnsealedKeys), "the vault is open")
     await keys.close()
+
+
+def test_the_keys_stay_usable_while_another_thread_refreshes_them(tmp_path: Path) -> None:
+    keys = vault.Vault(tmp_path, SystemClock())
+    session_keys = keys.get_session_keys()
+
+    def use_keys(_: Path) -> object:
+        assert executor.submit(keys.get_session_keys).result() == session_keys
+        return mock.DEFAULT
+
+    with (
+        ThreadPoolExecutor() as executor,
+        mock.patch.object(root_key, "load", side_effect=use_keys, wraps=root_key.load) as load,
+    ):
+        keys.refresh()
+    assert load.called
+    assert keys.get_session_keys() == session_keys
 
 
 def test_crashing_module_does_not_kill_the_caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import os
 import resource
+import threading
 from collections import OrderedDict
 from collections.abc import Mapping
 from pathlib import Path
@@ -83,6 +84,8 @@ class Vault:
         self._shared_secret: bytes = b""
         self._seal_parameters: Mapping[str, str] = {}
         self._stamps: FileStamps = ()
+        self._refresh_lock = threading.Lock()
+        """Both the watching thread and the users of the keys refresh them."""
         self._watch_task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -114,19 +117,25 @@ class Vault:
     def _get_keys(self) -> UnsealedKeys:
         now_s = self._clock.monotonic()
         if not isinstance(self._keys, UnsealedKeys) or now_s - self._checked_at_s >= POLL_INTERVAL_S:
-            self._checked_at_s = now_s
             if self._read_stamps() != self._stamps:
-                self.refresh()
-        if isinstance(self._keys, (root_key.SealedError, TokenUnavailableError)):
-            raise type(self._keys)(str(self._keys))
-        if isinstance(self._keys, root_key.RootKeyError):
-            raise root_key.RootKeyError(f"{self._keys} (then start this process again)")
-        return self._keys
+                with self._refresh_lock:
+                    if self._read_stamps() != self._stamps:
+                        self._load()
+            self._checked_at_s = now_s
+        keys = self._keys
+        if isinstance(keys, (root_key.SealedError, TokenUnavailableError)):
+            raise type(keys)(str(keys))
+        if isinstance(keys, root_key.RootKeyError):
+            raise root_key.RootKeyError(f"{keys} (then start this process again)")
+        return keys
 
     def refresh(self) -> None:
         """Loads and decrypts the root key file. If that fails, stores the error, and later uses raise it."""
+        with self._refresh_lock:
+            self._load()
+
+    def _load(self) -> None:
         is_first = not self._stamps
-        self._keys = root_key.SealedError("the root key is being opened")
         stamps = self._read_stamps()
         try:
             self._keys = _derive_keys(self._open(is_first))
@@ -140,6 +149,9 @@ class Vault:
             self._seal_parameters = {}
             if errors.find_transient_cause(error):
                 stamps = () if is_first else (None,)  # they match no files, so the next use tries again
+        except BaseException:
+            self._keys = root_key.RootKeyError("opening the root key has failed; see the log")
+            raise
         self._stamps = stamps
         self._refreshed_s = self._clock.monotonic()
 
