@@ -49,20 +49,53 @@ class OldestRecordTimes:
         ]
         self._last = missing[-1] if missing else None
         timestamps: dict[GroupPosition, int | None] = {}
-        with contextlib.suppress(errors.SixfoldError, TimeoutError):
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
+                ends = await self._fetch_ends({tp for tp, _ in missing})
+                missing = [(tp, offset) for tp, offset in missing if tp in ends]
                 while missing:
                     # A consumer reads one position per partition. Other groups' positions in the same partition are
                     # read next.
                     batch = dict(reversed(missing))
-                    await self._read(batch, timestamps)
+                    await self._read_or_split(batch, ends, timestamps)
                     missing = [position for position in missing if position not in batch.items()]
         self._cache = {position: cache_entry for position, cache_entry in cached.items() if position not in timestamps}
         self._cache.update({position: (now_s, stamp) for position, stamp in timestamps.items() if stamp is not None})
         return {**{position: stamp for position, (_, stamp) in self._cache.items()}, **timestamps}
 
-    async def _read(self, positions: Mapping[TopicPartition, int], timestamps: dict[GroupPosition, int | None]) -> None:
-        ends = {tp: (await self._bus.offsets(tp)).end for tp in positions}
+    async def _fetch_ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
+        """Returns the end offsets of the partitions that respond in half of the time."""
+        ends = {}
+
+        async def fetch_end(tp: TopicPartition) -> None:
+            with contextlib.suppress(errors.SixfoldError, TimeoutError):
+                async with asyncio.timeout(WAIT_S / 2):
+                    ends[tp] = (await self._bus.offsets(tp)).end
+
+        await asyncio.gather(*map(fetch_end, partitions))
+        return ends
+
+    async def _read_or_split(
+        self,
+        positions: Mapping[TopicPartition, int],
+        ends: Mapping[TopicPartition, int],
+        timestamps: dict[GroupPosition, int | None],
+    ) -> None:
+        """One unreadable partition fails the whole consumer, so each half gets its own after an error."""
+        try:
+            await self._read(positions, ends, timestamps)
+        except errors.SixfoldError:
+            entries = list(positions.items())
+            if middle := len(entries) // 2:
+                await self._read_or_split(dict(entries[:middle]), ends, timestamps)
+                await self._read_or_split(dict(entries[middle:]), ends, timestamps)
+
+    async def _read(
+        self,
+        positions: Mapping[TopicPartition, int],
+        ends: Mapping[TopicPartition, int],
+        timestamps: dict[GroupPosition, int | None],
+    ) -> None:
         async with self._bus.assign(list(positions)) as consumer:
             for tp, offset in positions.items():
                 if offset >= 0:

@@ -18,6 +18,7 @@ from sixfold.bus.base import (
     LATEST,
     Bus,
     BusRejectedError,
+    Consumer,
     FencedError,
     NewRecord,
     Record,
@@ -121,6 +122,27 @@ async def test_the_oldest_record_at_each_position_is_found_and_read_once(bus: Bu
     assert await ages.get_timestamps([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}
     await bus.delete_topic(topic)
     assert await ages.get_timestamps([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}, "asked the bus"
+
+
+async def test_an_unreadable_position_does_not_hide_the_ages_of_others(
+    bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sixfold.gateway.oldest_records.WAIT_S", 60)
+    topic = await create_topic(bus, names("readable"), 2, retention_ms=None)
+    await publish_numbers(bus, topic, 0, 2, stamp_ms=0)
+    readable = (TopicPartition(topic, 0), 1)
+    denied = TopicPartition(topic, 1)
+    assign = bus.assign
+
+    def assign_if_allowed(partitions: list[TopicPartition]) -> Consumer:
+        if denied in partitions:
+            raise BusRejectedError("no permission")
+        return assign(partitions)
+
+    monkeypatch.setattr(bus, "assign", assign_if_allowed)
+    unreadable = [(TopicPartition(names("missing"), 0), 0), (denied, 0)]
+    times = await OldestRecordTimes(bus, SystemClock()).get_timestamps([*unreadable, readable])
+    assert times == {readable: 1000}
 
 
 async def test_each_position_gets_its_turn_to_be_read_and_keeps_its_time_until_then(
