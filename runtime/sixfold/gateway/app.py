@@ -17,7 +17,7 @@ from starlette.routing import Match
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sixfold import capability, errors
+from sixfold import capability, errors, zones
 from sixfold.auth.credentials import Verifier
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
@@ -102,7 +102,7 @@ def assemble(
             errors.SixfoldError: _handle_sixfold_error,
             ClientDisconnect: problems.handle,
             EventDataError: problems.handle,
-            HTTPException: problems.handle,
+            HTTPException: _handle_http_error,
             TimeoutError: problems.handle,
             RecursionError: problems.handle,
             Exception: _handle_unexpected_error,
@@ -160,6 +160,16 @@ def _build_lifespan(gateway: Gateway):  # type: ignore[no-untyped-def]
                 await hook()
 
     return lifespan
+
+
+async def _handle_http_error(request: Request, error: Exception) -> Response:
+    """Answers an error of Starlette. Outside the home zone, the answer for a path without a route names that zone."""
+    if "endpoint" in request.scope or not zones.get_home_url():
+        return await problems.handle(request, error)
+    detail = f"this zone does not serve this path; call the home zone at {zones.get_home_url()}"
+    return await _handle_sixfold_error(
+        request, problems.Problem(404, detail, message=detail)
+    )  # AWS clients show `message`
 
 
 async def _handle_sixfold_error(request: Request, error: Exception) -> Response:

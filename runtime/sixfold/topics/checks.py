@@ -114,6 +114,7 @@ def find_replica_problems(
     too_few = []
     single = []
     blocked = []
+    zonal = []
     behind = []
     for name, (_, partitions, settings, brokers) in sorted(descriptions.items()):
         in_sync_min = int(settings.get("min.insync.replicas") or 1)
@@ -123,7 +124,12 @@ def find_replica_problems(
             too_few.append(f"{name} ({replicas} of {in_sync_min})")
         elif replicas == 1 and brokers > 1 and not is_intended:
             single.append(name)
-        if any(p.leader is None or len(p.in_sync_replicas) < min(in_sync_min, len(p.replicas)) for p in partitions):
+        offline = [
+            p for p in partitions if p.leader is None or len(p.in_sync_replicas) < min(in_sync_min, len(p.replicas))
+        ]
+        if is_intended and declared[name].replica_zones and 0 < len(offline) < len(partitions):
+            zonal.append(name)
+        elif offline:
             blocked.append(name)
         elif any(len(partition.in_sync_replicas) < len(partition.replicas) for partition in partitions):
             behind.append(name)
@@ -133,6 +139,7 @@ def find_replica_problems(
         (too_few, "fewer replicas than min.insync.replicas, which Kafka does not enforce then", add_replicas, False),
         (single, "one replica, so the loss of one broker loses records", add_replicas, True),
         (blocked, "too few in-sync replicas, so Kafka rejects writes", check_brokers, False),
+        (zonal, "partitions that wait for the broker of their zone, while the others work", check_brokers, True),
         (behind, "replicas that are not in sync", check_brokers, True),
     ):
         if names:

@@ -18,7 +18,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Scope
 
-from sixfold import errors
+from sixfold import errors, zones
 from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws import cbor, parser, s3, serializer, service, validation
 from sixfold.gateway.aws.errors import AwsError
@@ -326,6 +326,11 @@ class AwsEndpoint:
             raise AwsError("AccessDenied", f"{name} cannot be called by a presigned URL; sign the request's headers")
         if service is None and request.service in self._alternatives:
             raise AwsError(codec.unknown, self._alternatives[request.service])
+        if service is None and zones.get_home_url():
+            names = ", ".join(sorted(name.upper() for name in self._services))
+            raise AwsError(
+                "InvalidAction", f"This zone serves only {names}; call the home zone at {zones.get_home_url()}"
+            )
         if operation is None or service is None or target.operation not in service.handlers:
             name = target.operation[:NAME_CHARS_MAX]
             version = target.address.version[:NAME_CHARS_MAX]
