@@ -1,4 +1,4 @@
-"""A machine that boots the real systemd: namespaces with their own processes, /etc, /srv, /var and /usr/local/bin.
+"""A machine that boots the real systemd: namespaces with their own processes, /etc, /opt, /srv, /var and /usr/local/bin.
 
 It shares the network and all other files with the tests. It has none of the distribution's units.
 """
@@ -22,7 +22,10 @@ from sixfold import platform
 _SYSTEMD = Path("/lib/systemd/systemd")
 _TARGETS = ("sysinit", "basic", "multi-user", "shutdown")
 _BOOT = f"""set -e
-for name in etc srv var usr/local/bin; do mount --bind "$0/$name" "/$name"; done
+for path in /opt/*; do  # Python may be installed there
+    if [ -d "$path" ] && [ "$path" != /opt/codedeploy-agent ]; then mkdir -p "$0$path"; mount --rbind "$path" "$0$path"; fi
+done
+for name in etc opt srv var usr/local/bin; do mount --rbind "$0/$name" "/$name"; done
 for path in /run /lib/systemd/system /lib/systemd/system-generators /sys/fs/cgroup; do mount -t tmpfs -o mode=755 none $path; done
 mount -t cgroup2 none /sys/fs/cgroup
 mount --bind -o ro /proc/sys /proc/sys
@@ -82,7 +85,7 @@ def run_machine(disk: Path) -> Iterator[SystemdMachine]:
     if os.geteuid() != 0 or not _SYSTEMD.exists():
         missing("a machine with systemd needs root, and the package systemd")
     machine = SystemdMachine(disk, _find_own_cgroup() / f"sixfold-test-{uuid.uuid4().hex}")
-    for name in ("srv", "var/lib", "var/log", "usr/local/bin"):
+    for name in ("opt", "srv", "var/lib", "var/log", "usr/local/bin"):
         (disk / name).mkdir(parents=True)
     subprocess.run(["cp", "-a", "/etc", str(disk / "etc")], check=True)
     units = disk / "etc/systemd/system"
