@@ -34,12 +34,14 @@ _TONES: dict[str, Tone] = {
 
 
 def _summarize_status(state: client.DatabaseStatus) -> Status:
-    if not state.volume.writable:
+    if not state.volume.writable and not state.volume.is_quorum_unknown:
         return Status("no quorum", "bad")
     if state.problem:
         return Status("not protected", "bad")
     if not state.primary:
         return Status("no primary", "bad")
+    if state.volume.is_quorum_unknown:
+        return Status("quorum unknown", "warning")
     has_all_nodes = state.volume.responding_nodes == len(state.volume.nodes)
     if has_all_nodes and all(_TONES.get(server.role) == "good" for server in state.servers):
         return Status("available", "good")

@@ -67,7 +67,13 @@ from sixfold_functions.volume.errors import (
     VolumeLimitError,
 )
 from sixfold_functions.volume.locations import assign_zones, is_spread, list_supervised_nodes
-from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError, poll
+from sixfold_functions.volume.node_client import (
+    SLOW_NODE_TIMEOUT_S,
+    CorruptLogError,
+    NodeClient,
+    NodeUnavailableError,
+    poll,
+)
 from sixfold_functions.volume.placement_checks import find_placement_problems
 from sixfold_functions.volume.protocol import placement, quorum, sequencer
 from sixfold_functions.volume.protocol.membership import Membership, from_event
@@ -147,8 +153,6 @@ __all__ = [
 
 REQUEST_BYTES_MAX = 800_000
 """Maximum payload of an append request. It keeps the event below a topic's record limit."""
-SLOW_NODE_TIMEOUT_S = 7.0
-"""How long a command that only reads waits for the nodes that it needs. Users also wait this long during an outage."""
 KEYS_VALID_S = 2.0
 """After this time without an acknowledged append, a client reads the volume's keys again before it appends. The volume
 may have been deleted, and created again with encryption."""
@@ -361,6 +365,7 @@ class VolumeClient:
             volume=self.volume,
             membership=self.membership,
             joining=[node for node, reply in replies.items() if reply.status.joining],
+            unknown=await self._node_client.list_unknown(set(self.membership.members) - replies.keys()),
             outcome=outcome + hint,
         )
 

@@ -28,6 +28,7 @@ class QuorumLostError(VolumeError):
         outcome: str,
         membership: Membership = INITIAL,
         joining: Collection[str] = (),
+        unknown: Collection[str] = (),
         cause: str = "",
     ) -> None:
         placements = membership.member_placements
@@ -42,7 +43,8 @@ class QuorumLostError(VolumeError):
             availability += (
                 f", of which {', '.join(self.joining)} lost their logs and do not count until they have caught up"
             )
-        availability += f", so the volume allows {quorum.FOUR_OF_SIX.compute_availability(voting, sets).value}"
+        if not unknown:
+            availability += f", so the volume allows {quorum.FOUR_OF_SIX.compute_availability(voting, sets).value}"
         need = f"a write needs {quorum.FOUR_OF_SIX.write}{' of each of two sets' if len(sets) > 1 else ''}"
         if quorum.FOUR_OF_SIX.is_write_quorum(voting, sets):
             description = (
@@ -50,8 +52,11 @@ class QuorumLostError(VolumeError):
             )
             availability = description
             need = "it took too long"
-        names = " ".join(_abbreviate_nodes(self.missing, placements))
-        remedy = f" Start the others: {placement.start_command(volume, names)}." if self.missing else ""
+        down = [node for node in self.missing if node not in unknown]
+        names = " ".join(_abbreviate_nodes(down, placements))
+        remedy = f" Start the others: {placement.start_command(volume, names)}." if down else ""
+        if unknown:
+            remedy += f" No reply from {', '.join(unknown)}, which may be slow or cut off; see: sixfold doctor."
         if not quorum.FOUR_OF_SIX.is_read_quorum(set(membership.members) - set(self.joining), sets):
             remedy += f" Too many nodes lost their logs. {describe_loss_remedy(volume)}."
         super().__init__(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 
 from sixfold.process import Process
@@ -10,7 +11,11 @@ from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.status import VolumeState
 
-WRITABLE = Metric("sixfold_volume_writable", "gauge", "1 if a write quorum of nodes responds and a writer is running.")
+WRITABLE = Metric(
+    "sixfold_volume_writable",
+    "gauge",
+    "1 if a write quorum of nodes responds and a writer is running; NaN if that depends on nodes that are unknown.",
+)
 DURABLE = Metric(
     "sixfold_volume_durable_lsn", "gauge", "Highest LSN up to which a write quorum has stored all records."
 )
@@ -42,12 +47,11 @@ async def collect_samples(process: Process) -> Sequence[Sample]:
 
 def to_samples(state: VolumeState) -> Iterator[Sample]:
     """Converts the state of a volume to metrics. Yields none if the volume was never used."""
-    if not state.responding_nodes and not any(node.complete_lsn for node in state.nodes):
+    if all(node.state == "down" and not node.complete_lsn for node in state.nodes):
         return
     volume = {"volume": state.volume}
-    yield Sample(
-        WRITABLE.name, volume, state.writable and state.writer_silent_s is not None and not state.has_no_writer
-    )
+    is_writable = state.writable and state.writer_silent_s is not None and not state.has_no_writer
+    yield Sample(WRITABLE.name, volume, math.nan if state.is_quorum_unknown else is_writable)
     yield Sample(DURABLE.name, volume, state.durable_lsn)
     for node in state.nodes:
         labels = {**volume, "node": node.node, "zone": node.zone}

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
@@ -23,13 +24,16 @@ from sixfold_events.types.volume import (
     VolumeReadRequested,
     VolumeRedoBatch,
 )
-from sixfold_functions.volume import settings, topics
-from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume import locations, settings, topics
+from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 
 COMMAND_TIMEOUT_S = 15.0
 """How long a command waits for the responses that it needs. On a busy machine, all nodes can miss a short timeout."""
+SLOW_NODE_TIMEOUT_S = 7.0
+"""How long a reader waits for the nodes that it needs. Users also wait this long during an outage."""
 _FIRST_TIMEOUT_S = 1.0
+_LOCATIONS_TIMEOUT_S = 3.0
 State = TypeVar("State")
 
 
@@ -68,6 +72,10 @@ async def poll(
         if is_sufficient(state) or remaining_s <= attempt_s:
             return state
         remaining_s, attempt_s = remaining_s - attempt_s, 2 * attempt_s
+
+
+def _has_read_quorum(replies: Collection[str]) -> bool:
+    return len(replies) >= quorum.FOUR_OF_SIX.read
 
 
 class NodeClient:
@@ -187,7 +195,7 @@ class NodeClient:
     ) -> dict[str, VolumeReadReplied]:
         """Requests the status of the given nodes, by default of all members.
 
-        Nodes that do not reply in time are not in the result.
+        Nodes that do not reply in time are not in the result. They may only be slow; see `poll_all`.
         """
 
         async def request_status(node: str) -> VolumeReadReplied | None:
@@ -199,6 +207,35 @@ class NodeClient:
         names = list(self._members if nodes is None else nodes)
         replies = await asyncio.gather(*(request_status(node) for node in names))
         return {node: reply for node, reply in zip(names, replies, strict=True) if reply is not None}
+
+    async def poll_all(
+        self,
+        nodes: Collection[str] | None = None,
+        is_sufficient: Callable[[dict[str, VolumeReadReplied]], bool] = _has_read_quorum,
+    ) -> dict[str, VolumeReadReplied]:
+        """Repeats `request_all` while the replies are not sufficient and a silent node may still run.
+
+        Returns the last replies after `SLOW_NODE_TIMEOUT_S`.
+        """
+        names = self._members if nodes is None else nodes
+        replies: dict[str, VolumeReadReplied] = {}
+
+        async def request_statuses(*, timeout_s: float) -> bool:
+            replies.update(await self.request_all(names, timeout_s=timeout_s))
+            return is_sufficient(replies) or not await self.list_unknown(set(names) - replies.keys())
+
+        await poll(request_statuses, timeout_s=SLOW_NODE_TIMEOUT_S)
+        return replies
+
+    async def list_unknown(self, silent_nodes: Collection[str]) -> list[str]:
+        """Returns those `silent_nodes` that are not known to be down; all of them if the bus does not tell."""
+        if not silent_nodes:
+            return []
+        with contextlib.suppress(BusError, TimeoutError):
+            async with asyncio.timeout(_LOCATIONS_TIMEOUT_S):
+                known = (await locations.load(self._bus, self._registry, self.volume)).nodes
+            return sorted(node for node in silent_nodes if node in known and not locations.has_ended(known[node]))
+        return sorted(silent_nodes)
 
     async def read_one(self, lsn: int, *, epoch: int, durable_lsn: int) -> bytes | None:
         """Returns the durable record at `lsn` from the first node that sends it; None if the nodes have deleted it.

@@ -18,6 +18,8 @@ def _to_megabytes(size_bytes: int | None) -> float | None:
 
 
 def _summarize_health(state: VolumeState) -> tuple[Status, str]:
+    if state.is_quorum_unknown:
+        return Status("quorum unknown", "warning"), f"{state.describe_unknown_quorum()}. {state.describe_remedy()}"
     if not state.writable:
         needs = f"{state.responding_nodes} of {len(state.nodes)} nodes respond, and a write needs {quorum.FOUR_OF_SIX.write}"
         return Status("no writes", "bad"), f"{needs} with a log and free disk space. {state.describe_remedy()}"

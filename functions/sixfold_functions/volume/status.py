@@ -107,6 +107,8 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     durable_lsn: int
     writable: bool
     """Whether four nodes that count respond and have free disk space. A writer is needed too; see `writer_silent_s`."""
+    is_quorum_unknown: bool = False
+    """Whether it is not `writable` only because nodes are `unknown`. Writes may succeed then."""
     is_lost: bool = False
     """Whether so many nodes lost their logs that the others may not have all records. The nodes cannot repair that."""
     responding_nodes: int
@@ -140,6 +142,11 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
         for node in self.nodes:
             groups.setdefault(node.location, []).append(node)
         return groups
+
+    def describe_unknown_quorum(self) -> str:
+        """Says why `is_quorum_unknown` is true."""
+        unknown = ", ".join(node.node for node in self.nodes if node.state == "unknown")
+        return f"{unknown} did not reply in time, and a write needs {quorum.FOUR_OF_SIX.write} nodes"
 
     def describe_remedy(self) -> str:
         """Says what to do if the volume is not `writable`, or a node is down."""
@@ -266,11 +273,14 @@ def build_state(
     stamped_ms = max((reply.status.clock_ms for reply in replies.values()), default=0)
     voting = [node for node, reply in replies.items() if not reply.status.joining and reply.free_bytes != 0]
     with_logs = [node.node for node in nodes if node.state != "joining"]
+    unknown = [node.node for node in nodes if node.state == "unknown"]
+    writable = quorum.FOUR_OF_SIX.is_write_quorum(voting, members.quorum_sets)
     return VolumeState(
         volume=volume,
         epoch=format_epoch(newest),
         durable_lsn=durable_lsn,
-        writable=quorum.FOUR_OF_SIX.is_write_quorum(voting, members.quorum_sets),
+        writable=writable,
+        is_quorum_unknown=not writable and quorum.FOUR_OF_SIX.is_write_quorum(voting + unknown, members.quorum_sets),
         is_lost=not quorum.FOUR_OF_SIX.is_read_quorum(with_logs, members.quorum_sets),
         responding_nodes=len(replies),
         nodes=nodes,

@@ -355,6 +355,8 @@ def render(samples: Iterable[Sample], extra_metrics: Iterable[Metric] = ()) -> s
 
 
 def _format_number(value: float) -> str:
+    if math.isnan(value):
+        return "NaN"
     return str(int(value)) if value == int(value) else repr(float(value))
 
 

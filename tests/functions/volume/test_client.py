@@ -22,10 +22,16 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold.catalog import load_catalog
+from sixfold.telemetry.metrics import render
 from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.volume import VolumeBackupAdvanced, VolumeDurableAdvanced, VolumeReadReplied
-from sixfold_functions.volume import discovery, disk, metrics, node_client, settings, topics
+from sixfold_events.types.volume import (
+    VolumeBackupAdvanced,
+    VolumeDurableAdvanced,
+    VolumeReadReplied,
+    VolumeRetentionSet,
+)
+from sixfold_functions.volume import discovery, disk, metrics, node_client, panels, settings, topics
 from sixfold_functions.volume.cli import records as bulk
 from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import (
@@ -34,11 +40,12 @@ from sixfold_functions.volume.client import (
     VolumeClient,
     VolumeReplica,
 )
-from sixfold_functions.volume.errors import VolumeLimitError
+from sixfold_functions.volume.errors import QuorumLostError, VolumeLimitError
 from sixfold_functions.volume.node_client import NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.replica import STAMPS_MAX, ConsistencyPoint, LagMeter, Replica
 from sixfold_functions.volume.storage import node
+from sixfold_functions.volume.writer import retention
 
 
 @pytest.mark.parametrize("size", [0, 1, 63, 64, 8191, 8192, 524_288])
@@ -94,7 +101,7 @@ async def test_a_client_that_cannot_open_leaves_no_task(tmp_path: Path, monkeypa
 
 
 @contextlib.contextmanager
-def delay_replies(client: VolumeClient, nodes: Collection[str], delay_s: float) -> Iterator[None]:
+def delay_replies(client: VolumeClient | VolumeReplica, nodes: Collection[str], delay_s: float) -> Iterator[None]:
     """Delays the replies of `nodes` to `client`, as on a busy machine."""
     on_reply = client.node_client.on_reply
 
@@ -125,6 +132,47 @@ async def test_the_status_waits_for_slow_nodes_only_if_a_write_quorum_needs_them
         for slow_count, delay_s, responding_count in ((2, 3.0, 4), (3, 3.0, 6), (6, 3.0, 6), (3, 60.0, 3)):
             with delay_replies(client, placement.NODES[:slow_count], delay_s):
                 assert (await client.poll_status()).responding_nodes == responding_count
+
+
+@in_process_cluster.on_virtual_time
+async def test_slow_nodes_are_not_reported_as_a_lost_quorum(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume, volume.client() as client:
+        await volume.append_each([b"1"])
+        with delay_replies(client, placement.NODES[:3], 3.0):
+            state = await client.status()
+            with pytest.raises(QuorumLostError, match="No reply from a1, a2, b1") as late:
+                await client.append([b"2"], timeout_s=0)
+        assert "no writes" not in str(late.value)
+        assert "Start the others" not in str(late.value)
+        assert "quorum unknown" in render_status(state)
+        assert "quorum unknown" in str(panels._summarize_health(state))
+        assert 'sixfold_volume_writable{volume="default"} NaN' in render(metrics.to_samples(state), metrics.METRICS)
+        await volume.stop(*placement.NODES[:3])
+        assert "no writes" in render_status(await client.status())
+
+
+@in_process_cluster.on_virtual_time
+async def test_a_new_replica_waits_for_slow_nodes(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume:
+        await volume.append_each([b"1"])
+        replica = VolumeReplica(
+            volume.bus, registry=volume.registry, clock=volume.clock, apply=lambda _: None, start_lsn=None
+        )
+        with delay_replies(replica, placement.NODES, 3.0):
+            async with replica:
+                assert (replica.responding_nodes, replica.read_point) == (6, 1)
+
+
+@in_process_cluster.on_virtual_time
+async def test_the_retention_rule_is_applied_with_slow_nodes(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume, volume.client() as client:
+        await volume.append_each([b"1", b"2"])
+        rule = VolumeRetentionSet(volume=volume.name, bytes=1)
+        guard = volume.process("writer").clock_guard
+        with delay_replies(client, placement.NODES, 1.5):
+            assert await retention.apply_rule(
+                volume.bus, client.node_client, rule, registry=volume.registry, clock=volume.clock, guard=guard
+            )
 
 
 class FakeNodeClient:

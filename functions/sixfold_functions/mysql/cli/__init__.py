@@ -261,6 +261,8 @@ def _render_quorum(database_status: client.DatabaseStatus) -> Text:
             line.append(*_NODE_SYMBOLS.get(node.state, ("◐", "yellow")))
         line.append("  ")
     count = f"{database_status.volume.responding_nodes} of {len(database_status.volume.nodes)} nodes respond, and a commit needs 4"
+    if database_status.volume.is_quorum_unknown:
+        return line.append(f"{count}: commits wait, unless the others are only slow. See: sixfold doctor", "yellow")
     if not database_status.volume.writable:
         return line.append(
             f"{count}: commits wait. See: sixfold volume status --volume {database_status.volume.volume}", "red"

@@ -65,6 +65,7 @@ async def start_replacement(volume: VolumeClient, node: str, *, undo: bool, time
             volume=volume.volume,
             membership=members,
             joining=[node_state.node for node_state in status.nodes if node_state.state == "joining"],
+            unknown=[node_state.node for node_state in status.nodes if node_state.state == "unknown"],
             outcome="Nothing was changed.",
         )
     replacement = members.change[1] if members.change is not None else ""

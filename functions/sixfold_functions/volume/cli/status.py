@@ -61,6 +61,8 @@ def render_volume(state: VolumeState) -> RenderableType:
 
 
 def _render_health(state: VolumeState) -> Text:
+    if state.is_quorum_unknown:
+        return Text(f"quorum unknown: {state.describe_unknown_quorum()}. {state.describe_remedy()}", style="yellow")
     full = [node.node for node in state.nodes if node.state == "full"]
     if not state.writable and full:
         text = f"no writes: the disks of {', '.join(full)} are full, and a write needs {quorum.FOUR_OF_SIX.write} nodes"

@@ -219,7 +219,6 @@ ZONE = "SIXFOLD_ZONE"
 BEHIND_S = 1.0
 """If the redo partition is behind the announced LSN for this long, the replica switches to another node."""
 WATCH_S = 0.1
-START_TIMEOUT_S = 1.0
 
 Apply = Callable[[ConsistencyPoint], Awaitable[None] | None]
 
@@ -416,7 +415,7 @@ class VolumeReplica:
         self._start_task(self._listen_durable(durable), "durable")
         for record in await topics.read_last_records(self._bus, self._topics.durable, 1):
             await self._on_record(record)
-        replies = await self.node_client.request_all(timeout_s=START_TIMEOUT_S)
+        replies = await self.node_client.poll_all()
         statuses = [reply.status for reply in replies.values()]
         self.responding_nodes = len(statuses)
         if self._start_lsn is None:

@@ -520,7 +520,7 @@ class Scrubber:
         members = self._node.acceptor.membership
         async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=volume) as client:
             client.set_membership(members)
-            peers = list(await client.request_all([node for node in members.members if node != own_name]))
+            peers = list(await client.poll_all([node for node in members.members if node != own_name]))
             for key, damage in sorted(self._waiting.items()):
                 try:
                     await self._repair_range(client, peers, damage)

@@ -133,10 +133,14 @@ class StateSync:
         acceptor = self._node.acceptor
         async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=acceptor.volume) as client:
             client.set_membership(acceptor.membership)
-            replies = await client.request_all([name for name in acceptor.membership.members if name != acceptor.node])
+            peers = [name for name in acceptor.membership.members if name != acceptor.node]
+            replies = await client.poll_all(peers, self._can_keep_log)
             for peer in gossip.find_reset_sources(self._summarize_log(), replies.values()):
                 if await self._sync_from(client, peer):
                     return
+
+    def _can_keep_log(self, replies: dict[str, VolumeReadReplied]) -> bool:
+        return bool(replies) and not gossip.find_reset_sources(self._summarize_log(), replies.values())
 
     async def _sync_from(self, client: NodeClient, peer: str) -> bool:
         try:

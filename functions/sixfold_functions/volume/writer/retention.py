@@ -276,11 +276,13 @@ async def apply_rule(
 ) -> int:
     """Requests the deletion of the records that exceed the age or size limit of `rule`.
 
-    Returns the first LSN that is kept, or 0 if there is nothing to delete.
+    Returns the first LSN that is kept, or 0 if there is nothing to delete. Raises NodeUnavailableError.
     """
-    replies = (await client.request_all()).values()
+    replies = (await client.poll_all()).values()
     if not replies:
-        return 0
+        raise NodeUnavailableError(
+            f"volume {rule.volume}: no node responds; see: sixfold volume status --volume {rule.volume}"
+        )
     source = max(replies, key=lambda reply: (reply.status.commit_lsn, -reply.compacted_lsn))
     first_lsn = 0
     if rule.age_ms:
