@@ -9,6 +9,7 @@ from sixfold import clock as clocks
 from sixfold.capability import Problem
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined, DatabaseServerReported, TableProgress
+from sixfold_functions.kms import client as kms
 from sixfold_functions.mysql import client, election, endpoint, topics
 from sixfold_functions.mysql.backup import service as backup_service
 from sixfold_functions.mysql.rows import progress
@@ -23,6 +24,11 @@ async def check_databases(process: Process) -> AsyncIterator[Problem]:
     if topics.DATABASES.name not in await bus.topics([topics.DATABASES.name]):
         return
     databases = (await topics.load_definitions(bus, process.registry)).values()
+    for database in databases:
+        if problem := await kms.find_key_problem(
+            process, f"database {database.name}", database.kms_key, database.data_key
+        ):
+            yield problem
     statuses = await asyncio.gather(*(client.status(process, database) for database in databases))
     for database, status in zip(databases, statuses, strict=True):
         for problem in (
@@ -45,7 +51,10 @@ def find_commit_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
     )
     if not status.volume.writable:
         fix = f"{status.volume.describe_remedy()}; see also: sixfold volume status --volume {status.volume.volume}"
-        yield Problem(f"commits of {name} wait: fewer than four copies of its volume accept writes", fix)
+        if status.volume.is_quorum_unknown:
+            yield Problem(f"commits of {name} may wait: {status.volume.describe_unknown_quorum()}", fix)
+        else:
+            yield Problem(f"commits of {name} wait: fewer than four copies of its volume accept writes", fix)
     elif primary and primary.commit_wait_ms > client.COMMIT_WAIT_MS_MAX:
         yield Problem(
             f"commits of {name} have waited for its volume for {primary.commit_wait_ms // 1000:,} s", volume_fix

@@ -58,7 +58,10 @@ capability = Capability(
         "sixfold_functions.volume.settings:DEFAULT_URLS",
         "sixfold_functions.volume.settings:HOME_STORE",
     ),
-    bus_checks={"volume-quorum": "sixfold_functions.volume.checks:check_quorum"},
+    bus_checks={
+        "volume-quorum": "sixfold_functions.volume.checks:check_quorum",
+        "volume-keys": "sixfold_functions.volume.checks:check_keys",
+    },
     deep_checks={
         "volumes": "sixfold_functions.volume.checks:check_nodes",
         "volume-backups": "sixfold_functions.volume.checks:check_backups",

@@ -16,6 +16,8 @@ from sixfold.supervisor import control, zone_client
 from sixfold_functions.volume import disk, settings
 from sixfold_functions.volume.backup import archive, verify
 from sixfold_functions.volume.client import VolumeClient, find_placement_problems
+from sixfold_functions.volume.encryption import key_topic
+from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.storage import control_files, frames, index
 
 REPLY_TIMEOUT_S = 5.0
@@ -36,11 +38,35 @@ async def check_quorum(process: Process) -> AsyncIterator[Problem]:
         return
     async with VolumeClient(process.require_bus(), registry=process.registry, clock=process.clock) as client:
         state = await client.status(timeout_s=REPLY_TIMEOUT_S)
-    if not state.writable:
+    if state.is_quorum_unknown:
+        description = f"volume {state.volume} may have no write quorum: {state.describe_unknown_quorum()}"
+        yield Problem(description, state.describe_remedy())
+    elif not state.writable:
         nodes = ", ".join(f"{node.node} is {node.state}" for node in state.nodes if node.state != "up")
         yield Problem(f"volume {state.volume} has no write quorum: {nodes}", state.describe_remedy())
     for problem in await find_placement_problems(process.require_bus(), state):
         yield problem
+
+
+async def check_keys(process: Process) -> AsyncIterator[Problem]:
+    """Finds encrypted volumes whose KMS keys cannot be used."""
+    from sixfold_functions.kms import client as kms  # slow to import, and each `sixfold up` imports this module
+
+    bus = process.require_bus()
+    prefix = placement.topics(placement.DEFAULT_VOLUME).keys
+    for topic in sorted(await bus.count_partitions()):
+        volume = topic.removeprefix(prefix).removeprefix(".") or placement.DEFAULT_VOLUME
+        if not topic.startswith(prefix) or topic != placement.topics(volume).keys:
+            continue
+        keys = await key_topic.read(bus, process.registry, volume)
+        newest_by_kms_key = {key.kms_key: key for key in keys if key.wrapped_key}
+        for key in newest_by_kms_key.values():
+            is_current = key is keys[-1]
+            owner = f"volume {volume}" if is_current else f"older records of volume {volume}"
+            if problem := await kms.find_key_problem(
+                process, owner, key.kms_key, key.wrapped_key, is_current=is_current
+            ):
+                yield problem
 
 
 def check_nodes(data_dir: Path) -> Iterator[Problem]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import datetime
 import json
 import os
 import subprocess
@@ -15,6 +16,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from tests.functions.iam import principals
 from tests.functions.kms.local_system import System
 from tests.functions.volume.backup.sample_backups import backing_up, chunks, open_archive, read, read_records
 from tests.functions.volume.in_process_cluster import InProcessVolume, render_status
@@ -28,6 +30,13 @@ from sixfold import errors
 from sixfold.catalog import load_catalog
 from sixfold.clock import SystemClock
 from sixfold.process import Process
+from sixfold.publisher import Publisher
+from sixfold_events.types.kms import KeyChanged
+from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_functions.kms.operations import lifecycle
+from sixfold_functions.mysql import checks as database_checks
+from sixfold_functions.mysql import topics as database_topics
+from sixfold_functions.volume import checks
 from sixfold_functions.volume import client as volumes
 from sixfold_functions.volume.backup import keys, snapshots, verify
 from sixfold_functions.volume.backup.archive import KEYS
@@ -97,6 +106,47 @@ def search(directory: Path, secret: bytes) -> set[str]:
             if any(form in data for form in (secret, secret.hex().encode(), *encoded)):
                 paths.add(str(path.relative_to(directory)))
     return paths
+
+
+@pytest.mark.slow
+async def test_doctor_reports_a_key_that_the_next_start_cannot_use(kms: System, volume: InProcessVolume) -> None:
+    key = await create_keyring(volume).add_key(KMS_KEY)
+    operator = principals.client(kms, "kms", await kms.operator(), "local")
+
+    async def report() -> str:
+        process = volume.process("doctor")
+        try:
+            return "".join([str(problem) async for problem in checks.check_keys(process) if not problem.is_warning])
+        finally:
+            await process.resources.close()
+
+    assert await report() == ""
+    await principals.call(operator.disable_key, KeyId=key.kms_key)
+    assert f"{key.kms_key} of volume default is disabled" in await report()
+    deletion = await principals.call(operator.schedule_key_deletion, KeyId=key.kms_key)
+    assert f"will be deleted at {deletion['DeletionDate'].astimezone(datetime.UTC):%Y-%m-%d}" in await report()
+    assert "aws kms cancel-key-deletion" in await report()
+    await principals.call(operator.cancel_key_deletion, KeyId=key.kms_key)
+    await principals.call(operator.enable_key, KeyId=key.kms_key)
+    assert await report() == ""
+
+    *_, state = await kms.events(KeyChanged)
+    await Publisher(kms.bus, source="/test").publish(lifecycle.build_tombstone(state, 0, 0))
+    assert "no longer exists" in await report()
+
+    database = DatabaseDefined(
+        name="shop",
+        volume="mysql-shop",
+        origin="shop",
+        kms_key=key.kms_key,
+        data_key=key.wrapped_key,
+        servers=["a"],
+    )
+    process = Process(name="doctor", data_dir=kms.data_dir, registry=load_catalog().events_only.registry, bus=kms.bus)
+    await database_topics.define(process, database)
+    problem, *_ = [problem async for problem in database_checks.check_databases(process)]
+    await process.resources.close()
+    assert "of database shop no longer exists" in problem.description
 
 
 def test_a_record_with_any_bit_flipped_is_rejected() -> None:

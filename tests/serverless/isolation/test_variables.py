@@ -23,6 +23,7 @@ from sixfold_functions.serverless.isolation.variables import (
     check_variables,
     decrypt_variables,
     encrypt_variables,
+    find_key_problems,
 )
 from sixfold_functions.serverless.launches import VariablesError
 from sixfold_functions.serverless.model import Configuration
@@ -112,7 +113,10 @@ async def test_a_users_key_needs_the_callers_permissions_and_a_grant_for_the_rol
     assert await decrypt_variables(process, version) == await decrypt_variables(process, version, reader) == VARIABLES
     assert await get_code(decrypt_variables(process, version, writer)) == "KMSAccessDeniedException"
 
+    assert await find_key_problems(process, [version]) == []
     await call(kms.disable_key, KeyId=key)
+    [problem] = await find_key_problems(process, [version])
+    assert f"{key} of the variables of {NAME} is disabled" in problem.description
     with pytest.raises(VariablesError, match="enable the key"):
         await decrypt_variables(process, version)
     await call(kms.enable_key, KeyId=key)

@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 
 from sixfold.capability import Problem
 from sixfold.process import Process
-from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
+from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE, VERSIONS
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
+from sixfold_functions.serverless.isolation import variables
 from sixfold_functions.serverless.model import FunctionStatus
 
 GROUP_DELAY = "group.initial.rebalance.delay.ms"
@@ -19,7 +20,13 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
     names = [STORE.topic.name, STATUS.topic.name]
     if len(await bus.topics(names)) < len(names):
         return
-    workloads = list_workloads(await STORE.read(process))
+    catalog = await STORE.read(process)
+    versions = [
+        catalog.get_version(version.application, version.number) or version for version in catalog[VERSIONS].values()
+    ]
+    for problem in await variables.find_key_problems(process, versions):
+        yield problem
+    workloads = list_workloads(catalog)
     for problem in find_problems(workloads, (await STATUS.read(process))[FUNCTIONS]):
         yield problem
     sleepers = [name for name, workload in workloads.items() if not workload.specs[0].declaration.workers_min]

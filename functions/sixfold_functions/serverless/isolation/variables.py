@@ -12,12 +12,13 @@ import contextlib
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from sixfold.capability import Problem
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
@@ -159,6 +160,24 @@ async def decrypt_secrets(process: Process, version: Version) -> dict[str, str]:
     """Returns the secrets that a version gets. Raises VariablesError or BusError."""
     configuration = Configuration(encrypted_variables=version.secrets.encrypted)
     return await decrypt_variables(process, msgspec.structs.replace(version, configuration=configuration))
+
+
+async def find_key_problems(process: Process, versions: Iterable[Version]) -> list[Problem]:
+    """Finds the KMS keys of variables and secrets that cannot be used. Raises BusError."""
+    uses = set()
+    for version in versions:
+        configuration = version.configuration
+        uses.add((version.application, configuration.kms_key_arn or SERVICE_KEY, configuration.encrypted_variables))
+        uses.add((version.application, SERVICE_KEY, version.secrets.encrypted))
+    problems = []
+    for application, key_name, encrypted in sorted(uses):
+        if not encrypted:
+            continue
+        wrapped_key = msgspec.msgpack.decode(encrypted, type=_Envelope).encrypted_key
+        problem = await kms.find_key_problem(process, f"the variables of {application}", key_name, wrapped_key)
+        if problem and problem not in problems:
+            problems.append(problem)
+    return problems
 
 
 def _build_context(application: str, application_id: str) -> dict[str, str]:
