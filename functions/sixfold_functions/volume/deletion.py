@@ -72,14 +72,14 @@ async def _load_locations(process: Process, volume: str) -> locations.Locations:
 async def _load_remote_nodes(process: Process, volume: str) -> list[tuple[VolumeNodeLocated, bool]]:
     """Returns the members whose logs are in other data directories, and whether a zone supervises each."""
     bus = process.require_bus()
-    known = await _load_locations(process, volume)
-    if not known.nodes or not await bus.topics([placement.topics(volume).membership]):
+    volume_locations = await _load_locations(process, volume)
+    if not volume_locations.nodes or not await bus.topics([placement.topics(volume).membership]):
         return []
     view, _ = await discovery.load(bus, process.registry, volume)
     return [
-        (location, known.is_assigned(node))
+        (location, volume_locations.is_assigned(node))
         for node in view.membership.member_placements
-        if (location := known.nodes.get(node.node))
+        if (location := volume_locations.nodes.get(node.node))
         and location.state != locations.DELETED
         and not _is_local(process, location)
     ]

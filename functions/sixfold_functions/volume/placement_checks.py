@@ -23,9 +23,9 @@ def find_misplaced_nodes(state: VolumeState) -> Iterator[Problem]:
     located = [node for node in state.nodes if node.machine]
     if any(node.machine_zone != node.zone for node in located):
         groups = state.group_by_location().items()
-        found = "; ".join(f"{location} has {', '.join(node.node for node in nodes)}" for location, nodes in groups)
+        layout = "; ".join(f"{location} has {', '.join(node.node for node in nodes)}" for location, nodes in groups)
         yield Problem(
-            f"expected two copies of volume {state.volume} in each of the zones a, b and c, but {found}",
+            f"expected two copies of volume {state.volume} in each of the zones a, b and c, but {layout}",
             'see "Move existing data into the zones" in docs/operations/zones.md',
         )
         return
