@@ -407,9 +407,10 @@ def up(
         _ = catalog.registry  # rejects their event classes here, and not in each process
         user_code.load_topology(cli_settings.apps)  # the same for a missing ordering=
     if dry_run:
-        specs = plan.plan(
-            catalog.capabilities, settings, own_functions=plan.list_consuming_functions(catalog.user_functions)
-        )
+        # Only the bus tells which storage nodes a zone has.
+        unknown = [name for name, service in catalog.services.items() if service.current and zones.is_multi_zone()]
+        own_functions = plan.list_consuming_functions(catalog.user_functions)
+        specs = plan.plan(catalog.capabilities, settings, dict.fromkeys(unknown, ()), own_functions)
         Result(specs, _render_plan(specs)).print(as_json=as_json)
         return
     if not detach:

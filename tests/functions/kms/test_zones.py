@@ -53,7 +53,7 @@ def test_another_zone_runs_nothing_that_needs_the_home_zones_disk(tmp_path: Path
         "volume.writer": 0,
     }
     assert " ".join(specs["functions"]["command"]).endswith(
-        "--only iam,kms,schema_registry,volume --all --without kms.maintenance,kms.archive"
+        "--only iam,kms,mysql,schema_registry,volume --all --without kms.maintenance,kms.archive"
     )
     assert "kms.sync" not in CliRunner().invoke(app, args).stdout
     assert "only in the home zone" in str(CliRunner().invoke(app, [*args, "--only", "git"], env=OTHER_ZONE).exception)
