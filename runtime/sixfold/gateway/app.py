@@ -167,9 +167,8 @@ async def _handle_http_error(request: Request, error: Exception) -> Response:
     if "endpoint" in request.scope or not zones.get_home_url():
         return await problems.handle(request, error)
     detail = f"this zone does not serve this path; call the home zone at {zones.get_home_url()}"
-    return await _handle_sixfold_error(
-        request, problems.Problem(404, detail, message=detail)
-    )  # AWS clients show `message`
+    problem = problems.Problem(404, detail, message=detail)  # AWS clients show `message`
+    return await _handle_sixfold_error(request, problem)
 
 
 async def _handle_sixfold_error(request: Request, error: Exception) -> Response:

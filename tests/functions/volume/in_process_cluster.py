@@ -156,7 +156,7 @@ class InProcessVolume:
             async with self.client(ahead_s) as client:
                 state = await client.status()
             running_names = {name for name, (_, task) in self._running.items() if not task.done()}
-            is_complete = all(node.state != "down" for node in state.nodes if node.node in running_names)
+            is_complete = all(node.is_responding for node in state.nodes if node.node in running_names)
             return state if is_complete else None
 
         state = await eventually(read_complete_state, "all running nodes respond")
