@@ -130,7 +130,7 @@ async def test_a_reader_without_a_group_notices_that_its_topic_was_created_again
 
 @pytest.mark.slow
 @pytest.mark.integrity
-async def test_a_process_ends_and_answers_nothing_from_entries_that_the_log_has_lost(
+async def test_a_process_ends_and_serves_nothing_from_entries_that_the_log_has_lost(
     kafka: Bus, names: naming.Names, tmp_path: Path
 ) -> None:
     topic = await create_topic(kafka, names("t"))

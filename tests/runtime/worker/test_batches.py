@@ -159,8 +159,9 @@ async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
                 "sum": await table.get("sum"),
                 str(order.number): 1,
             }
-        if ctx.attempt == 1 and orders[0].number == 4:
-            ctx.fail(2, error)
+        numbers = [order.number for order in orders]
+        if ctx.attempt == 1 and 6 in numbers:
+            ctx.fail(numbers.index(6), error)
 
     async with Harness(add, topics=ONE, allow_dead_letters=True) as harness:
         await deliver(harness, *orders(10))
