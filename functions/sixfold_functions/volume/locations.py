@@ -145,8 +145,17 @@ async def list_supervised_nodes(bus: Bus, registry: TypeRegistry, volume: str) -
 
 
 async def list_processes(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
-    """Returns the options of each `volume.storage` process that `sixfold up` starts for the default volume."""
-    return [{"node": node} for node in await list_supervised_nodes(bus, registry, placement.DEFAULT_VOLUME)]
+    """Returns the options of each `volume.storage` process that `sixfold up` starts for the default volume.
+
+    Raises UsageError if the bus has zones and this machine is in none, because commands would not reach it.
+    """
+    nodes = await list_supervised_nodes(bus, registry, placement.DEFAULT_VOLUME)
+    if not zones.is_multi_zone() and (reports := await zone_client.load_reports(bus)):
+        raise errors.UsageError(
+            f"this bus has the zones {', '.join(reports)}, but this machine is in none; set SIXFOLD_ZONE and "
+            f"{zones.SECRET_FILE}. To run on one machine again, stop all zones and delete the topic {zone_client.TOPIC.name}"
+        )
+    return [{"node": node} for node in nodes]
 
 
 async def is_spread(bus: Bus, registry: TypeRegistry, volume: str, home_zone: str) -> bool:

@@ -9,7 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import TypeVar
 
 from sixfold import zones
 from sixfold.files import object_store, private_files
@@ -20,6 +23,10 @@ from sixfold_functions.volume import locations, settings
 from sixfold_functions.volume.protocol.placement import DEFAULT_VOLUME
 
 _ID_OBJECT = "_store-id"
+_TIMEOUT_S = 20.0
+_EXECUTOR = ThreadPoolExecutor(1)
+"""A mount that hangs blocks only this thread, and not the zone's supervisor."""
+T = TypeVar("T")
 
 
 async def sync(process: Process) -> None:
@@ -28,7 +35,7 @@ async def sync(process: Process) -> None:
     announced = (await locations.load(process.require_bus(), process.registry, DEFAULT_VOLUME)).store
     if not zones.get_home_url():
         path.unlink(missing_ok=True)
-        current = await asyncio.to_thread(_identify, process.data_dir)
+        current = await _call_store(_identify, process.data_dir)
         if current != announced:
             await locations.publish(process, DEFAULT_VOLUME, current)
             await zone_client.notify(process)
@@ -41,7 +48,16 @@ async def sync(process: Process) -> None:
     if settings.HOME_STORE.read(path) != home_store:
         private_files.make_directory(path.parent)
         settings.HOME_STORE.write(path, home_store)
-    await asyncio.to_thread(open_store, process.data_dir)
+    await _call_store(open_store, process.data_dir)
+
+
+async def _call_store(function: Callable[[Path], T], data_dir: Path) -> T:
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            return await asyncio.get_running_loop().run_in_executor(_EXECUTOR, function, data_dir)
+    except TimeoutError:
+        url = settings.list_backup_urls(data_dir)[-1]
+        raise object_store.StoreError(f"{url} has not responded within {_TIMEOUT_S:g} s; check that store") from None
 
 
 def open_store(data_dir: Path) -> object_store.Store:

@@ -325,7 +325,7 @@ class _SystemChecks:
         for zone, report in reports.items():
             if zone not in away:
                 for problem in report.problems:
-                    yield Problem.from_error(f"zone {zone}: {problem}", is_warning=True)
+                    yield Problem.from_error(f"zone {zone}: {problem}")
                 continue
             self._is_home_away |= report.is_home
             reason = "is stopped" if report.is_stopped else "does not respond"

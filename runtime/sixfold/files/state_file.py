@@ -29,6 +29,7 @@ RUNTIME: tuple[str, ...] = (
     "sixfold.state.journal:PARTITIONS",
     "sixfold.supervisor.formats:STAMP",
     "sixfold.supervisor.member_names:IDENTITY",
+    "sixfold.supervisor.zone_member:GENERATION",
     "sixfold.tls.settings:CA_SECRET",
 )
 """`module:attribute` of the runtime's own state files."""

@@ -14,6 +14,8 @@ import structlog
 from sixfold import errors, zones
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import race
+from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold.supervisor import zone_client
 from sixfold.tls import settings as tls_settings
@@ -23,6 +25,8 @@ from sixfold_events.types.zones import ZoneReported, ZoneSyncRequested
 RESYNC_S = 60.0
 """Interval of reconciling without a request. A command may have ended between its definition and its request."""
 LEAVE_TIMEOUT_S = 2.0
+GENERATION = StateFile("members/_zone-generation", int, on_damage="recreate")
+"""That of the last start in this data directory. No backup has it, because a restored directory is a successor."""
 
 Reconcile = Callable[[Sequence[ZoneSyncRequested]], Awaitable[list[str]]]
 """Executes requests, and returns the problems of the zone. After an error, it gets the same requests again."""
@@ -55,28 +59,42 @@ class ZoneMember:
         self._is_replaced = False
 
     async def join(self) -> None:
-        """Announces this zone. Raises BusError, and UsageError if another machine runs it or is also the home zone."""
+        """Announces this zone. Raises BusError, ZoneError if it was replaced, and UsageError if it runs elsewhere."""
         bus = self._process.require_bus()
         await bus.create_topics([zone_client.TOPIC])
         reports = await zone_client.load_reports(bus)
-        if rivals := [report for report in reports.values() if self._is_rival(report)]:
-            away = (await zone_client.probe(self._process)).away
-            for rival in rivals:
-                if rival.zone not in away:
-                    raise errors.UsageError(
-                        f"{'the home ' if rival.is_home else ''}zone {rival.zone} already runs in {rival.data_dir} on "
-                        f"{rival.machine}; stop it there, or check SIXFOLD_ZONE and {zones.HOME_URL} here"
-                    )
-        if previous := reports.get(self._report.zone):
-            self._update(generation=previous.generation + 1)
+        previous = reports.pop(self._report.zone, None)
+        path = self._process.data_dir / GENERATION.pattern
+        own_generation = GENERATION.read(path)
+        if previous and own_generation and previous.generation > own_generation:
+            raise self._replaced_error(previous)
+
+        rivals = [report for report in reports.values() if report.is_home and self._report.is_home]
+        if previous and not own_generation:
+            rivals.append(previous)
+        await self._check_away(rivals)
+
+        self._update(generation=previous.generation + 1 if previous else 1)
+        private_files.make_directory(path.parent)
+        GENERATION.write(path, self._report.generation)
         self._next_offset = await zone_client.publish(self._process, self._report)
         self._update(received_offset=self._next_offset)
 
-    def _is_rival(self, other: ZoneReported) -> bool:
-        own = self._report
-        if other.zone != own.zone:
-            return other.is_home and own.is_home
-        return (other.machine, other.data_dir, other.names) != (own.machine, own.data_dir, own.names)
+    async def _check_away(self, rivals: Sequence[ZoneReported]) -> None:
+        away = (await zone_client.probe(self._process)).away if rivals else []
+        for rival in rivals:
+            if rival.zone not in away:
+                raise errors.UsageError(
+                    f"{'the home ' if rival.is_home else ''}zone {rival.zone} already runs in {rival.data_dir} on "
+                    f"{rival.machine}; stop it there, or check SIXFOLD_ZONE and {zones.HOME_URL} here"
+                )
+
+    def _replaced_error(self, successor: ZoneReported) -> zone_client.ZoneError:
+        return zone_client.ZoneError(
+            f"zone {successor.zone} was replaced by {successor.data_dir} on {successor.machine}, so its data here is "
+            f"outdated; retire this machine. If that was a mistake, stop the other one, and delete "
+            f"{self._process.data_dir / GENERATION.pattern}"
+        )
 
     async def leave(self) -> None:
         """Reports that this zone has stopped, so that no command waits for it."""
@@ -117,10 +135,7 @@ class ZoneMember:
         elif isinstance(event, ZoneReported) and event.zone == self._report.zone:
             if event.generation > self._report.generation:
                 self._is_replaced = True
-                raise zone_client.ZoneError(
-                    f"zone {event.zone} now runs in {event.data_dir} on {event.machine}, so it has stopped here; "
-                    f"delete {self._process.data_dir}, whose copies are outdated"
-                )
+                raise self._replaced_error(event)
             if event.generation < self._report.generation:
                 self._report_changed.set()  # compaction keeps the last report
 

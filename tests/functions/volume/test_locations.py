@@ -143,11 +143,19 @@ async def test_a_zone_that_was_replaced_while_it_was_away_stops(
 ) -> None:
     enter_zone(monkeypatch, "b")
     monkeypatch.setattr(zone_client, "RESPONSE_TIMEOUT_S", 0)
-    former, successor = (ZoneMember(volume.process("supervisor"), host) for host in ("10.0.0.2", "10.0.0.9"))
+    process = volume.process("supervisor")
+    former = ZoneMember(process, "10.0.0.2")
+    successor = ZoneMember(dataclasses.replace(process, data_dir=process.data_dir / "new"), "10.0.0.9")
     await former.join()
     await successor.join()
-    with pytest.raises(zone_client.ZoneError, match="zone b now runs in"):
+    with pytest.raises(zone_client.ZoneError, match="zone b was replaced"):
         await former.run(mock.AsyncMock(return_value=[]))
     await former.leave()
+    with pytest.raises(zone_client.ZoneError, match="zone b was replaced"):
+        await ZoneMember(process, "10.0.0.2").join()  # systemd starts it again
     report = (await zone_client.load_reports(volume.bus))["b"]
     assert (report.names, report.is_stopped) == (["10.0.0.9"], False)
+
+    enter_zone(monkeypatch, "")
+    with pytest.raises(errors.UsageError, match="this bus has the zones b"):
+        await locations.list_processes(volume.bus, volume.registry)

@@ -160,6 +160,7 @@ async def _bring_up(
             creation.check_server_ports(database, previous, others)
             secrets = await keys.unlock(process, database, wait=False)
             if is_moving:  # two servers must never have the same name
+                await client.promote(process, previous, previous.servers[0])  # only its files stay
                 single = msgspec.structs.replace(previous, servers=previous.servers[:1])
                 await _apply_settings(process, previous, single, others)
                 previous = single
@@ -178,6 +179,14 @@ async def _choose_zones_of_existing(process: Process, database: DatabaseDefined)
         return database.zones
     is_spread = await volumes.is_spread(bus, process.registry, database.volume, addresses.find_home_zone(reports))
     return await creation.choose_zones(process) if is_spread else []
+
+
+async def _has_unfinished_move(process: Process, database: DatabaseDefined) -> bool:
+    """Whether the first server still has the address from before the database was moved into the zones."""
+    reports = await zone_client.load_reports(process.require_bus())
+    first, *_ = await client.load_server_reports(process, database)
+    zone = reports.get(addresses.get_server_zone(database, first.server))
+    return zone is not None and first.host not in ("", zone.names[0])
 
 
 def _check_host(zones: list[str], changes: dict[str, Any]) -> None:
@@ -206,7 +215,8 @@ async def _apply_settings(
         await instances.delete_removed_servers(process, database)
     if previous.zones != database.zones:
         await processes.start(process, database, [f"mysql.endpoint.{name}"], restart=True)
-    if msgspec.structs.replace(previous, servers=database.servers, port=database.port) != database:
+    has_changed = msgspec.structs.replace(previous, servers=database.servers, port=database.port) != database
+    if has_changed or await _has_unfinished_move(process, database):
         try:
             await restart.restart_servers(process, database)
         except BaseException:
@@ -378,7 +388,12 @@ async def delete(
     Example:  sixfold mysql delete experiment --yes
     """
     topics.check_name(name)  # an empty name would select the only database
+    result = Result({"deleted": name}, f"database {name} is deleted")
     async with base.process(ctx) as process:
+        former = (await topics.load_definitions(process.require_bus(), process.registry, deleted=True)).get(name)
+        if former and former.deleted and volumes.get_node_directory(process.data_dir, former.volume, "").exists():
+            await creation.delete(process, former)  # an earlier command has not finished
+            return result
         database = await topics.load_definition(process, name)
         with Wait(""):
             if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):
@@ -389,4 +404,4 @@ async def delete(
             with contextlib.suppress(errors.SixfoldError):  # the last seconds stay restorable too
                 await volumes.Backup(process, database.volume).complete(backups.DELETE_TIMEOUT_S)
             await creation.delete(process, database)
-    return Result({"deleted": name}, f"database {name} is deleted")
+    return result
