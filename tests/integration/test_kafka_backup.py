@@ -29,6 +29,7 @@ from sixfold.process import Process
 from sixfold_functions.backup import keys, restore, volumes
 from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.shared.root_key import file_format, root_key
+from sixfold_functions.volume.client import list_backup_urls
 
 pytestmark = pytest.mark.kafka
 
@@ -174,7 +175,8 @@ async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
     with pytest.raises(BackupError, match="--keep-topics"):
         await restore_and_read(bus_url=bus.url)
     assert await restore_and_read(keeps_topics=True) == [b"backed up", b"only in the cluster"]
-    assert sorted(os.listdir(target)) == ["artifacts", "backup", "kms"]
+    assert sorted(os.listdir(target)) == ["artifacts", "backup", "kms", "volume"]
+    assert list_backup_urls(target)[-1] == f"{system.store.as_uri()}/volumes"
     await names.delete_all(cluster)
     target = target.with_name("again")
     await bus.create_topics([TopicSpec(name=topic, partitions=1)])
