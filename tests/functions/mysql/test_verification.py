@@ -166,10 +166,10 @@ def test_doctor_names_the_versioned_tables_that_a_cascade_changes(shop: Database
 
     columns = "id INT PRIMARY KEY, parent INT REFERENCES parents (id)"
     shop.run("CREATE TABLE parents (id INT PRIMARY KEY) WITH SYSTEM VERSIONING")
-    shop.run(f"CREATE TABLE plain ({columns} ON DELETE CASCADE)")
+    shop.run(f"CREATE TABLE unversioned ({columns} ON DELETE CASCADE)")
     shop.run(f"CREATE TABLE restricted ({columns}) WITH SYSTEM VERSIONING")
     shop.run(f"CREATE TABLE deleted ({columns} ON DELETE CASCADE) WITH SYSTEM VERSIONING")
     shop.run(f"CREATE TABLE updated ({columns} ON UPDATE SET NULL)")
     shop.run("ALTER TABLE updated ADD SYSTEM VERSIONING")
     eventually_sync(lambda: "their history: shop.deleted, shop.updated" in diagnose(), "doctor names the tables")
-    shop.run("DROP TABLE plain, restricted, deleted, updated, parents")
+    shop.run("DROP TABLE unversioned, restricted, deleted, updated, parents")
