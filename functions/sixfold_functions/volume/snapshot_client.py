@@ -127,7 +127,6 @@ class Snapshots:
         backup = await self._open_archive(self.volume)
         await self._check_limits(backup, lsn, label)
         batch = await self._read_durable_batch(backup, lsn)
-        await self._check_store(backup, lsn)
         snapshot = Snapshot(
             lsn=lsn,
             label=label,
@@ -144,6 +143,7 @@ class Snapshots:
         await keyring.reload()
         if not keyring.is_decided and cipher.parse_key_id(batch.payloads[0]) is not None:
             raise KeysLostError(self.volume, "it has encrypted records, but no data keys")
+        await self._check_store(backup, lsn)
         if keyring.is_encrypted:
             await asyncio.to_thread(keys.store, backup, keyring.keys)
         try:
