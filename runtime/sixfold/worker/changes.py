@@ -125,9 +125,14 @@ async def has_rows(table_reader: TableReader, table: str, number: int, kind: str
     return bool(await table_reader.scan_rows(table, number, start=start, end=end, limit=1))
 
 
-async def check_start(bus: Bus, function: AnyFunction) -> None:
-    """Raises IncompatibleChangeError if one of `Function.guarded_topics` has events, and the function never read it."""
+async def check_start(bus: Bus, function: AnyFunction, empty_topics: Collection[str] = ()) -> None:
+    """Raises IncompatibleChangeError if one of `Function.guarded_topics` has events, and the function never read it.
+
+    `empty_topics` had no events when the process started, so all their events are new.
+    """
     for topic in function.guarded_topics:
+        if topic in empty_topics:
+            continue
         if any(partition.topic == topic for partition in await bus.committed(function.name)):
             continue
         if count := await count_unread(bus, function.name, topic):

@@ -497,6 +497,8 @@ class FunctionRunner:
         """The error of the last crash."""
         self.journal: Journal | None = None
         """Records in progress, for the next process."""
+        self._empty_topics: set[str] = set()
+        """The guarded topics that `fix_start` has found empty, for the next worker."""
         self.started = asyncio.Event()
         """Set once the first worker was created."""
         self.has_waited = False
@@ -517,7 +519,11 @@ class FunctionRunner:
             self.background = function.background(function, process, self._bus_clock)
 
     async def fix_start(self) -> None:
-        """With `start="latest"`, makes the function get all later events, unless that is done. Raises BusError."""
+        """Makes a new workflow, or a function with `start="latest"`, get all later events. Raises BusError."""
+        if self.function.guarded_topics:
+            with contextlib.suppress(BusError):  # the worker checks them again
+                ends = await start_offsets.read_ends(self._process.require_bus(), self.function.guarded_topics)
+                self._empty_topics |= set(self.function.guarded_topics) - {tp.topic for tp, end in ends if end}
         patterns = start_offsets.list_patterns(self.function)
         if not patterns or self._settings.start_offsets is not None:
             return
@@ -563,6 +569,7 @@ class FunctionRunner:
                     self.function,
                     self._process,
                     topics=topics,
+                    empty_topics=self._empty_topics,
                     from_beginning=self.function.earliest_topics,
                     counters=self.counters,
                     settings=self._settings,
@@ -572,6 +579,7 @@ class FunctionRunner:
                     on_joined=lambda: self._set_state(WorkerState.WORKING),
                     journal=self.journal,
                 )
+                self._empty_topics = set()
                 self.started.set()
                 await self._run_worker(self.worker, stopping)
             except (errors.DeclarationError, FatalBusError) as bug:

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import dataclasses
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import structlog
@@ -182,6 +182,7 @@ class Worker:
         process: Process,
         *,
         topics: Sequence[str] | None = None,
+        empty_topics: Collection[str] = (),
         from_beginning: Sequence[str] = (),
         counters: Counters | None = None,
         settings: WorkerSettings = DEFAULT,
@@ -243,6 +244,8 @@ class Worker:
         self._topic_monitor = TopicMonitor(function, process, self.topics, bus_clock, settings.topics_s)
         self._on_change = on_change
         self._on_joined = on_joined
+        self._empty_topics = empty_topics
+        """See `changes.check_start`."""
         self._committer = self._create_committer()
         self._fetcher = Fetcher(
             function.name,
@@ -376,7 +379,7 @@ class Worker:
         topic_specs = await self._topic_monitor.start()
         self._outputs.update_topics(topic_specs)
         await self._copartitioning.start(topic_specs)
-        await changes.check_start(self._bus, self.function)
+        await changes.check_start(self._bus, self.function, self._empty_topics)
         await changes.check_key_by(self._process, self.function)
         await changes.check_backlog(self._process, self.function, self._copartitioning)
         self._has_start_offsets = await self._check_start_offsets(topic_specs)
