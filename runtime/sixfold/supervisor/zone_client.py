@@ -7,6 +7,7 @@ starts reads the definitions anyway.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import AsyncGenerator, Sequence
 from typing import NamedTuple
 
@@ -25,7 +26,6 @@ RESPONSE_TIMEOUT_S = 10.0
 APPLY_TIMEOUT_S = 180.0
 RETRY_S = 1.0
 _PARTITION = TopicPartition(TOPIC.name, 0)
-_REGISTRY = TypeRegistry([ZoneReported, ZoneSyncRequested])
 
 
 class ZoneError(errors.SixfoldError):
@@ -41,6 +41,12 @@ class Responses(NamedTuple):
     """The zones that are stopped or have not responded. The latter may still run."""
 
 
+@functools.cache
+def _get_registry() -> TypeRegistry:
+    """A registry imports fastavro, which most commands do not need."""
+    return TypeRegistry([ZoneReported, ZoneSyncRequested])
+
+
 def add_report(reports: dict[str, ZoneReported], event: Event) -> None:
     """Adds `event` to `reports`, if it is a report of a supervisor that was not replaced."""
     if isinstance(event, ZoneReported) and event.generation >= reports.get(event.zone, event).generation:
@@ -51,7 +57,7 @@ async def load_reports(bus: Bus) -> dict[str, ZoneReported]:
     """Returns the last report of each zone, sorted by name; nothing for a system without zones. Raises BusError."""
     reports: dict[str, ZoneReported] = {}
     if await bus.topics([TOPIC.name]):
-        await reader.read_once(bus, _REGISTRY, TOPIC.name, lambda event: add_report(reports, event))
+        await reader.read_once(bus, _get_registry(), TOPIC.name, lambda event: add_report(reports, event))
     return dict(sorted(reports.items()))
 
 
@@ -73,7 +79,7 @@ async def follow(process: Process, offset: int = 0, *, wait_s: float = 5.0) -> A
             except BusUnavailableError:
                 records = []
                 await process.clock.sleep(RETRY_S)
-            events = {record.offset: own_events.try_decode(_REGISTRY, record) for record in records}
+            events = {record.offset: own_events.try_decode(_get_registry(), record) for record in records}
             yield {offset: event for offset, event in events.items() if event is not None}
 
 
