@@ -23,6 +23,8 @@ from sixfold.declaration.functions import BY_KEY_SUFFIX, NAMED_TIMERS_TABLE
 from sixfold_events import cloudevents, is_event
 from sixfold_events.event import get_key
 
+NULL_KEY_NAME = "(no key)"
+"""The name of the rows of the events whose key field is None. It is reserved: a real key is in another partition."""
 _SHOWN_MAX = 100
 """Characters of a key in an error message."""
 _NEW_NAME = "A function that has handled events then needs a new name=, under which it handles and emits them again"
@@ -42,8 +44,6 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     depth_max: int = 0
     nesting_depth_min: int | None = None
     """The least depth of a key that has used nested rows."""
-    null_key: str | None = None
-    """The text that stands for the key of the events whose key field is None."""
 
 
 _UNUSED = Usage()
@@ -83,24 +83,8 @@ class Ownership:
             if depth_min is not None and depth_min < depth_max:
                 raise _ambiguous_owner_error(table, key, depth_min, depth_max)
             if depth_max != usage.depth_max or depth_min != usage.nesting_depth_min:
-                self._update(table, depth_max=depth_max, nesting_depth_min=depth_min)
-
-    def claim_null_key(self, table: str, name: str) -> None:
-        """Notes that events whose key is None use the rows of `name`. Raises RowKeyError for a second name."""
-        with self._lock:
-            previous = self._usages.get(table, _UNUSED).null_key
-            if previous is None:
-                self._update(table, null_key=name)
-            elif previous != name:
-                raise RowKeyError(
-                    f"{_describe(table)}: events whose key field is None count as one key, so expected one name for "
-                    f"their rows, found {previous[:_SHOWN_MAX]!r} and {name[:_SHOWN_MAX]!r}. The rows of other keys are "
-                    "in other partitions. Use a constant name, or declare key_by= with a field that is always set"
-                )
-
-    def _update(self, table: str, **changes: Any) -> None:
-        self._usages[table] = msgspec.structs.replace(self._usages.get(table, _UNUSED), **changes)
-        self._changed.add(table)
+                self._usages[table] = Usage(depth_max=depth_max, nesting_depth_min=depth_min)
+                self._changed.add(table)
 
 
 class Owner(msgspec.Struct, frozen=True):
@@ -118,11 +102,16 @@ class Owner(msgspec.Struct, frozen=True):
         Raises PermanentError if the record's key is not text, or is not the key field of its event. Such a record
         stops only a join, whose other events would miss the row.
 
-        The caller may omit the call for the record's own key, unless that has a slash.
+        The caller may omit the call for the record's own key, unless that has a slash or is `NULL_KEY_NAME`.
         """
         key = self.record.key
         if key is None:
             self._check_keyless(table, row_key)
+        elif key == NULL_KEY_NAME.encode():
+            raise errors.PermanentError(
+                f"{_describe(table)}: the key {NULL_KEY_NAME!r} is reserved for the rows of events whose key field is "
+                "None; publish the event with None"
+            )
         root = self.find_root(row_key)
         if root is not None:
             self.ownership.claim(table, root, is_nested=root != row_key)
@@ -148,7 +137,12 @@ class Owner(msgspec.Struct, frozen=True):
                 f"{_describe(table)}: {explain_missing_key(record, self.event, f'the state of {_show(row_key)}')}"
                 + ("" if table == NAMED_TIMERS_TABLE else f". {_SHARING}")
             )
-        self.ownership.claim_null_key(table, row_key.partition(b"/")[0].decode())
+        if _find_root(row_key, NULL_KEY_NAME.encode()) is None:
+            raise RowKeyError(
+                f"{_describe(table)}: expected the name {NULL_KEY_NAME!r} for the rows of an event whose key field is "
+                f"None, found {_show(row_key)}. Events with that key are in another partition. Use {NULL_KEY_NAME!r}, or "
+                "declare key_by= with a field that is always set"
+            )
 
     def _other_key_error(self, table: str, row_key: bytes, key: bytes) -> Exception:
         option = f'key_by={{{type(self.event).__name__}: "FIELD"}}' if is_event(self.event) else "key_by="
