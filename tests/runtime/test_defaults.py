@@ -55,7 +55,7 @@ ONE_PARTITION = [TopicSpec(name="defaults.visit", partitions=1)]
 
 async def count(event: Any, ctx: Context) -> None:
     counts = ctx.table("counts")
-    key = event.page or event.user or "unknown"
+    key = event.page or event.user or "(no key)"
     counts.put(key, await counts.get(key, 0) + 1)
 
 
@@ -68,9 +68,17 @@ async def test_events_whose_key_field_is_none_are_one_key() -> None:
     async with Harness(forward, counter) as harness:
         await harness.publish(*[Visit(page=None), Counted(page="a"), Visit(page="a")] * 6)
         await harness.until_idle()
-        assert await harness.table(counter, "counts") == {"unknown": 12, "a": 6}
-        await harness.publish(Visit(page=None, user="a"))
-        with pytest.raises(DeclarationError, match="found 'unknown' and 'a'"):
+        assert await harness.table(counter, "counts") == {"(no key)": 12, "a": 6}
+
+
+async def test_the_key_none_does_not_split_the_row_of_a_real_key() -> None:
+    counter = function(on=Visit, tables="counts")(count)
+    async with Harness(counter) as harness:
+        await harness.publish(Visit(page="(no key)"))
+        await harness.until_idle()
+        assert len(await harness.dead_letters(counter)) == 1
+        await harness.publish(Visit(page="a"), Visit(page=None, user="a"))
+        with pytest.raises(DeclarationError, match=r"expected the name '\(no key\)' .* found 'a'"):
             await harness.until_idle()
 
 
@@ -465,6 +473,27 @@ async def test_a_duplicate_is_skipped_after_an_outage(path: str, ordering: Any) 
         harness.start()
         await harness.until_idle()
         assert await harness.table(counter, "counts") == {"a": 1}
+
+
+def test_traffic_on_one_topic_does_not_expire_the_ids_of_another() -> None:
+    counter = function(on=[Visit, Counted], tables="counts", ordering="partition", dedupe_s=4)(count)
+
+    async def scenario() -> None:
+        async with Harness(counter) as harness:
+            await harness.publish(Counted(page="a"), event_id="before the outage")
+            for second in range(30):
+                await harness.publish(Visit(page="a"), event_id=str(second))
+                await harness.advance(1)
+            await harness.stop()
+            harness.start()
+            await harness.publish(Counted(page="a"), event_id="before the outage")
+            await harness.until_idle()
+            assert await harness.table(counter, "counts") == {"a": 31}
+            await harness.publish(Visit(page="a"), event_id="5")  # its id has expired
+            await harness.until_idle()
+            assert await harness.table(counter, "counts") == {"a": 32}
+
+    simulation.run(scenario())
 
 
 async def test_a_duplicate_sets_no_cancelled_timer_again() -> None:

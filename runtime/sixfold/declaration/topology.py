@@ -124,10 +124,11 @@ class Topology:
         """
         return self._writers.get(name, {}).get(topic, frozenset())
 
-    def has_mixed_lags(self, function: AnyFunction) -> bool:
-        """Whether some input of `function` can wait in a backlog while it handles newer outside events."""
+    def list_lagging_topics(self, function: AnyFunction) -> tuple[str, ...]:
+        """Returns the inputs of `function`, if one can wait in a backlog while it handles newer outside events."""
         has_writers = any(self._writers.get(function.name, {}).values())
-        return function.ordering != "time" and (has_writers or len(function.topics) > 1)
+        has_mixed_lags = function.ordering != "time" and (has_writers or len(function.topics) > 1)
+        return (*function.topics, function.retry_topic) if has_mixed_lags else ()
 
     def list_consumers(self, topic: str) -> list[str]:
         """Returns the names of the functions that name `topic` as an input."""

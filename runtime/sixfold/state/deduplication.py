@@ -8,7 +8,8 @@ taken for a duplicate with a probability of 1 in 18 million. The digests of a co
 with its outputs and offsets. A new owner of the partition reads these rows.
 
 A digest expires when both the clock and the times of the records have passed its period. So a duplicate is also
-recognized if it has waited in a backlog.
+recognized if it has waited in a backlog. If the inputs can lag differently, each row also has the hashes of its topics'
+names, so that traffic on one topic does not expire the ids of another.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import hashlib
 import struct
 import zlib
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 
@@ -107,18 +108,20 @@ class Deduplicator:
         *,
         ids_max: int = IDS_MAX,
         read_certain_ms: Callable[[], int] | None = None,
-        has_mixed_lags: bool = False,
+        lagging_topics: Collection[str] = (),
     ) -> None:
         """Creates a deduplicator that remembers events for `keep_s` seconds, but only about `ids_max` of them.
 
         `read_certain_ms` is `ClockGuard.compute_certain_now_ms`, so that a step of the clock does not drop any.
-        With `has_mixed_lags`, the time of one record says nothing about the next, so only `GENERATIONS_MAX` applies.
+        With `lagging_topics`, the time of one record says nothing about the next. Each of these topics then keeps the
+        last `GENERATIONS_MAX` generations in which it had events.
         """
         self._number = number
         self._reader = reader
         self._keep_ms = round(keep_s * 1000)
         self._ids_max = ids_max
-        self._has_mixed_lags = has_mixed_lags
+        self._topic_digests = {topic: _hash(topic.encode()) for topic in lagging_topics}
+        self._unwritten_topics: set[int] = set()
         self._read_certain_ms = read_certain_ms
         self._lead_ms = self._lead_read_ms = 0
         """How far the clock is ahead of the certain time, and when that was read."""
@@ -128,8 +131,8 @@ class Deduplicator:
         """New digests of the current generation; its older ones are sorted in `_sorted`."""
         self._sorted = _EMPTY
         self._generation_start_ms = self._last_ms = self._expired_ms = 0
-        self._needed_from_ms = self._dropped_ms = 0
-        """The handled records need no digest from before these times: by their own time, and by `GENERATIONS_MAX`."""
+        self._needed_from_ms = 0
+        """By their own time, the handled records need no digest from before this one."""
         self._generations: deque[tuple[int, array[int]]] = deque()
         """Earlier generations, oldest first: end time and sorted digests."""
         self._unwritten = array("Q")
@@ -137,6 +140,8 @@ class Deduplicator:
         self._rows: deque[tuple[int, bytes, int]] = deque()
         """Stored rows and rows being committed, oldest first: creation time, key, number of digests."""
         self._stored = 0
+        self._dropped_keys: deque[bytes] = deque()
+        """The rows of dropped generations, until they are deleted."""
 
     async def load(self) -> None:
         """Loads the stored hashes of events that were handled earlier.
@@ -162,20 +167,23 @@ class Deduplicator:
     def has(self, digest: int, now_ms: int, published_ms: int) -> bool:
         """Whether the event with the hash `digest` was handled recently, or shortly before `find_published_ms`."""
         if now_ms != self._expired_ms:
-            self._needed_from_ms = -1 if self._has_mixed_lags else published_ms - self._keep_ms
+            self._needed_from_ms = -1 if self._topic_digests else published_ms - self._keep_ms
             self._expire(now_ms)
         if digest in self._recent or (self._sorted and _contains(self._sorted, digest)):
             return True
         return bool(self._generations) and any(_contains(digests, digest) for _, digests in self._generations)
 
-    def add(self, digests: Collection[int], now_ms: int) -> None:
-        """Remembers that the events with these `digests` were handled.
+    def add(self, digests: Collection[int], now_ms: int, topic: str = "") -> None:
+        """Remembers that the events of `topic` with these `digests` were handled.
 
         The caller must first pass their outputs and table rows to the method `PartitionState.add_outputs`. Otherwise a
         digest could be committed before those results.
         """
         self._unwritten.extend(digests)
         self._remember(digests, now_ms)
+        if topic_digest := self._topic_digests.get(topic):
+            self._recent.add(topic_digest)
+            self._unwritten_topics.add(topic_digest)
 
     def pop_writes(self) -> Rows:
         """Returns the table writes for the next commit.
@@ -187,12 +195,17 @@ class Deduplicator:
         for start in range(0, len(self._unwritten), ROW_IDS_MAX):
             digests = self._unwritten[start : start + ROW_IDS_MAX]
             key = _KEY.pack(now_ms, digests[-1])
+            digests.extend(sorted(self._unwritten_topics))
             rows[key] = digests.tobytes()
             self._rows.append((now_ms, key, len(digests)))
             self._stored += len(digests)
         self._unwritten = array("Q")
-        oldest_ms = min(now_ms - self._lead_ms - self._keep_ms, max(self._needed_from_ms, self._dropped_ms))
+        self._unwritten_topics.clear()
+        oldest_ms = min(now_ms - self._lead_ms - self._keep_ms, self._needed_from_ms)
         for _ in range(DROPPED_PER_ROW * len(rows)):
+            if self._dropped_keys:
+                rows.setdefault(self._dropped_keys.popleft(), None)
+                continue
             created_at_ms, key, count = self._rows[0]
             if created_at_ms >= oldest_ms and self._stored - count < self._ids_max:
                 break
@@ -209,8 +222,7 @@ class Deduplicator:
             self._sort()
             self._generations.append((self._last_ms, self._sorted))
             self._sorted = _EMPTY
-            if len(self._generations) > GENERATIONS_MAX:
-                self._dropped_ms, _ = self._generations.popleft()
+            self._drop_generations()
             while (
                 len(self._generations) > 1
                 and sum(len(generation) for _, generation in self._generations) > self._ids_max
@@ -223,6 +235,33 @@ class Deduplicator:
         self._recent.update(digests)
         if len(self._recent) >= RECENT_MAX:
             self._sort()
+
+    def _drop_generations(self) -> None:
+        """Drops the generations that are neither among the last `GENERATIONS_MAX` of all, nor among those of a topic."""
+        generations = list(self._generations)
+        indexes = range(len(generations))
+        needed = set(indexes[-GENERATIONS_MAX:])
+        for topic_digest in self._topic_digests.values():
+            with_topic = [index for index, (_, digests) in enumerate(generations) if _contains(digests, topic_digest)]
+            needed.update(with_topic[-GENERATIONS_MAX:])
+        if len(needed) == len(generations):
+            return
+        self._generations = deque(generations[index] for index in sorted(needed))
+
+        # A row has the digests since the row before it, so it can belong to several generations.
+        ends_ms = [end_ms for end_ms, _ in generations]
+        needed.add(len(generations))
+        rows, self._rows = self._rows, deque()
+        previous_ms = 0
+        for created_at_ms, key, count in rows:
+            first = bisect_right(ends_ms, previous_ms)
+            last = bisect_left(ends_ms, created_at_ms)
+            previous_ms = created_at_ms
+            if needed.isdisjoint(range(min(first, last), last + 1)):
+                self._dropped_keys.append(key)
+                self._stored -= count
+            else:
+                self._rows.append((created_at_ms, key, count))
 
     def _sort(self) -> None:
         self._sorted = array("Q", sorted([*self._sorted, *self._recent]))

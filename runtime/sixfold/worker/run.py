@@ -101,7 +101,7 @@ class Run:
             self._outputs.clear()
         if self._digests:
             assert partition.deduplicator is not None
-            partition.deduplicator.add(self._digests, clocks.now_ms(self._clock))
+            partition.deduplicator.add(self._digests, clocks.now_ms(self._clock), records[0].topic)
             self._digests.clear()
         partition.complete_all(records)
         self._counters.records += len(records)

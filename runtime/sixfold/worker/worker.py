@@ -707,7 +707,7 @@ class Worker:
                 state.tables,
                 self.function.dedupe_s,
                 read_certain_ms=read_certain_ms,
-                has_mixed_lags=self._process.topology.has_mixed_lags(self.function),
+                lagging_topics=self._process.topology.list_lagging_topics(self.function),
             )
         return state
 
