@@ -25,7 +25,7 @@ from tests.support.records import build_changelog_records, create_topic, publish
 from sixfold import Publisher, times
 from sixfold.aws_lambda import event_source_mappings
 from sixfold.aws_lambda.api import MAPPINGS
-from sixfold.bus import Bus, Consumer, Record, TopicPartition, open_bus
+from sixfold.bus import Bus, Consumer, Record, TopicPartition, open_bus, reader
 from sixfold.bus.base import BusUnavailableError, NewRecord
 from sixfold.process import Process
 from sixfold.publisher import create_record
@@ -157,6 +157,17 @@ async def test_a_process_ends_and_serves_nothing_from_entries_that_the_log_has_l
         assert await has_failed(math.inf)
     finally:
         await view.close()
+
+
+@pytest.mark.slow
+async def test_a_loss_of_records_is_a_change_of_the_topic(kafka: Bus, names: naming.Names) -> None:
+    topic = await create_topic(kafka, names("t"))
+    await publish_numbers(kafka, topic, 0, 3)
+    async with contextlib.aclosing(reader.follow_changes(kafka, topic)) as changes:
+        await anext(changes)
+        await kafka.delete_topic(topic)
+        await create_topic(kafka, topic)
+        await asyncio.wait_for(anext(changes), DEADLINE_S)
 
 
 @pytest.mark.slow

@@ -190,11 +190,9 @@ async def run_with_keys(process: Process, run: Callable[[DatabaseDefined, Keys],
 
 
 async def _follow_rotations(process: Process, database: DatabaseDefined, keys: Keys) -> None:
-    while True:
-        with contextlib.suppress(BusError):
-            async for latest in topics.follow_definition(process, database):
-                if latest.secret_versions != keys.versions:
-                    keys.versions = dict(latest.secret_versions)
-                    if keys.on_rotation:
-                        await keys.on_rotation(latest)
-        await process.clock.sleep(topics.RETRY_S)
+    async for latest in topics.follow_definition(process, database):
+        if latest.secret_versions != keys.versions:
+            keys.versions = dict(latest.secret_versions)
+            if keys.on_rotation:
+                with contextlib.suppress(BusError):
+                    await keys.on_rotation(latest)

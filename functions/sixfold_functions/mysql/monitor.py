@@ -48,15 +48,11 @@ class Monitor:
 
     async def _follow_settings(self) -> None:
         member = self._member
-        async for database in topics.follow_definitions(member.process):
-            # Two commands that run at once store the same revision, and the later one counts.
-            if database.volume == member.database.volume and (
-                database.settings_revision >= member.database.settings_revision
-            ):
-                member.database = msgspec.structs.replace(
-                    member.database, settings=database.settings, settings_revision=database.settings_revision
-                )
-                self._engine.settings.values = database.settings
+        async for database in topics.follow_definition(member.process, member.database):
+            member.database = msgspec.structs.replace(
+                member.database, settings=database.settings, settings_revision=database.settings_revision
+            )
+            self._engine.settings.values = database.settings
 
     async def _repeat(self, step: Callable[[Connection], Awaitable[None]], interval_s: float) -> None:
         member = self._member

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -9,7 +10,15 @@ from typing import TypeVar
 
 from sixfold import errors, publisher
 from sixfold.bus import own_events, reader
-from sixfold.bus.base import EARLIEST, LATEST, Bus, BusUnavailableError, Cleanup, Start, TopicPartition, TopicSpec
+from sixfold.bus.base import (
+    LATEST,
+    Bus,
+    BusError,
+    BusUnavailableError,
+    Cleanup,
+    TopicPartition,
+    TopicSpec,
+)
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.event import get_key
@@ -94,17 +103,16 @@ async def load_definition(process: Process, name: str) -> DatabaseDefined:
 
 
 async def follow_definition(process: Process, database: DatabaseDefined) -> AsyncIterator[DatabaseDefined]:
-    """Yields the current definition of `database`, and again whenever it may have changed. Raises BusError."""
+    """Yields the current definition of `database`, and again whenever it may have changed. Waits while the bus fails."""
     bus = process.require_bus()
-    partition = TopicPartition(DATABASES.name, 0)
-    async with bus.assign([partition]) as consumer:
-        await consumer.seek(partition, (await bus.offsets(partition))[1])
-        while True:
-            latest = (await load_definitions(bus, process.registry)).get(database.name)
-            if latest is not None and latest.volume == database.volume:
-                yield latest
-            while not await consumer.fetch(wait_s=5.0):
-                pass
+    while True:
+        with contextlib.suppress(BusError):
+            async with contextlib.aclosing(reader.follow_changes(bus, DATABASES.name)) as changes:
+                async for _ in changes:
+                    latest = (await load_definitions(bus, process.registry)).get(database.name)
+                    if latest is not None and latest.volume == database.volume:
+                        yield latest
+        await process.clock.sleep(RETRY_S)
 
 
 async def define(process: Process, database: DatabaseDefined) -> None:
@@ -124,22 +132,11 @@ async def publish_to_servers(process: Process, name: str, event: Event) -> None:
 
 async def follow_servers(process: Process, name: str) -> AsyncIterator[Event]:
     """Yields what the servers of the database `name` publish from now on. Waits while the bus is unavailable."""
-    async for event in _follow(process, build_servers_topic(name), LATEST):
-        yield event
-
-
-async def follow_definitions(process: Process) -> AsyncIterator[DatabaseDefined]:
-    """Yields all stored and all future definitions of databases. Waits while the bus is unavailable."""
-    async for event in _follow(process, DATABASES, EARLIEST):
-        if isinstance(event, DatabaseDefined):
-            yield event
-
-
-async def _follow(process: Process, topic: TopicSpec, start: Start) -> AsyncIterator[Event]:
+    topic = build_servers_topic(name)
     bus = process.require_bus()
     partition = TopicPartition(topic.name, 0)
     await bus.create_topics([topic])
-    async with bus.assign([partition], start=start) as consumer:
+    async with bus.assign([partition], start=LATEST) as consumer:
         while True:
             try:
                 fetched = await consumer.fetch(wait_s=5.0)

@@ -17,7 +17,17 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus import binding, own_events, validation
-from sixfold.bus.base import EARLIEST, Bus, BusError, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
+from sixfold.bus.base import (
+    EARLIEST,
+    LATEST,
+    Bus,
+    BusError,
+    BusUnavailableError,
+    Consumer,
+    NewRecord,
+    Record,
+    TopicPartition,
+)
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.waits import Wait
 from sixfold_events import DecodeError, Event, cloudevents
@@ -138,6 +148,22 @@ async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
     while True:
         for records in (await consumer.fetch(wait_s=clocks.compute_tick_delay_s(loop.time(), FOLLOW_WAIT_S))).values():
             yield records
+
+
+async def follow_changes(bus: Bus, topic: str, key: bytes | None = None) -> AsyncGenerator[None, None]:
+    """Yields now, and again whenever the only partition of `topic` gets a record or loses some. Raises BusError.
+
+    With `key`, new records of other keys do not count.
+    """
+    loop = asyncio.get_running_loop()
+    partition = TopicPartition(topic, 0)
+    async with bus.assign([partition], start=LATEST) as consumer:
+        yield
+        while True:
+            fetched = await consumer.fetch(wait_s=clocks.compute_tick_delay_s(loop.time(), FOLLOW_WAIT_S))
+            has_record = any(key in (None, record.key) for record in fetched.get(partition, ()))
+            if has_record or await consumer.pop_truncations():
+                yield
 
 
 class _PartitionMerger:

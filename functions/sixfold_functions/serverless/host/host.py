@@ -11,7 +11,7 @@ import structlog
 from msgspec.structs import replace
 
 from sixfold.bus import reader
-from sixfold.bus.base import EARLIEST, BusError, TopicPartition
+from sixfold.bus.base import BusError
 from sixfold.concurrency.backoff import Backoff
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
@@ -76,9 +76,8 @@ class Host:
         """Applies the catalog now and after each change, until cancelled. Raises BusError."""
         await self._apply_catalog()
         self._process.ready()
-        partition = TopicPartition(STORE.topic.name, 0)
-        async with self._process.require_bus().assign([partition], start=EARLIEST) as consumer:
-            async for _ in reader.follow(consumer):
+        async with contextlib.aclosing(reader.follow_changes(self._process.require_bus(), STORE.topic.name)) as changes:
+            async for _ in changes:
                 await self._apply_catalog()
 
     async def _report_status(self) -> None:

@@ -22,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold.bus import reader
-from sixfold.bus.base import LATEST, BusError, TopicPartition
+from sixfold.bus.base import BusError
 from sixfold.cli import base
 from sixfold.concurrency import commands
 from sixfold.concurrency.tasks import race
@@ -78,12 +78,11 @@ class Pod:
             await self._pool.close()
 
     async def _follow(self) -> None:
-        async with self._process.require_bus().assign([TopicPartition(STATUS.topic.name, 0)], start=LATEST) as consumer:
-            await self._read_assignment()
-            key = f"{ASSIGNMENTS.name}/{self._deployment}".encode()
-            async for records in reader.follow(consumer):
-                if any(record.key == key for record in records):
-                    await self._read_assignment()
+        key = f"{ASSIGNMENTS.name}/{self._deployment}".encode()
+        changes = reader.follow_changes(self._process.require_bus(), STATUS.topic.name, key)
+        async with contextlib.aclosing(changes):
+            async for _ in changes:
+                await self._read_assignment()
 
     async def _read_assignment(self) -> None:
         self._assignment = (await STATUS.read(self._process))[ASSIGNMENTS].get(self._deployment)
