@@ -21,7 +21,7 @@ import re
 from typing import NamedTuple
 
 from sixfold_functions.mysql.comparison.catalog import match_name, quote_name
-from sixfold_functions.mysql.comparison.ddl import Ddl, DdlHistory, Risk
+from sixfold_functions.mysql.comparison.ddl import Ddl, Risk
 from sixfold_functions.mysql.errors import DatabaseError, SqlError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.rows import tables
@@ -133,34 +133,37 @@ class BulkInsertGuard:
         await self._connection.execute("SET lock_wait_timeout=0")  # the lock's owner may wait for this check
         self._counters = {query: await self._read_number(query) for query in _COUNTERS}
 
-    async def check(self, events: list[bytes], ddl: DdlHistory) -> None:
+    async def check(self, events: list[bytes]) -> list[Ddl]:
         """Raises DatabaseError if the next `events` of the binlog must not be stored. Their commits must still wait.
 
-        Adds the tables that need a comparison to `ddl`.
+        Returns the undecided commits, whose tables need a comparison.
         """
+        undecided = []
         for event in events:
             if event[4] == binlog.GTID:
                 self._logged = None if binlog.is_ddl(event) else LoggedTransaction(event)
             elif self._logged is not None:
                 self._logged.add(event)
-                if self._logged.has_checks_off and event[4] in (binlog.XID, binlog.XA_PREPARE):
-                    await self._check_commit(self._logged, ddl)
+                is_commit = event[4] in (binlog.XID, binlog.XA_PREPARE)
+                if is_commit and self._logged.has_checks_off and (commit := await self._check_commit(self._logged)):
+                    undecided.append(commit)
+        return undecided
 
-    async def _check_commit(self, logged: LoggedTransaction, ddl: DdlHistory) -> None:
+    async def _check_commit(self, logged: LoggedTransaction) -> Ddl | None:
         first_safe_id = await self._find_first_safe_id()
         if self._oldest_open_id >= first_safe_id:
-            return
+            return None
         names = logged.list_tables()
         writers = await self._list_writers(names)
         if writers and all(writer.id >= first_safe_id for writer in writers):
-            return
+            return None
         if loss := await self._find_loss(logged, writers):
             raise DatabaseError(
                 f"rejected a commit, because InnoDB has undone rows that the binlog has ({loss}). With unique_checks=0 "
                 "and foreign_key_checks=0, an error or IGNORE does that after an insert into an empty table. Set "
                 "unique_checks=1, and run the transaction again"
             )
-        ddl.append(Ddl(binlog.parse_gtid_event(logged.gtid_event).sequence, Risk.COMPUTES, tuple(names)))
+        return Ddl(binlog.parse_gtid_event(logged.gtid_event).sequence, Risk.COMPUTES, tuple(names))
 
     async def _find_first_safe_id(self) -> int:
         """Returns an id from which on no transaction has lost rows so far."""

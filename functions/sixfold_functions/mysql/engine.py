@@ -40,7 +40,7 @@ from sixfold_functions.mysql.accounts import OPERATOR
 from sixfold_functions.mysql.bulk_inserts import BulkInsertGuard
 from sixfold_functions.mysql.comparison.catalog import ER_LOCK_WAIT_TIMEOUT
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
-from sixfold_functions.mysql.comparison.primary import Comparer, Triggers
+from sixfold_functions.mysql.comparison.primary import Comparer, Triggers, read_checkpoint
 from sixfold_functions.mysql.comparison.verdict import VerdictReader, Verification, build_progress_update, mark_as_copy
 from sixfold_functions.mysql.election import VERIFIED
 from sixfold_functions.mysql.errors import (
@@ -669,10 +669,16 @@ class Engine:
             await self._bulk_insert_guard.start()
             yield stream
 
-    async def check_commits(self, events: list[bytes], ddl: DdlHistory) -> None:
-        """Raises DatabaseError if InnoDB lacks rows of the stream's next `events`. Adds undecided commits to `ddl`."""
+    async def check_commits(self, events: list[bytes]) -> None:
+        """Raises DatabaseError if InnoDB lacks rows of the stream's next `events`. Undecided commits will be compared."""
         assert self._bulk_insert_guard is not None, "call open_binlog_stream first"
-        await self._bulk_insert_guard.check(events, ddl)
+        undecided = await self._bulk_insert_guard.check(events)
+        if undecided and self._comparer is not None:
+            await self._comparer.add_undecided(undecided)
+
+    def has_undecided_commits(self) -> bool:
+        """Whether this server stopped being the primary before it compared a bulk insert that may have lost rows."""
+        return self._checkpoint.exists() and read_checkpoint(self._checkpoint).has_undecided_commits
 
     async def bootstrap(self, schema: str) -> None:
         """Creates the application's `schema`, its user and the schema `sixfold`, unless a primary has done so."""
@@ -717,6 +723,7 @@ class Engine:
         """Makes the data of `server`, whose last transaction is `after`, the truth. Call it before `commit_promotion`."""
         self._comparer = Comparer(self.connect, ddl, self._checkpoint, self._clock)
         was_primary = await self._was_last_primary(server)
+        is_verified = is_verified and not self.has_undecided_commits()
         await self._comparer.prepare(after.sequence, is_verified=is_verified, was_primary=was_primary)
 
     async def compare(self, triggers: Triggers) -> None:

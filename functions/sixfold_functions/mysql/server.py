@@ -282,7 +282,7 @@ class Server:
             member.feed.check()
         leader = member.election.reports.get(member.election.leader)
         if leader and leader.role == election.PRIMARY and leader.server != member.name:
-            self._may_be_last_primary = False
+            self._end_former_leadership()
         self._report_verdict(verification)
         if applied.sequence > self._applied.sequence or (leader and leader.gtid == str(applied)):
             self._failures = 0
@@ -298,6 +298,13 @@ class Server:
         is_lag_known = member.report.lag_ms > 0 or leader is None or _parse_sequence(leader.gtid) <= applied.sequence
         if member.feed.is_verified and is_lag_known and member.report.role == election.UNVERIFIED:
             member.update(role=election.REPLICA, message="")
+
+    def _end_former_leadership(self) -> None:
+        """Notes that another primary has followed. Raises PositionError if this server may lack rows that it has logged."""
+        may_lack_rows = self._may_be_last_primary and self._engine.has_undecided_commits()
+        self._may_be_last_primary = False
+        if may_lack_rows:
+            raise PositionError("this server has not compared its last bulk insert, and may lack rows of it")
 
     # -- as the primary -------------------------------------------------------------------------------------------
 
@@ -319,7 +326,7 @@ class Server:
         """Gets the binlog's events before they are stored. Raises DatabaseError to reject them."""
         for event in events:
             self._member.feed.ddl.add(event)
-        await self._engine.check_commits(events, self._member.feed.ddl)
+        await self._engine.check_commits(events)
 
     async def _catch_up(self, last: Gtid) -> None:
         """Applies the log up to `last`. Withdraws the claim if that takes long, and another server has done it."""

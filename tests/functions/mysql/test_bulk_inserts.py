@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
-from collections.abc import AsyncIterator
+import signal
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +20,6 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold.concurrency.tasks import race
-from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, SqlError
 from sixfold_functions.mysql.replication import protocol
@@ -114,9 +115,7 @@ async def is_rejected(engine: Engine, script: str) -> bool:
     gtid = await engine.read_gtid()
     try:
         async with asyncio.timeout(HANG_TIMEOUT_S), engine.open_binlog_stream(gtid) as stream:
-            recording = Recorder(volume, KEYS, gtid).run(
-                stream, engine.data, lambda events: engine.check_commits(events, DdlHistory())
-            )
+            recording = Recorder(volume, KEYS, gtid).run(stream, engine.data, engine.check_commits)
             await race(recording, run_script(engine, f"after{gtid.sequence}", script))
     except DatabaseError as error:
         if "rejected a commit" not in str(error):
@@ -159,20 +158,42 @@ def test_no_server_keeps_a_rejected_transaction(shop: Database) -> None:
         assert shop.run("SELECT * FROM t", port=server["port"]) == []
 
 
-def test_a_loss_without_proof_is_found_by_a_comparison_and_reported(shop: Database) -> None:
-    def is_reported() -> bool:
-        return "removes any rows" in shop.sixfold.run("doctor", "--json").stdout
-
-    shop.run("CREATE OR REPLACE TABLE t (id INT PRIMARY KEY)")
-    shop.wait_until_synced()
-    with shop.connect(autocommit=False, init_command=f"SET {CHECKS_OFF}") as connection:
+@contextlib.contextmanager
+def lose_rows_without_proof(database: Database) -> Iterator[None]:
+    """Commits three rows, of which the primary keeps one. Nobody can count or compare them before the block ends."""
+    database.run("CREATE OR REPLACE TABLE t (id INT PRIMARY KEY)")
+    database.sixfold.json("mysql", "verify", database.name)
+    database.wait_until_synced()
+    with database.connect(autocommit=False, init_command=f"SET {CHECKS_OFF}") as connection:
         cursor = connection.cursor()
-        cursor.execute("LOCK TABLES t WRITE")  # so nobody can count its rows
+        cursor.execute("LOCK TABLES t WRITE")
         cursor.execute(FILL)
         with pytest.raises(pymysql.IntegrityError):
             cursor.execute(FAIL)
         cursor.execute(MORE)
         connection.commit()
+        yield
+
+
+def test_servers_agree_if_the_primary_ends_before_it_has_compared_a_loss(shop: Database) -> None:
+    def do_servers_agree() -> bool:
+        with contextlib.suppress(pymysql.OperationalError):
+            ports = [server["port"] for server in shop.wait_until_synced().values()]
+            return len({tuple(shop.run("SELECT * FROM t", port=port)) for port in ports}) == 1
+        return False
+
+    pid = shop.primary()["pid"]
+    with lose_rows_without_proof(shop):
+        os.kill(pid, signal.SIGKILL)
+    eventually_sync(do_servers_agree, "all servers have the same rows")
+
+
+def test_a_loss_without_proof_is_found_by_a_comparison_and_reported(shop: Database) -> None:
+    def is_reported() -> bool:
+        return "removes any rows" in shop.sixfold.run("doctor", "--json").stdout
+
+    with lose_rows_without_proof(shop):
+        assert not is_reported()
     eventually_sync(is_reported, "doctor reports the repair")
     shop.wait_until_synced()
     assert is_reported()

@@ -307,7 +307,10 @@ class FakeEngine:
         with contextlib.closing(BinlogStream(self._mariadb)) as stream:
             yield stream
 
-    async def check_commits(self, events: list[bytes], ddl: object) -> None:
+    def has_undecided_commits(self) -> bool:
+        return False
+
+    async def check_commits(self, events: list[bytes]) -> None:
         pass
 
     async def bootstrap(self, schema: str) -> None:

@@ -20,7 +20,7 @@ from sixfold import clock as clocks
 from sixfold.files import private_files
 from sixfold_functions.mysql.comparison import catalog, verdict
 from sixfold_functions.mysql.comparison.catalog import Table
-from sixfold_functions.mysql.comparison.ddl import Change, DdlHistory, Risk
+from sixfold_functions.mysql.comparison.ddl import Change, Ddl, DdlHistory, Risk
 from sixfold_functions.mysql.errors import DatabaseError, SqlError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.protocol import quote
@@ -83,6 +83,21 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     sequence: int
     signatures: dict[str, str]
+    undecided_sequence: int = 0
+    """The last commit that may have lost rows of a bulk insert."""
+
+    @property
+    def has_undecided_commits(self) -> bool:
+        """Whether such a commit is not compared yet."""
+        return self.undecided_sequence > self.sequence
+
+
+def read_checkpoint(path: Path) -> Checkpoint:
+    """Reads the file of a `Comparer`. After damage, nothing counts as compared. Raises OSError."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Checkpoint)
+    except msgspec.DecodeError:
+        return Checkpoint(0, {}, undecided_sequence=1)
 
 
 class Comparer:
@@ -107,6 +122,10 @@ class Comparer:
         """The last transaction before the first DDL that is not compared yet."""
         self._saved_sequence = 0
         self._save_at_s = 0.0
+        self._save_lock = asyncio.Lock()
+        self._undecided_sequence = 0
+        self._undecided_tables: dict[str, int] = {}
+        """The last undecided commit of each table. Such a commit does not change the table's signature."""
 
     @contextlib.asynccontextmanager
     async def _open_session(self) -> AsyncIterator[protocol.Connection]:
@@ -123,7 +142,8 @@ class Comparer:
         self._ddl.is_complete = False
         async with self._open_session() as session:
             if was_primary:
-                checkpoint = msgspec.json.decode(self._path.read_bytes(), type=Checkpoint)
+                checkpoint = read_checkpoint(self._path)
+                self._undecided_sequence = checkpoint.undecided_sequence
                 self._good = checkpoint.sequence
                 self._signatures = checkpoint.signatures
             elif not is_verified:
@@ -149,14 +169,25 @@ class Comparer:
                 self._ddl.mark_compared(sequence)
         await self._save(self._good)
 
+    async def add_undecided(self, commits: Sequence[Ddl]) -> None:
+        """Has the tables of `commits` compared, also after a restart. Call it before they are acknowledged."""
+        for commit in commits:
+            self._ddl.append(commit)
+            self._undecided_sequence = commit.sequence
+            self._undecided_tables |= {catalog.quote_name(*name): commit.sequence for name in commit.names}
+        await self._save(self._good)
+
     async def _save(self, sequence: int) -> None:
-        started_s = self._clock.monotonic()
-        content = msgspec.json.encode(Checkpoint(sequence, self._signatures))
-        try:
-            await asyncio.to_thread(private_files.replace, self._path, content)  # a disk that hangs must be reported
-        finally:
-            self._save_at_s = started_s + max(CHECKPOINT_S, 100 * (self._clock.monotonic() - started_s))
-        self._saved_sequence = sequence
+        async with self._save_lock:
+            started_s = self._clock.monotonic()
+            self._undecided_tables = {name: last for name, last in self._undecided_tables.items() if last > sequence}
+            signatures = {name: value for name, value in self._signatures.items() if name not in self._undecided_tables}
+            content = msgspec.json.encode(Checkpoint(sequence, signatures, self._undecided_sequence))
+            try:
+                await asyncio.to_thread(private_files.replace, self._path, content)  # a hung disk must be reported
+            finally:
+                self._save_at_s = started_s + max(CHECKPOINT_S, 100 * (self._clock.monotonic() - started_s))
+            self._saved_sequence = sequence
 
     async def run(self, triggers: Triggers) -> None:
         """Compares after DDL, on request and every `PERIOD_MS`, until it is cancelled. Starts again after an error."""
@@ -198,7 +229,8 @@ class Comparer:
             is_pending = bool(first_ddl) or is_due
             self._good = first_ddl - 1 if first_ddl else triggers.sequence
             triggers.report(compared_sequence=self._good)
-            if self._good > self._saved_sequence and (first_ddl or self._clock.monotonic() >= self._save_at_s):
+            has_changes = first_ddl or self._undecided_sequence > self._saved_sequence
+            if self._good > self._saved_sequence and (has_changes or self._clock.monotonic() >= self._save_at_s):
                 with contextlib.suppress(private_files.PrivateFileError, OSError):  # the disk's probe reports it
                     await self._save(self._good)
 
