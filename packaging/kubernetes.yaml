@@ -11,7 +11,6 @@ items:
       SIXFOLD_BUS: kafka://kafka-a:9092,kafka-b:9092,kafka-c:9092
       # Below the root of the disk, which belongs to root.
       SIXFOLD_DATA_DIR: /data/sixfold
-      SIXFOLD_GATEWAY_NAMES: sixfold,sixfold-home
 
   # Any zone that is ready: events, keys and sessions.
   - apiVersion: v1
@@ -29,6 +28,15 @@ items:
       selector: {app.kubernetes.io/name: sixfold, app.kubernetes.io/component: functions, sixfold.zone: a}
       ports: [{name: https, port: 6480}]
 
+  # A name for each zone, and one with the addresses of all, for databases.
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: sixfold-zones}
+    spec:
+      clusterIP: None
+      publishNotReadyAddresses: true
+      selector: {app.kubernetes.io/name: sixfold, app.kubernetes.io/component: functions}
+
   # Four of the six copies must stay. With five, a machine can still fail while another one is drained.
   - apiVersion: policy/v1
     kind: PodDisruptionBudget
@@ -42,7 +50,7 @@ items:
     kind: StatefulSet
     metadata: {name: sixfold-functions-a}
     spec:
-      serviceName: sixfold
+      serviceName: sixfold-zones
       selector:
         matchLabels: &functions-a {app.kubernetes.io/name: sixfold, app.kubernetes.io/component: functions, sixfold.zone: a}
       volumeClaimTemplates: &disk
@@ -80,6 +88,7 @@ items:
               args: [up, --without, volume.storage, --without, pipeline.build, --host, 0.0.0.0]
               env:
                 - {name: SIXFOLD_ZONE, value: a}
+                - {name: SIXFOLD_GATEWAY_NAMES, value: "sixfold-functions-a-0.sixfold-zones,sixfold-zones,sixfold,sixfold-home"}
                 - {name: SIXFOLD_ZONE_SECRET_FILE, value: /zones/secret}
               resources: &memory {requests: {cpu: 500m, memory: 512Mi}}
               volumeMounts: &mounts [{name: data, mountPath: /data}, {name: zones, mountPath: /zones, readOnly: true}]
@@ -101,7 +110,7 @@ items:
     kind: StatefulSet
     metadata: {name: sixfold-functions-b}
     spec:
-      serviceName: sixfold
+      serviceName: sixfold-zones
       selector:
         matchLabels: &functions-b {app.kubernetes.io/name: sixfold, app.kubernetes.io/component: functions, sixfold.zone: b}
       volumeClaimTemplates: *disk
@@ -122,6 +131,7 @@ items:
               args: [up, --without, volume.storage, --host, 0.0.0.0]
               env:
                 - {name: SIXFOLD_ZONE, value: b}
+                - {name: SIXFOLD_GATEWAY_NAMES, value: "sixfold-functions-b-0.sixfold-zones,sixfold-zones,sixfold,sixfold-home"}
                 - {name: SIXFOLD_ZONE_SECRET_FILE, value: /zones/secret}
                 - {name: SIXFOLD_HOME_URL, value: "https://sixfold-home:6480"}
               resources: *memory
@@ -132,7 +142,7 @@ items:
     kind: StatefulSet
     metadata: {name: sixfold-functions-c}
     spec:
-      serviceName: sixfold
+      serviceName: sixfold-zones
       selector:
         matchLabels: &functions-c {app.kubernetes.io/name: sixfold, app.kubernetes.io/component: functions, sixfold.zone: c}
       volumeClaimTemplates: *disk
@@ -153,6 +163,7 @@ items:
               args: [up, --without, volume.storage, --host, 0.0.0.0]
               env:
                 - {name: SIXFOLD_ZONE, value: c}
+                - {name: SIXFOLD_GATEWAY_NAMES, value: "sixfold-functions-c-0.sixfold-zones,sixfold-zones,sixfold,sixfold-home"}
                 - {name: SIXFOLD_ZONE_SECRET_FILE, value: /zones/secret}
                 - {name: SIXFOLD_HOME_URL, value: "https://sixfold-home:6480"}
               resources: *memory

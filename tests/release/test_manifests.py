@@ -88,5 +88,10 @@ def test_the_pods_are_the_six_storage_nodes_and_the_services_lead_to_their_gatew
         for service in ITEMS
         if service["kind"] == "Service"
     }
-    assert reached == {"sixfold": ["functions-a", "functions-b", "functions-c"], "sixfold-home": ["functions-a"]}
-    assert all(HostNames(SETTINGS, "http://127.0.0.1:6480").has(f"{name}:6480", "10.0.0.5") for name in reached)
+    everywhere = ["functions-a", "functions-b", "functions-c"]
+    assert reached == {"sixfold": everywhere, "sixfold-home": ["functions-a"], "sixfold-zones": everywhere}
+    for pod in everywhere:
+        spec = SETS[f"sixfold-{pod}"]
+        variables = {setting["name"]: setting["value"] for setting in spec["template"]["spec"]["containers"][0]["env"]}
+        assert variables["SIXFOLD_GATEWAY_NAMES"].startswith(f"sixfold-{pod}-0.{spec['serviceName']},")
+        assert all(HostNames(variables, "http://127.0.0.1:6480").has(f"{name}:6480", "10.0.0.5") for name in reached)
