@@ -71,6 +71,20 @@ async def test_events_whose_key_field_is_none_are_one_key() -> None:
         assert await harness.table(counter, "counts") == {"(no key)": 12, "a": 6}
 
 
+@pytest.mark.parametrize("page", [None, ""])
+async def test_a_timer_whose_name_is_an_empty_key_is_replaced_or_rejected(page: str | None) -> None:
+    @function(on=Visit, emits=Counted, ordering="partition", delivery="at-least-once")
+    async def remind(visit: Any, ctx: Context) -> None:
+        ctx.schedule(datetime.timedelta(seconds=60), Counted(page="a"), name=visit.page)
+
+    async with Harness(remind) as harness:
+        await harness.publish(Visit(page=page), Visit(page=page))
+        await harness.until_idle()
+        await harness.advance(61)
+        counts = len(await harness.emitted(Counted)), len(await harness.dead_letters(remind))
+        assert counts == ((0, 2) if page is None else (1, 0))
+
+
 async def test_the_key_none_does_not_split_the_row_of_a_real_key() -> None:
     counter = function(on=Visit, tables="counts")(count)
     async with Harness(counter) as harness:

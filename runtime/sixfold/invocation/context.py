@@ -24,6 +24,7 @@ from sixfold.invocation.effects import BatchEffects, Effects, EmittedEvent, Sche
 from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
 from sixfold.state import windows
+from sixfold.state.ownership import describe_invalid_key
 from sixfold.state.table import Table
 from sixfold_events import AnyEvent, Tombstone, cloudevents, models
 
@@ -36,6 +37,13 @@ class UndeclaredEmitError(errors.DeclarationError):
 
 class UndeclaredTableError(errors.DeclarationError):
     """A handler opened a table that its function does not list in `tables=`, or lists with another type."""
+
+
+def _require_timer_name(name: str | None) -> str:
+    """A name is often a key field. If None meant no name, nothing could cancel or replace the timer."""
+    if name is None:
+        raise errors.PermanentError(f"named timers: {describe_invalid_key(name)}")
+    return name
 
 
 class BaseContext(msgspec.Struct, eq=False):
@@ -120,7 +128,13 @@ class BaseContext(msgspec.Struct, eq=False):
         for event in events:
             effects.emitted.append(EmittedEvent(models.snapshot(event), encoded_headers))
 
-    def schedule(self, at: datetime.datetime | datetime.timedelta, event: AnyEvent, *, name: str | None = None) -> None:
+    def schedule(
+        self,
+        at: datetime.datetime | datetime.timedelta,
+        event: AnyEvent,
+        *,
+        name: str | msgspec.UnsetType = msgspec.UNSET,
+    ) -> None:
         """Publishes `event` at a time (with a time zone) or after a delay.
 
         With `ordering="time"`, the delay counts from the origin of the handled event, also in a replay.
@@ -145,11 +159,12 @@ class BaseContext(msgspec.Struct, eq=False):
             due_ms = round(at.timestamp() * 1000)
         if self.function.ordering == "time":
             due_ms = max(due_ms, self._effects.time_ms + 1)  # an event cannot come before its cause
-        self._effects.set_timer(name or None, ScheduledEvent(due_ms, models.snapshot(event), set_ms))
+        timer_name = None if name is msgspec.UNSET else _require_timer_name(name)
+        self._effects.set_timer(timer_name, ScheduledEvent(due_ms, models.snapshot(event), set_ms))
 
     def unschedule(self, name: str) -> None:
         """Cancels the timer `name`. Without effect if it does not exist or has fired."""
-        self._effects.set_timer(name, None)
+        self._effects.set_timer(_require_timer_name(name), None)
 
     def _open_table(self, name: str, value_type: object) -> Table[Any]:
         function = self._effects.function

@@ -192,6 +192,12 @@ def explain_missing_key(record: Record, event: Any, state: str) -> str:
     )
 
 
+def describe_invalid_key(key: object) -> str:
+    """Returns the message for a key of a row, a window or a timer that is not text."""
+    cure = f"use the name {NULL_KEY_NAME!r} for None" if key is None else "convert it"
+    return f"expected text as a key, found {key!r}; {cure}"
+
+
 def list_possible_keys(row_key: bytes) -> list[bytes]:
     """Returns the keys of the events that may use the row `row_key`."""
     parts = row_key.split(b"/")

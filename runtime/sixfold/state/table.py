@@ -11,7 +11,7 @@ from sixfold.bus.base import ROW_BYTES_MAX, Rows
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state import rows
 from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
-from sixfold.state.ownership import NULL_KEY_NAME, Owner
+from sixfold.state.ownership import NULL_KEY_NAME, Owner, describe_invalid_key
 
 __all__ = ["RowTooLargeError", "Table", "TableReader"]
 
@@ -170,7 +170,7 @@ class Table(Generic[T]):
         try:
             encoded_key = key.encode()
         except (AttributeError, UnicodeEncodeError):
-            raise RowValueError(f"table {self.name!r}: expected text as a key, found {key!r}; convert it") from None
+            raise RowValueError(f"table {self.name!r}: {describe_invalid_key(key)}") from None
         owner = self.owner
         if owner is not None and (encoded_key != owner.record.key or "/" in key or key == NULL_KEY_NAME):
             owner.check(self.name, encoded_key)

@@ -47,7 +47,7 @@ from sixfold.bus.base import ROW_BYTES_MAX
 from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import Overlay
-from sixfold.state.ownership import NULL_KEY_NAME, Owner
+from sixfold.state.ownership import NULL_KEY_NAME, Owner, describe_invalid_key
 from sixfold.state.table import RowTooLargeError, Table
 from sixfold.state.window_store import CLOSING_END_MS, DUE_RANGE, Progress, WindowChanges, parse_index_key
 
@@ -314,8 +314,7 @@ class Window:
         try:
             encoded_key = key.encode()
         except (AttributeError, UnicodeEncodeError):
-            problem = f"expected text as a key, found {key!r}; convert it"
-            raise RowValueError(f"window {self._spec.name!r}: {problem}") from None
+            raise RowValueError(f"window {self._spec.name!r}: {describe_invalid_key(key)}") from None
         owner = self._owner
         if owner is not None and (encoded_key != owner.record.key or "/" in key or key == NULL_KEY_NAME):
             owner.check(self._spec.name, encoded_key)
