@@ -146,7 +146,10 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> list[str]:
         ):
             raise errors.UsageError(f"there is no volume {volume}; check its name, --data-dir and --bus")
         if placement.belongs_to_system(volume) and system_file.read_if_running(data_dir):
-            raise errors.UsageError(f"the running system uses volume {volume}; stop it first: sixfold down")
+            cure = "stop it first: sixfold down"
+            if placement.belongs_to_database(volume):
+                cure = "it holds the commits of a database, so delete that instead: sixfold mysql delete NAME"
+            raise errors.UsageError(f"the running system uses volume {volume}; {cure}")
         await bus.create_topics(specs)  # an interrupted run has left only some
         async with NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume) as node_client:
             node_client.set_membership((await discovery.load(bus, process.registry, volume))[0].membership)
