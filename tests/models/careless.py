@@ -247,7 +247,7 @@ def apply_cure(program: Program, rejection: str) -> Program:
     cures: dict[str, dict[str, Any]] = {
         "grace_s=": {"has_grace": True},
         'Set ordering="time"': {"options": program.options | {"ordering": "time"}},
-        'set delivery="effectively-once"': {"options": program.options | {"delivery": "effectively-once"}},
+        'delivery="effectively-once"': {"options": program.options | {"delivery": "effectively-once"}},
         'urllib.parse.quote(key, safe="")': {"quotes_keys": True},
         "in another function without key_by=": {"has_broadcast_function": True},
     }
