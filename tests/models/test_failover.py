@@ -23,7 +23,7 @@ from sixfold_functions.mysql import election
 REPLACES = "replaces its files"
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*range(8), 482432079])  # in the last, the only verified server gets no reports
 def test_no_acknowledged_commit_is_lost_and_the_database_recovers(seed: int) -> None:
     runner.simulate("failover", seed)
 

@@ -42,6 +42,10 @@ RECOVERY_WAIT_MS = 600_000
 """The same while another server is starting. It may be the former primary, which recovers its files."""
 
 
+def _is_candidate(report: DatabaseServerReported) -> bool:
+    return report.role in (REPLICA, UNVERIFIED) and not report.disk_problem and report.verdict != DIFFERENT
+
+
 class Election:
     """One database server's view of the election of the primary: the other servers' reports, and which server leads."""
 
@@ -59,6 +63,8 @@ class Election:
         self._claimants: list[str] = []
         """The servers that claim the role or have it, in the order of their claims."""
         self._vacant_since = 0
+        self._unclaimed_since = 0
+        """Since then, a server that is known to be right could have claimed the role."""
         self._preferred = ""
         self._preferred_until = 0
 
@@ -84,6 +90,9 @@ class Election:
         ]
         if self.leader or self._claimants:
             self._vacant_since = self._now
+        has_verified = any(_is_candidate(other) and other.verdict != PENDING for other in self.reports.values())
+        if self.leader or self._claimants or not has_verified:
+            self._unclaimed_since = self._now
         self.leader = max(self._claimants, key=lambda server: self.reports[server].epoch, default="")
 
     def prefer(self, server: str) -> None:
@@ -148,12 +157,9 @@ class Election:
         def rank(report: DatabaseServerReported) -> tuple[bool, bool, int, str]:
             return report.server != self.preferred, report.role != REPLICA, report.lag_ms // LAG_MS_MAX, report.server
 
-        candidates = [
-            report
-            for report in sorted(self.reports.values(), key=rank)
-            if report.role in (REPLICA, UNVERIFIED) and not report.disk_problem and report.verdict != DIFFERENT
-        ]
+        candidates = sorted(filter(_is_candidate, self.reports.values()), key=rank)
         names = [report.server for report in candidates if report.verdict != PENDING]
-        if not names and self._may_promote_pending():
+        is_unclaimed = (self._now - self._unclaimed_since) * REPORT_MS >= PENDING_WAIT_MS  # they may get no reports
+        if self.name not in names and (not names or is_unclaimed) and self._may_promote_pending():
             names = [report.server for report in candidates]
         return self.name in names and self._now - self._vacant_since >= names.index(self.name) * self.timeout_reports
