@@ -19,6 +19,7 @@ import hashlib
 import io
 import json
 import math
+import re
 import struct
 import types
 import typing
@@ -28,7 +29,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from sixfold_events import flat_avro, models
+from sixfold_events import connect, conversion, flat_avro, models
 from sixfold_events.canonical import ENCRYPTED, SYMBOLS, UNKNOWN, qualify
 from sixfold_events.errors import DecodeError, to_data_error
 from sixfold_events.event import (
@@ -66,14 +67,33 @@ _WRITE_ERRORS = (ValueError, TypeError, OverflowError)
 _FLAT = (str, int, float, bool, *_BUILTIN)
 
 
+class _NamedTypes(dict[Any, str]):
+    """The full names of the types that a schema has defined so far."""
+
+    has_connect_types = False
+
+
 def build_schema(cls: type[Event]) -> Schema:
     """The Avro record schema of an event class. The class docstring becomes its `doc`."""
-    return _build_event_record(cls, {})
+    return _build_event_record(cls, _NamedTypes())
+
+
+def build_key_schema(key: type[msgspec.Struct], topic: str) -> Schema:
+    """The Avro schema of the keys in `topic`."""
+    named_types = _NamedTypes()
+    named_types.has_connect_types = True
+    return _build_record(key, to_namespace(topic), named_types)
 
 
 def get_namespace(cls: type[Event]) -> str:
     """The Avro namespace of an event class: its type without the last word."""
-    return cls.__event__.type.rpartition(".")[0] or "events"
+    namespace = cls.__event__.type.rpartition(".")[0] or "events"
+    return to_namespace(namespace) if cls.__event__.has_connect_types else namespace
+
+
+def to_namespace(name: str) -> str:
+    """Returns `name` with only the characters that Java's library accepts."""
+    return ".".join(re.sub(r"\W|^(?=\d)", "_", part, flags=re.ASCII) or "_" for part in name.split("."))
 
 
 def fingerprint(schema: Schema) -> int:
@@ -99,9 +119,10 @@ def _without(node: Any, names: set[str]) -> Any:
     return [_without(item, names) for item in node] if isinstance(node, list) else node
 
 
-def _build_event_record(cls: type[Event], named_types: dict[Any, str]) -> Schema:
+def _build_event_record(cls: type[Event], named_types: _NamedTypes) -> Schema:
     if models.has_models(cls):
         models.check(cls)
+    named_types.has_connect_types = cls.__event__.has_connect_types
     try:
         return _build_record(cls, get_namespace(cls), named_types)
     except EventDefinitionError as error:
@@ -111,7 +132,7 @@ def _build_event_record(cls: type[Event], named_types: dict[Any, str]) -> Schema
         raise EventDefinitionError(f'{error}; or declare {cls.__name__} with format="json"') from None
 
 
-def _build_record(cls: type[Any], namespace: str, named_types: dict[Any, str]) -> Schema:
+def _build_record(cls: type[Any], namespace: str, named_types: _NamedTypes) -> Schema:
     if issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like:
         raise EventDefinitionError(f"{cls.__name__}: Avro has no records without field names; remove array_like=True")
     if models.is_root_model(cls) or models.get_config(cls).get("extra") == "allow":
@@ -121,7 +142,7 @@ def _build_record(cls: type[Any], namespace: str, named_types: dict[Any, str]) -
     encrypted = get_encrypted_fields(cls) if issubclass(cls, Event) else {}
     for info in models.list_fields(cls):
         if info.name in encrypted:
-            inner = _build_type(info.type, f"{cls.__name__}.{info.name}", namespace, {})
+            inner = _build_type(info.type, f"{cls.__name__}.{info.name}", namespace, _NamedTypes())
             encrypted_field: Schema = {"name": info.encode_name, "type": {"type": "bytes", ENCRYPTED: inner}}
             if info.get_default is not None:
                 encrypted_field["default"] = ""  # decoded as the type's own default
@@ -135,12 +156,23 @@ def _build_record(cls: type[Any], namespace: str, named_types: dict[Any, str]) -
             field["aliases"] = list(aliases)
         if info.get_default is not None and not info.has_computed_default:  # else each process had another schema
             path = f"{cls.__name__}.{info.name}"
-            field["default"] = _encode_default(info.get_default(), field["type"], info.type, path)
+            if named_types.has_connect_types or conversion.is_union(field["type"]):
+                field |= _build_simple_default(info.get_default(), field["type"])
+            else:
+                field["default"] = _encode_default(info.get_default(), field["type"], info.type, path)
         fields.append(field)
     schema: Schema = {"type": "record", "name": models.get_name(cls), "namespace": namespace, "fields": fields}
     if doc := get_summary(cls):
         schema["doc"] = doc
     return schema
+
+
+def _build_simple_default(value: Any, avro_type: Any) -> Schema:
+    """Connect replaces null by a field's default. So only the class has other defaults of optional fields."""
+    if isinstance(avro_type, list) and "null" in avro_type:
+        return {"default": None}
+    is_simple = type(value) in (str, int, bool) or (type(value) is float and math.isfinite(value))
+    return {"default": value} if is_simple and isinstance(avro_type, str) else {}
 
 
 def get_summary(cls: type[Any]) -> str:
@@ -172,9 +204,38 @@ def get_aliases(hint: Any) -> tuple[str, ...]:
 _NO_OPTIONS = Field()
 
 
-def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str]) -> Any:
+def _build_type(hint: Any, path: str, namespace: str, named_types: _NamedTypes) -> Any:
     options = get_options(hint)
     hint = _unwrap(hint)
+    cls = typing.get_origin(hint) or hint
+    if cls in (typing.Union, types.UnionType):
+        return _build_union(hint, options, path, namespace, named_types)
+    if not named_types.has_connect_types or cls not in connect.WRITTEN_TYPES or options.precision:
+        return _build_avro_type(hint, options, path, namespace, named_types)
+    avro_type = connect.WRITTEN_TYPES[cls]
+    if name := avro_type.get("name"):
+        if name in named_types:
+            return name
+        named_types[name] = name
+    return avro_type
+
+
+def _build_union(hint: Any, options: Field, path: str, namespace: str, named_types: _NamedTypes) -> list[Any]:
+    members = typing.get_args(hint)
+    branches: list[Any] = ["null"] if types.NoneType in members else []
+    for member in members:
+        if member is not types.NoneType:
+            inner: Any = typing.Annotated[member, options] if options.precision else member
+            branches.append(_build_type(inner, path, namespace, named_types))
+    kinds = [branch.get("name", branch["type"]) if isinstance(branch, dict) else str(branch) for branch in branches]
+    if len(set(kinds)) < len(kinds):
+        raise EventDefinitionError(
+            f"{path}: the members of a union need different Avro types, found {', '.join(kinds)}"
+        )
+    return branches
+
+
+def _build_avro_type(hint: Any, options: Field, path: str, namespace: str, named_types: _NamedTypes) -> Any:
     if options.name and _is_defined(options, hint, path, named_types):
         return named_types[options.name]
     if options.size:
@@ -195,12 +256,6 @@ def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str
         return _PRIMITIVES[hint]
     origin = typing.get_origin(hint)
     args = typing.get_args(hint)
-    if origin in (typing.Union, types.UnionType):
-        others = [arg for arg in args if arg is not types.NoneType]
-        if len(others) == 1 and len(args) == 2:
-            inner: Any = typing.Annotated[others[0], options] if options.precision else others[0]
-            return ["null", _build_type(inner, path, namespace, named_types)]
-        raise EventDefinitionError(f"{path}: a union must be one type or None, found {hint}")
     if origin is list or (origin is tuple and args[1:] == (...,)):
         return {"type": "array", "items": _build_type(args[0], path, namespace, named_types)}
     if origin is dict and args[0] is str:
@@ -230,7 +285,7 @@ def _unwrap(hint: Any) -> Any:
     return models.get_plain_type(hint)
 
 
-def _is_defined(options: Field, hint: Any, path: str, named_types: dict[Any, str]) -> bool:
+def _is_defined(options: Field, hint: Any, path: str, named_types: _NamedTypes) -> bool:
     """Whether an earlier field has defined the type `options.name`. Raises EventDefinitionError if it differs."""
     symbols = [member.value for member in hint] if isinstance(hint, enum.EnumType) else typing.get_args(hint)  # type: ignore[var-annotated]
     definition = repr((options.size, sorted(map(str, symbols))))
@@ -347,7 +402,7 @@ class Codec:
         import fastavro  # here, because many commands read no event
 
         self.cls = cls
-        named_types: dict[Any, str] = {}
+        named_types = _NamedTypes()
         self.schema = _build_event_record(cls, named_types)
         self.id = fingerprint(self.schema)
         self.prefix = _PREFIX.pack(MAGIC, self.id)
@@ -382,7 +437,17 @@ class Codec:
         self._has_own_defaults = any(
             _has_own_default(record, info) for record in self._classes for info in models.list_fields(record)
         )
-        self._flat_codec = None if self._has_models or self._encrypted else flat_avro.create_codec(cls)
+        self._converter = None
+        """For a schema whose values fastavro does not convert itself."""
+        if named_types.has_connect_types or any(map(conversion.is_union, conversion.iter_types(self.schema))):
+            if self._encrypted:
+                raise EventDefinitionError(
+                    f"{cls.__name__}: a class with encrypted fields cannot have a union, rows=True or a tuple as key="
+                )
+            self._converter = conversion.Converter(self.schema)
+            self._flat = False
+        is_plain = not (self._has_models or self._encrypted or self._converter)
+        self._flat_codec = flat_avro.create_codec(cls) if is_plain else None
 
     def encode(self, event: Event, prefix: bytes | None = None) -> bytes:
         """Encodes an event as `prefix` followed by the Avro data.
@@ -394,6 +459,8 @@ class Codec:
             prefix = self.prefix
         if self._flat_codec is not None and (data := self._flat_codec.encode(event, prefix)) is not None:
             return data
+        if self._converter is not None:
+            return prefix + self._converter.encode_avro(event)
         buffer = io.BytesIO()
         buffer.write(prefix)
         datum: Any
@@ -469,11 +536,14 @@ class Codec:
         except Exception as error:
             raise self._decode_error(data, error) from error
 
-    def decode(self, data: bytes, foreign: ForeignSchema | None = None, start: int = 5) -> Event:
+    def decode(self, data: bytes, foreign: ForeignSchema | conversion.Converter | None = None, start: int = 5) -> Event:
         """Decodes the event whose Avro body starts at position `start` of `data`. Raises DecodeError.
 
         If the event was written with another schema than that of its class, `foreign` must describe that schema.
         """
+        foreign = foreign or self._converter
+        if isinstance(foreign, conversion.Converter):
+            return cast("Event", foreign.read(foreign.parse_avro(data[start:]), self.cls))
         buffer = io.BytesIO(data)
         buffer.seek(start)
         try:
@@ -491,13 +561,15 @@ class Codec:
         except Exception as error:  # fastavro raises many types for invalid data, from EOFError to IndexError
             raise self._decode_error(data, error) from error
 
-    def resolve_schemas(self, writer: Schema | None) -> ForeignSchema | None:
+    def resolve_schemas(self, writer: Schema | None) -> ForeignSchema | conversion.Converter | None:
         """Parses the schemas that the method `decode` needs for events that were written with the schema `writer`.
 
         A `writer` of None means the current schema of this event class. The result is None in that case.
         """
         if writer is None:
             return None
+        if self._converter is not None or not (self._encrypted or _is_resolvable(self.schema, writer)):
+            return conversion.Converter(writer)
         import fastavro
 
         from sixfold_events import logical_types
@@ -514,6 +586,26 @@ class Codec:
         return DecodeError(
             f"{self.cls.__event__.type}: {len(data)} bytes do not fit its schema: {describe_read_error(error)}"
         )
+
+
+def _is_resolvable(reader: Schema, writer: Any) -> bool:
+    """Whether Avro's own rules apply: `writer` has no types of Connect, and no record has another name."""
+    if any(isinstance(part, dict) and connect.NAME in part for part in conversion.iter_types(writer)):
+        return False
+    reader_names = _list_record_names(reader)
+    writer_names = _list_record_names(writer)
+    return reader_names <= writer_names or writer_names <= reader_names
+
+
+def _list_record_names(schema: Any) -> set[str]:
+    return {
+        get_record_name(part) for part in conversion.iter_types(schema) if isinstance(part, dict) and "fields" in part
+    }
+
+
+def get_record_name(schema: Any) -> str:
+    """The name of an Avro type without its namespace; empty if it has none."""
+    return str(schema.get("name", "")).rpartition(".")[2] if isinstance(schema, dict) else ""
 
 
 def describe_read_error(error: Exception) -> str:
@@ -620,7 +712,9 @@ def codec(cls: type[Event]) -> Codec:
 # value).
 
 HEADER = "__value_schema_id"
-"""Record header that identifies the schema of the value. There is none for the key, because keys are not Avro."""
+"""Record header that identifies the schema of the value."""
+KEY_HEADER = "__key_schema_id"
+_APICURIO_HEADERS = ("apicurio.value.globalId", "apicurio.value.contentId", "apicurio.key.globalId")
 ID_MAGIC = 0
 GUID_MAGIC = 1
 PREFIX_BYTES = 5
@@ -635,6 +729,10 @@ class SchemaIdPrefix(NamedTuple):
 
     prefix: bytes
     headers: tuple[tuple[str, bytes], ...] = ()
+    converter: conversion.Converter | None = None
+    """Encodes with the schema that has this id, if that is not the schema of the class."""
+    key: SchemaIdPrefix | None = None
+    """The same for the record's key, if that is Avro."""
 
 
 class ParsedPrefix(NamedTuple):
@@ -663,6 +761,12 @@ def read_schema_id(value: bytes, headers: Iterable[tuple[str, bytes | None]]) ->
     for name, data in headers:
         if name == HEADER and data is not None:
             return ParsedPrefix(_parse_identifier(data, f"its header {HEADER}")[0], 0)
+        if name in _APICURIO_HEADERS:
+            raise DecodeError(
+                "expected a schema id in Confluent's format, found Apicurio's header; give both converters the settings "
+                "apicurio.registry.as-confluent=true, apicurio.registry.headers.enabled=false and "
+                "apicurio.registry.use-id=contentId, and publish the records again"
+            )
     return ParsedPrefix(*_parse_identifier(value, "its bytes"))
 
 

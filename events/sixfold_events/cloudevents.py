@@ -17,10 +17,10 @@ from typing import Any
 
 import msgspec
 
-from sixfold_events import embedded_schema, json_format, models, protobuf_format
+from sixfold_events import embedded_schema, json_format, keys, models, protobuf_format
 from sixfold_events.avro import SchemaIdPrefix, codec
 from sixfold_events.errors import DecodeError, EventDataError, to_data_error
-from sixfold_events.event import Event, EventDefinitionError, Format, PlaintextError, Tombstone, get_key
+from sixfold_events.event import Event, EventDefinitionError, Format, PlaintextError, Tombstone
 
 Header = tuple[str, bytes | None]
 """Name and value. Kafka allows headers without a value."""
@@ -28,6 +28,7 @@ CONTENT_TYPES: dict[Format, bytes] = {
     "avro": b"application/avro",
     "json": b"application/json",
     "json-schema": b"application/json",
+    "connect-json": b"application/json",
     "cloudevents": b"application/cloudevents+json",
     "protobuf": b"application/protobuf",
 }
@@ -92,6 +93,8 @@ class Encoder:
     def encode_value(self, event: Event, schema_prefix: SchemaIdPrefix | None) -> bytes:
         """Returns the fields of `event` after the schema id. See the function `encode`."""
         try:
+            if schema_prefix is not None and schema_prefix.converter is not None:
+                return schema_prefix.prefix + schema_prefix.converter.encode_avro(event)
             if self._avro is not None:
                 return self._avro.encode(event, None if schema_prefix is None else schema_prefix.prefix)
             format_module = protobuf_format if self._format == "protobuf" else json_format
@@ -118,7 +121,7 @@ def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: Sche
     declaration = event.__event__
     headers = to_headers(attributes, declaration.format)
     if isinstance(event, Tombstone):
-        return Message(declaration.topic, get_key(event), None, headers, attributes.time_ms)
+        return Message(declaration.topic, keys.encode_key(event, schema_prefix), None, headers, attributes.time_ms)
     encoder = get_encoder(type(event))
     if declaration.format == "cloudevents":
         value = _encode_structured(attributes, encoder.encode_value(event, None))
@@ -126,7 +129,7 @@ def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: Sche
         value = encoder.encode_value(event, schema_prefix)
         headers += encoder.schema_headers
         headers += () if schema_prefix is None else schema_prefix.headers
-    return Message(declaration.topic, get_key(event), value, headers, attributes.time_ms)
+    return Message(declaration.topic, keys.encode_key(event, schema_prefix), value, headers, attributes.time_ms)
 
 
 def _advise_json(error: EventDataError, event: Event) -> EventDataError:

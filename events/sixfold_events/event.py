@@ -11,6 +11,7 @@ import enum
 import functools
 import re
 import typing
+import urllib.parse
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeAlias, TypeGuard, dataclass_transform
@@ -22,7 +23,11 @@ from sixfold_events import type_hints
 _WORD = re.compile(r"[A-Z]+(?=[A-Z][a-z])|[A-Z]?[a-z0-9]+|[A-Z]+")
 
 
-Format = Literal["avro", "json", "json-schema", "cloudevents", "protobuf"]
+Format = Literal["avro", "json", "json-schema", "connect-json", "cloudevents", "protobuf"]
+Key = str | tuple[str, ...]
+"""A field, or several. Each can be nested: `"customer.id"`."""
+NULL_KEY_NAME = "(no key)"
+"""The text for None in a key. It is reserved, because the events with such a real key would be in another partition."""
 Message = type[Any]
 """A class that `protoc` generated for a Protobuf message."""
 Rename = Literal["lower", "upper", "camel", "pascal", "kebab"] | Callable[[str], str | None] | Mapping[str, str] | None
@@ -38,7 +43,7 @@ class TopicOptions(NamedTuple):
     compact: bool | None = None
     """Whether the topic keeps only the newest event of each key. It keeps that forever, unless `retention` is set."""
 
-    def check(self, name: str, key: str | None) -> None:
+    def check(self, name: str, key: Key | None) -> None:
         """Raises EventDefinitionError for an invalid value. `name` and `key` are those of the event class."""
         if self.partitions is not None and not (type(self.partitions) is int and self.partitions >= 1):
             raise EventDefinitionError(f"{name}: partitions={self.partitions!r}, expected a number from 1")
@@ -58,7 +63,7 @@ class Declaration(NamedTuple):
     """CloudEvents `type`, for example `git.pushed`. Derived from the class name by default."""
     topic: str
     """Topic of the events. The type by default."""
-    key: str | None
+    key: Key | None
     """Field that becomes the record's key (for partitioning and compaction); None for no key."""
     version: int
     """Schema version from 1. A new version must be compatible with all earlier ones."""
@@ -71,6 +76,18 @@ class Declaration(NamedTuple):
     message: Message | None = None
     """The class of the Protobuf message, which was given as `format`."""
     topic_options: TopicOptions = TopicOptions()
+    rows: bool = False
+    """Whether an event is the current row of its key, and replaces the earlier one."""
+
+    @property
+    def has_record_key(self) -> bool:
+        """Whether the key is written as a record, in the format of the value, and not as text."""
+        return self.key is not None and (self.rows or isinstance(self.key, tuple) or self.format == "connect-json")
+
+    @property
+    def has_connect_types(self) -> bool:
+        """Whether its schema has the types that the sinks of Kafka Connect know."""
+        return self.has_record_key or self.format == "connect-json"
 
 
 class EventDefinitionError(TypeError):
@@ -87,19 +104,21 @@ def build_declaration(
     field_names: Sequence[str],
     event_type: str | None,
     topic: str | None,
-    key: str | None,
+    key: Key | None,
     version: int,
     compatibility: str,
     format: Format | Message,  # noqa: A002
     topic_options: TopicOptions,
+    *,
+    rows: bool = False,
 ) -> Declaration:
     """Checks the options of the event class `name` and fills in the defaults. Raises EventDefinitionError."""
-    event_type = event_type or derive_type_name(name)
+    event_type = event_type or (topic if rows else None) or derive_type_name(name)
     if compatibility not in ("BACKWARD", "FULL"):
         raise EventDefinitionError(f"{name}: compatibility is {compatibility!r}, expected BACKWARD or FULL")
     if version < 1:
         raise EventDefinitionError(f"{name}: version is {version}, expected 1 or more")
-    if key is not None and key not in field_names:
+    if key is not None and not is_key_of(key, field_names):
         raise EventDefinitionError(f"{name}: key={key!r} is not one of its fields: {', '.join(field_names) or 'none'}")
     event_format: Format = "protobuf"
     message: Message | None = None
@@ -109,13 +128,37 @@ def build_declaration(
         message = format
     else:
         raise EventDefinitionError(
-            f"{name}: format={format!r}, expected avro, json, json-schema, cloudevents, or the class that protoc generated for a "
-            "Protobuf message"
+            f"{name}: format={format!r}, expected avro, json, json-schema, connect-json, cloudevents, or the class that "
+            "protoc generated for a Protobuf message"
         )
     topic_options.check(name, key)
-    return Declaration(
-        event_type, topic or event_type, key, version, compatibility, event_format, message, topic_options
+    if rows and key is None:
+        raise EventDefinitionError(f"{name}: rows=True needs the primary key of the rows; add key=")
+    declaration = Declaration(
+        event_type, topic or event_type, key, version, compatibility, event_format, message, topic_options, rows
     )
+    if declaration.has_record_key and event_format not in ("avro", "json", "connect-json"):
+        raise EventDefinitionError(
+            f"{name}: rows=True and a key of several fields need the format avro, json or connect-json, found {event_format}"
+        )
+    return declaration
+
+
+def list_paths(key: Key | None) -> tuple[str, ...]:
+    """Returns the fields of `key`."""
+    return (key,) if isinstance(key, str) else key or ()
+
+
+def list_outer_fields(key: Key | None) -> list[str]:
+    """Returns the top-level fields from which `key` is read."""
+    return [path.partition(".")[0] for path in list_paths(key)]
+
+
+def is_key_of(key: object, field_names: Sequence[str]) -> bool:
+    """Whether `key` is a `Key` that begins at these fields. `keys.resolve_fields` checks the rest."""
+    if not key or not isinstance(key, str | tuple) or not all(isinstance(path, str) for path in key):
+        return False
+    return set(list_outer_fields(key)) <= set(field_names)
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(msgspec.field,))
@@ -129,7 +172,7 @@ class EventMeta(msgspec.StructMeta):
         namespace: dict[str, Any],
         *,
         topic: str | None = None,
-        key: str | None = None,
+        key: Key | None = None,
         version: int = 1,
         type: str | None = None,  # noqa: A002 (CloudEvents' own word)
         compatibility: str = "FULL",
@@ -138,11 +181,12 @@ class EventMeta(msgspec.StructMeta):
         partitions: int | None = None,
         retention: datetime.timedelta | Literal["forever"] | None = None,
         compact: bool | None = None,
+        rows: bool = False,
     ) -> EventMeta:
         cls = super().__new__(mcls, name, bases, namespace, frozen=True, kw_only=True, rename=rename)
         options = TopicOptions(partitions, retention, compact)
         cls.__event__ = build_declaration(  # type: ignore[attr-defined]
-            name, cls.__struct_fields__, type, topic, key, version, compatibility, format, options
+            name, cls.__struct_fields__, type, topic, key, version, compatibility, format, options, rows=rows
         )
         return cls
 
@@ -165,6 +209,9 @@ class Event(msgspec.Struct, metaclass=EventMeta):
     bool, bytes, datetime, Enum, Literal, Optional, list, dict with str keys, and Structs or models of these. Values of an
     Enum or Literal must be text. If an Enum's `_missing_` returns a member, it is used for symbols that later versions
     add; otherwise, decoding them fails.
+
+    `key=` names a field, a nested one (`"customer.id"`), or a tuple of fields. With `rows=True`, each event is the
+    current row of its key, as in Debezium's topics; see docs/coming-from/debezium.md.
 
     `partitions=12`, `retention=timedelta(days=30)` or `"forever"`, and `compact=True` declare settings of the topic.
     """
@@ -225,7 +272,8 @@ def require_event(value: AnyEvent) -> Event:
 class Tombstone(msgspec.Struct, frozen=True):
     """The deletion of a key: a record without a value.
 
-    A function with `tombstones=True` gets it in place of an event. `ctx.emit(Tombstone(CustomerChanged, "c-1"))` writes
+    A function gets it in place of an event of a class with `rows=True`, or if it has `tombstones=True`.
+    `ctx.emit(Tombstone(CustomerChanged, "c-1"))` writes
     one. A topic with compaction then forgets the key.
     """
 
@@ -233,7 +281,7 @@ class Tombstone(msgspec.Struct, frozen=True):
     """Event type of the deleted key. If several types share the topic and the record does not name one, this is the
     first type of the topic that the function declares."""
     key: str
-    """The record's key. Bytes that are not UTF-8 are kept as surrogate escapes."""
+    """The text of the key, such as `7`, or `7/2` for two fields. Bytes that are not UTF-8 are kept as surrogate escapes."""
 
     @property
     def __event__(self) -> Declaration:
@@ -241,23 +289,60 @@ class Tombstone(msgspec.Struct, frozen=True):
         return declaration
 
 
-def get_key(event: Event | Tombstone, field: str | None = None) -> bytes | None:
-    """The record key of `event` as UTF-8 bytes. Bytes are unchanged, and an Enum gives its value.
+def get_key(event: Event | Tombstone, field: Key | None = None) -> bytes | None:
+    """The key of `event` as UTF-8 text. Bytes are unchanged, and an Enum gives its value.
 
-    `field` names the key's field, by default the declared one. Returns None if there is no such field, or if its value
-    is None.
+    `field` names the key's fields, by default the declared ones. Returns None if there is no such field, or if the value
+    of the only one is None.
     """
     if isinstance(event, Tombstone):
         return event.key.encode(errors="surrogateescape")
     field = field or event.__event__.key
     if field is None:
         return None
+    if isinstance(field, tuple) or "." in field:
+        return join_key([read_path(event, path) for path in list_paths(field)])
     value = getattr(event, field)
-    if type(value) is str:
-        return value.encode()
+    return value.encode() if type(value) is str else _format_key_part(value)
+
+
+def read_path(event: object, path: str) -> Any:
+    """Returns a nested field; None if a field around it is None."""
+    value = event
+    for name in path.split("."):
+        value = None if value is None else getattr(value, name)
+    return value
+
+
+def _format_key_part(value: Any) -> bytes | None:
+    if type(value) is int:
+        return b"%d" % value
     if value is None or isinstance(value, bytes):
         return value
+    if isinstance(value, msgspec.Struct | dict | list | tuple):
+        raise EventDefinitionError(
+            f"expected text, a number, a time or an id as a key, found a {type(value).__name__}; name its fields in key="
+        )
     return str(value.value if isinstance(type(value), enum.EnumType) else value).encode()
+
+
+def join_key(values: Sequence[Any]) -> bytes | None:
+    """Returns the text of a key. Several values are joined by `/`, with `%`, `/` and `(` percent-encoded."""
+    parts = list(map(_format_key_part, values))
+    if len(parts) == 1:
+        return parts[0]
+    return b"/".join(NULL_KEY_NAME.encode() if part is None else _escape_key_part(part) for part in parts)
+
+
+def _escape_key_part(part: bytes) -> bytes:
+    return part.replace(b"%", b"%25").replace(b"/", b"%2F").replace(b"(", b"%28")
+
+
+def split_key(text: bytes) -> list[bytes | None]:
+    """Returns the text of each value in a key of several fields."""
+    return [
+        None if part == NULL_KEY_NAME.encode() else urllib.parse.unquote_to_bytes(part) for part in text.split(b"/")
+    ]
 
 
 # Encrypted fields. They are declared in the event type, and only principals with access to the KMS key can read them.
@@ -346,7 +431,7 @@ def get_encrypted_fields(cls: type[Event]) -> Mapping[str, Field]:
             continue
         if cls.__event__.format != "avro":
             raise EventDefinitionError(f"{field_path}: encrypted fields exist only in Avro; remove format=")
-        if name == cls.__event__.key:
+        if name in list_outer_fields(cls.__event__.key):
             raise EventDefinitionError(
                 f"{field_path}: the record's key is never encrypted; choose another field as key="
             )

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events import models
-from sixfold_events.avro import get_aliases
+from sixfold_events import connect_json, models
+from sixfold_events.avro import build_schema, get_aliases
 from sixfold_events.errors import EventDataError, parse_validation_error, to_data_error
 from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fields
 
@@ -161,6 +161,9 @@ class JsonCodec:
             raise EventDefinitionError(f"{cls.__name__} cannot be read from JSON: {error}") from None
         self._decode: Callable[[Any], Event] = values.decode
         self.encode: Callable[[Event], bytes] = values.encode
+        self._is_connect = cls.__event__.format == "connect-json"
+        if self._is_connect:
+            self.encode = connect_json.Encoder(build_schema(cls)).encode
         self._has_aliases = _has_aliases(cls, set())
         self._has_payload_field = "payload" in _get_field_names(cls).types
         self._encrypted = next(iter(get_encrypted_fields(cls)), None)
@@ -171,8 +174,11 @@ class JsonCodec:
         """Decodes an event. Raises EventDataError for a missing or invalid field, and JsonError for invalid JSON."""
         if self._encrypted is not None:
             raise EventDataError("an encrypted field, which exists only in Avro, found JSON", field=self._encrypted)
-        if type(data) is bytes and data.startswith(_ENVELOPE_PREFIX) and not self._has_payload_field:
-            _reject_envelope(self.cls, data)
+        has_schema = type(data) is bytes and data.startswith(_ENVELOPE_PREFIX) and not self._has_payload_field
+        if has_schema or self._is_connect:
+            datum, converter = connect_json.parse(bytes(data))
+            if converter is not connect_json.PLAIN or self._is_connect:
+                return typing.cast("Event", converter.read(datum, self.cls))
         try:
             if self._has_aliases:
                 return models.from_json_data(_resolve_aliases(parse(bytes(data)), self.cls), self.cls)
@@ -183,15 +189,6 @@ class JsonCodec:
             raise _syntax_error(error, data) from error
         except RecursionError as error:
             raise JsonError(_TOO_DEEP) from error
-
-
-def _reject_envelope(cls: type[Event], data: bytes) -> None:
-    """Raises EventDataError for Kafka Connect's envelope, which a class with defaults would read as an empty event."""
-    if parse(data).keys() == {"schema", "payload"}:
-        raise EventDataError(
-            f"expected the fields of {cls.__event__.type}, found Kafka Connect's envelope with `schema` and `payload`; "
-            "set value.converter.schemas.enable=false in the connector, or declare the field `payload`"
-        )
 
 
 @functools.cache

@@ -30,11 +30,9 @@ from typing import Any, NamedTuple
 import fastavro.read
 
 from sixfold_events import canonical
+from sixfold_events.connect import DECIMAL_MAX
 
 EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-DECIMAL_MAX = 1_000
-"""Maximum bytes and scale of a decimal that is converted to text, because the cost grows with the square of its
-length."""
 _PREFIX = "sixfold-"
 """Prefix of logical types that exist only in changed schemas."""
 _PATH_KEY = "sixfold.place"

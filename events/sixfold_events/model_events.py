@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, Literal, TypeVar
 
 from sixfold_events import avro, json_format, models
-from sixfold_events.event import EventDefinitionError, Format, TopicOptions, build_declaration
+from sixfold_events.event import EventDefinitionError, Format, Key, TopicOptions, build_declaration
 
 T = TypeVar("T", bound=type)
 
@@ -16,7 +16,7 @@ T = TypeVar("T", bound=type)
 def event_type(
     *,
     topic: str | None = None,
-    key: str | None = None,
+    key: Key | None = None,
     version: int = 1,
     type: str | None = None,  # noqa: A002 (as for Event)
     compatibility: str = "FULL",
@@ -24,6 +24,7 @@ def event_type(
     partitions: int | None = None,
     retention: datetime.timedelta | Literal["forever"] | None = None,
     compact: bool | None = None,
+    rows: bool = False,
 ) -> Callable[[T], T]:
     """Declares a pydantic model or a dataclass as an event class, with the options of `Event`::
 
@@ -42,7 +43,16 @@ def event_type(
         _check_class(cls)
         options = TopicOptions(partitions, retention, compact)
         declaration = build_declaration(
-            cls.__name__, models.list_field_names(cls), type, topic, key, version, compatibility, format, options
+            cls.__name__,
+            models.list_field_names(cls),
+            type,
+            topic,
+            key,
+            version,
+            compatibility,
+            format,
+            options,
+            rows=rows,
         )
         if declaration.format == "protobuf":
             raise EventDefinitionError(f"{cls.__name__}: only an Event can be Protobuf; use Avro or JSON for a model")

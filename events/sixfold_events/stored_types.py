@@ -73,6 +73,8 @@ def describe(cls: type[Event]) -> StoredType:
             raise EventDefinitionError("it is a Protobuf message")
         if get_encrypted_fields(cls):
             raise EventDefinitionError("it has encrypted fields")
+        if declared.has_connect_types or "." in (declared.key or ""):
+            raise EventDefinitionError("it has Connect's types, or a key with parts")
         inspector = _Inspector(cls)
         inspector.visit(cls, cls.__name__)
         key = next((info.encode_name for info in models.list_fields(cls) if info.name == declared.key), None)

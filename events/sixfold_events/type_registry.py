@@ -32,10 +32,22 @@ from typing import Any
 
 import msgspec
 
-from sixfold_events import avro, canonical, cloudevents, embedded_schema, json_format, protobuf_format
+from sixfold_events import (
+    avro,
+    canonical,
+    cloudevents,
+    connect,
+    connect_json,
+    conversion,
+    debezium,
+    embedded_schema,
+    json_format,
+    keys,
+    protobuf_format,
+)
 from sixfold_events.avro import Schema
 from sixfold_events.errors import DecodeError
-from sixfold_events.event import Event
+from sixfold_events.event import Event, derive_type_name
 
 
 class SchemaConflictError(ValueError):
@@ -56,6 +68,14 @@ class UnknownSchemaError(DecodeError):
         self.identifier = identifier
 
 
+class UnknownSubjectError(UnknownSchemaError):
+    """The meaning of a record depends on a subject of the schema registry, which this process has not read yet."""
+
+    def __init__(self, subject: str, identifier: avro.Identifier) -> None:
+        super().__init__(f"the subject {subject} is unknown", identifier)
+        self.subject = subject
+
+
 class TypeRegistry:
     """The event classes and Avro schemas that one process knows. Decodes records into events with them."""
 
@@ -67,6 +87,9 @@ class TypeRegistry:
         self._writers: dict[tuple[type[Event], avro.Identifier], Any] = {}
         self._schema_prefixes: dict[type[Event], avro.SchemaIdPrefix] = {}
         self._classes: dict[str, type[Event]] = {}
+        self._classes_by_topic: dict[str, dict[str, type[Event]]] = {}
+        self._converters: dict[avro.Identifier, conversion.Converter] = {}
+        self._record_names: dict[str, frozenset[str]] = {}
         self._frozen: set[Path] = set()
         """Frozen files that were already read."""
         for cls in classes:
@@ -86,9 +109,33 @@ class TypeRegistry:
             protobuf_format.codec(cls)  # checks the fields
         else:
             json_format.codec(cls)
-        existing = self._classes.get(cls.__event__.type)
-        if existing is None or existing.__event__.version <= cls.__event__.version:
-            self._classes[cls.__event__.type] = cls
+        declaration = cls.__event__
+        keys.resolve_fields(cls, declaration.key)
+        if declaration.has_record_key and declaration.format == "avro":
+            key_schema = keys.codec(cls).schema
+            self._store(avro.fingerprint(key_schema), key_schema, f"the key of {cls.__qualname__}")
+        for classes in (self._classes, self._classes_by_topic.setdefault(declaration.topic, {})):
+            existing = classes.get(declaration.type)
+            if existing is None or existing.__event__.version <= declaration.version:
+                classes[declaration.type] = cls
+
+    def list_topic_classes(self, topic: str) -> list[type[Event]]:
+        """Returns the newest class of each event type of `topic`."""
+        return list(self._classes_by_topic.get(topic, {}).values())
+
+    def list_classes(self, event_type: str) -> list[type[Event]]:
+        """Returns the newest class of `event_type` in each topic that has one."""
+        return [classes[event_type] for classes in self._classes_by_topic.values() if event_type in classes]
+
+    def set_record_names(self, subject: str, names: Iterable[str]) -> None:
+        """Stores the names of the schemas that a registry server has for `subject`; none if it lacks the subject."""
+        self._record_names[subject] = frozenset(names)
+
+    def get_record_names(self, subject: str, identifier: avro.Identifier) -> frozenset[str]:
+        """Returns those names, for a record with the schema id `identifier`. Raises UnknownSubjectError."""
+        if subject not in self._record_names:
+            raise UnknownSubjectError(subject, identifier)
+        return self._record_names[subject]
 
     def _add(self, identifier: avro.Identifier, schema: Schema, origin: str) -> None:
         if identifier not in self._schemas:
@@ -138,15 +185,15 @@ class TypeRegistry:
         """
         return self._schema_prefixes.get(cls)
 
-    def get_class(self, event_type: str) -> type[Event] | None:
-        """The class for `event_type`; None if it is unknown."""
-        return self._classes.get(event_type)
+    def get_class(self, event_type: str, topic: str = "") -> type[Event] | None:
+        """The class for `event_type`, preferably that of `topic`; None if it is unknown."""
+        return self._classes_by_topic.get(topic, {}).get(event_type) or self._classes.get(event_type)
 
-    def decode(self, value: bytes | None, headers: Iterable[cloudevents.Header]) -> Event:
-        """Decodes the event in a record. Raises DecodeError for an unknown type or schema, or invalid data."""
+    def decode(self, value: bytes | None, headers: Iterable[cloudevents.Header], topic: str = "") -> Event:
+        """Decodes the event in a record of `topic`. Raises DecodeError for an unknown type or schema, or invalid data."""
         headers = tuple(headers)
         event_type = cloudevents.parse_attributes(headers, value=value).type
-        cls = self._classes.get(event_type)
+        cls = self.get_class(event_type, topic)
         if cls is None:
             raise DecodeError(
                 f"unknown event type {event_type!r}; expected one of {', '.join(sorted(self._classes)) or 'none'}"
@@ -162,6 +209,10 @@ class TypeRegistry:
         """
         if value is None:
             raise DecodeError(f"{cls.__event__.type}: the record has no value (a tombstone); expected an event")
+        if cls.__event__.rows:
+            if (row := self.decode_row(cls, value, headers)) is None:
+                raise DecodeError(f"{cls.__event__.type}: expected a row, found its deletion")
+            return row
         if cls.__event__.format != "avro" or value[:1] > b"\x01":  # Avro starts with 0 or 1, if its id is in the value
             text = _extract_json(cls, value, headers)
             if text is not None:
@@ -185,6 +236,42 @@ class TypeRegistry:
             foreign = self._writers[cls, identifier] = codec.resolve_schemas(writer)
         return codec.decode(value, foreign, start)
 
+    def decode_row(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header] = ()) -> Event | None:
+        """Decodes a change of a row, with or without Debezium's envelope. Returns None for a deletion.
+
+        Raises DecodeError, and UnknownSchemaError.
+        """
+        headers = tuple(headers)
+        text = value if value == b"null" else _extract_json(cls, value, headers)
+        if text is not None:
+            return debezium.read_row(cls, *connect_json.parse(bytes(text)))
+        identifier, start = avro.read_schema_id(value, headers)
+        converter = self.get_converter(cls, identifier)
+        return debezium.read_row(cls, converter.parse_avro(value[start:]), converter)
+
+    def get_converter(self, cls: type[Event], identifier: avro.Identifier) -> conversion.Converter:
+        """Returns the converter for a schema of the values or keys of `cls`. Raises UnknownSchemaError."""
+        if identifier not in self._converters:
+            self._converters[identifier] = conversion.Converter(self._require_schema(cls, identifier))
+        return self._converters[identifier]
+
+    def is_other_record(
+        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header], topic: str
+    ) -> bool:
+        """Whether `value` is an Avro record of another type than `cls`, the only known class of `topic`.
+
+        A record with another name is that, unless Connect has written it, or it is the one schema of its topic. Raises
+        DecodeError, and UnknownSchemaError.
+        """
+        if cls.__event__.format == "protobuf" or _extract_json(cls, value, headers) is not None:
+            return False
+        identifier, _ = avro.read_schema_id(value, headers)
+        schema = self._require_schema(cls, identifier)
+        name = avro.get_record_name(schema)
+        if not name or has_record_name(cls, name) or connect.NAME in schema:
+            return False
+        return self.get_record_names(f"{topic}-value", identifier) != {name}
+
     def decode_any(self, value: bytes, headers: Iterable[cloudevents.Header], topic: str = "") -> Any:
         """Decodes a record of any type. Returns an event if its class is known, otherwise Avro or JSON data, or text.
 
@@ -193,11 +280,10 @@ class TypeRegistry:
         """
         headers = tuple(headers)
         event_type = cloudevents.parse_attributes(headers, value=value).type
-        cls = self._classes.get(event_type)
+        cls = self.get_class(event_type, topic)
         if cls is None and not event_type:
-            topic_classes = [candidate for candidate in self._classes.values() if candidate.__event__.topic == topic]
-            cls = protobuf_format.find_class(topic_classes, value, headers)
-        if cls is not None:
+            cls = protobuf_format.find_class(self.list_topic_classes(topic), value, headers)
+        if cls is not None and not cls.__event__.rows:
             return self.decode_as(cls, value, headers)
         if (event := cloudevents.parse_structured(value, headers)) is not None:
             return json_format.parse(bytes(event.data)) if event.data else None
@@ -237,13 +323,21 @@ class TypeRegistry:
         schema = self.find_schema(identifier)
         if schema is None:
             raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
-        return str(schema.get("name", "")).rpartition(".")[2]
+        return avro.get_record_name(schema)
 
     def _load_writer_schema(self, cls: type[Event], identifier: avro.Identifier) -> Any:
         """Returns the parsed Avro schema with the id `identifier`, which a producer used to write a record.
 
         Returns None if that is the current schema of the event class `cls`. Raises UnknownSchemaError.
         """
+        schema = self._require_schema(cls, identifier)
+        if canonical.to_text(schema) == canonical.to_text(avro.codec(cls).schema):
+            return None
+        import fastavro
+
+        return fastavro.parse_schema(schema)
+
+    def _require_schema(self, cls: type[Event], identifier: avro.Identifier) -> Schema:
         source = self._resolve_id(identifier)
         unreadable = ""
         if source is None:
@@ -257,11 +351,7 @@ class TypeRegistry:
                 f"writes it){unreadable}",
                 identifier,
             )
-        if canonical.to_text(self._schemas[source]) == canonical.to_text(avro.codec(cls).schema):
-            return None
-        import fastavro
-
-        return fastavro.parse_schema(self._schemas[source])
+        return self._schemas[source]
 
     def _resolve_id(self, identifier: avro.Identifier) -> avro.Identifier | None:
         """Returns the id under which this registry stores the schema `identifier`; None if the schema is unknown.
@@ -300,6 +390,11 @@ class TypeRegistry:
                 for identifier, schema in self._schemas.items()
             }
         return self._guids
+
+
+def has_record_name(cls: type[Event], name: str) -> bool:
+    """Whether the name or the type of `cls` is that of an Avro record."""
+    return cls.__name__ == name or cls.__event__.type == derive_type_name(name)
 
 
 def _extract_json(cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> bytes | msgspec.Raw | None:

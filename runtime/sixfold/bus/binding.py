@@ -91,6 +91,11 @@ def is_original(record: Record) -> bool:
     return expected is not None and actual is not None and actual[: _ID.start] == expected[: _ID.start]
 
 
+def is_bound(record: Record) -> bool:
+    """Whether Sixfold has written a verified record."""
+    return any(name == HEADER for name, _ in record.headers)
+
+
 def get_type_hint(record: Record) -> str:
     """Returns the type that the value of a verified record had in another topic or under another key; empty if none."""
     return (dict(record.headers).get(TYPE_HINT_HEADER) or b"").decode(errors="replace")
@@ -103,9 +108,9 @@ def decode(registry: TypeRegistry, record: Record) -> Event:
     """
     verified = verify(record)
     if cloudevents.parse_attributes(verified.headers, value=record.value).type:
-        return registry.decode(record.value, verified.headers)
-    hinted = registry.get_class(get_type_hint(verified))
-    classes = [cls for cls in registry.classes.values() if cls.__event__.topic == record.topic]
+        return registry.decode(record.value, verified.headers, record.topic)
+    hinted = registry.get_class(get_type_hint(verified), record.topic)
+    classes = registry.list_topic_classes(record.topic)
     if hinted is not None and (hinted in classes or not classes):
         classes = [hinted]
     if not classes:

@@ -26,8 +26,16 @@ from sixfold.bus import own_events
 from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.declaration import filter_types, filters, handler_types, rates, schedule
 from sixfold.declaration.window_specs import Spec
-from sixfold_events import AnyEvent, Event, Tombstone, is_event_class, models
-from sixfold_events.event import EVENT_CLASS_HINT, get_encrypted_fields
+from sixfold_events import AnyEvent, Event, Tombstone, is_event_class, keys, models
+from sixfold_events.event import (
+    EVENT_CLASS_HINT,
+    EventDefinitionError,
+    Key,
+    get_encrypted_fields,
+    is_key_of,
+    list_outer_fields,
+    list_paths,
+)
 from sixfold_events.types.system import ScheduleFired
 
 
@@ -182,7 +190,9 @@ NAMED_TIMERS_TABLE = "sixfold-named-timers"
 """Table without rows. Its partition count is read by `state/copartitioning.py`. Functions cannot declare it."""
 PROGRESS_TABLE = "sixfold-progress"
 """Table with the checkpoints of time order (`worker/event_time/`). Functions cannot declare it."""
-INTERNAL_TABLES = (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE, PROGRESS_TABLE)
+GROUPS_TABLE = "sixfold-groups"
+"""Table in which `NAME.key-by` stores the key under which it has last copied each row. Functions cannot declare it."""
+INTERNAL_TABLES = (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE, PROGRESS_TABLE, GROUPS_TABLE)
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
@@ -211,7 +221,7 @@ ALL: Final = Broadcast.ALL
 the handler may only write tables."""
 PER_PARTITION: Final = Broadcast.PER_PARTITION
 """Like `ALL`, but the handler may have outputs. Each partition has its own, for example one event for each of its rows."""
-KeyBy = Mapping[type[Any], str | Broadcast]
+KeyBy = Mapping[type[Any], Key | Broadcast]
 
 
 class DuplicateFunctionError(errors.SixfoldError):
@@ -359,6 +369,21 @@ class Function(Generic[P, R]):
     def filtered_classes(self) -> tuple[type[Event], ...]:
         """The types to which `filter` applies."""
         return tuple(cls for cls in self.on if cls is not ScheduleFired)
+
+    @functools.cached_property
+    def row_classes(self) -> tuple[type[Event], ...]:
+        """The consumed types with `rows=True`."""
+        return tuple(cls for cls in self.on if cls.__event__.rows)
+
+    @property
+    def ordered_classes(self) -> tuple[type[Event], ...]:
+        """The types of which no record may become a dead letter, because its redrive would undo later changes."""
+        return self.filtered_classes if self.tombstones and self.tables else self.row_classes
+
+    def is_regrouped(self, cls: type[Event]) -> bool:
+        """Whether `key_by=` gives the events of `cls` another key than their own."""
+        key = self.key_by.get(cls, ALL)
+        return not isinstance(key, Broadcast) and list_paths(key) != list_paths(cls.__event__.key)
 
     @property
     def guarded_topics(self) -> tuple[str, ...]:
@@ -550,6 +575,7 @@ def function(
             consumed = _select_consumed(function_name, consumed, event)
         if every is not None and ScheduleFired not in consumed:
             consumed = (*consumed, ScheduleFired)
+        new_keys = (_list_record_keys(consumed) if has_state else {}) | dict(_to_key_by(key_by))
         declared = Function(
             name=function_name,
             handler=handler,
@@ -559,8 +585,8 @@ def function(
             reads=_to_types(reads),
             deletes=_to_types(deletes),
             topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
-            ordering=ordering or ("time" if specs or key_by else "partition"),
-            key_by=_to_key_by(key_by),
+            ordering=ordering or ("time" if specs or new_keys else "partition"),
+            key_by=new_keys,
             has_default_ordering=ordering is None,
             delay_s=Function.delay_s if delay_s is None else delay_s,
             concurrency=concurrency,
@@ -702,7 +728,10 @@ def _check_annotations(
         problem = f"it consumes {', '.join(rejected)}, but the handler's event is annotated as {members}; correct one"
     elif missing:
         problem = f"the handler's event is annotated as {', '.join(missing)}, which on= lacks; add it, or remove on="
-    elif Tombstone in event.members and not function.tombstones:
+    elif function.row_classes and not event.accepts(Tombstone):
+        name = function.row_classes[0].__name__
+        problem = f"{name} has rows=True, so the handler also gets deletions; annotate its event as {name} | Tombstone"
+    elif Tombstone in event.members and not (function.tombstones or function.row_classes):
         problem = "the handler's event is annotated as Tombstone, but deletions are skipped; add tombstones=True"
     else:
         return
@@ -734,6 +763,12 @@ def _to_specs(windows: Spec | Sequence[Spec]) -> tuple[Spec, ...]:
                 f"windows= contains {spec!r}, expected Tumbling(…), Hopping(…), Sliding(…) or Session(…)"
             )
     return cast("tuple[Spec, ...]", specs)
+
+
+def _list_record_keys(classes: Iterable[type[Event]]) -> dict[type[Any], Key | Broadcast]:
+    """Returns the `key_by=` for keys that are records. Their bytes select the partition, but state needs their text."""
+    declarations = {cls: cls.__event__ for cls in classes if is_event_class(cls)}
+    return {cls: declared.key for cls, declared in declarations.items() if declared.key and declared.has_record_key}
 
 
 def _to_key_by(key_by: object) -> KeyBy:
@@ -824,6 +859,14 @@ _RULES = (
         lambda f: bool(f.key_by and f.topic_patterns),
         "key_by= cannot be combined with topics=; read the matching topics in another function, and emit their events",
     ),
+    _Rule(
+        lambda f: bool(f.row_classes and f.filter),
+        "filter= would keep the old version of a row that no longer matches; let the handler treat such a row as deleted",
+    ),
+    _Rule(
+        lambda f: bool(f.row_classes) and (f.ordering == "none" or f.uses_retry_topic or f.retry.age_max_s is not None),
+        'each change of a row must be handled, in its order; remove ordering="none", Retry(mode="topic") and age_max_s',
+    ),
     _Rule(lambda f: f.dedupe_s < 1, "dedupe_s is {f.dedupe_s:g}, expected 1 or more seconds"),
     _Rule(
         lambda f: f.delivery == "effectively-once" and f.ordering == "none",
@@ -882,6 +925,7 @@ def check(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the declaration contradicts itself."""
     _check_types(function)
     _check_key_by(function)
+    _check_distinct_types(function)
     _check_resources_and_hooks(function)
     value_types = {**function.table_types, **{spec.name: spec.aggregate_type for spec in function.windows}}
     for table in function.tables:
@@ -985,15 +1029,36 @@ def _check_key_by(function: Function[Any, Any]) -> None:
             )
         if isinstance(key_field, Broadcast):
             continue
-        if key_field not in models.list_field_names(cls):
+        if not is_key_of(key_field, models.list_field_names(cls)):
             raise FunctionDefinitionError(
                 f"{function.name}: key_by= has {key_field!r} for {cls.__name__}, expected sixfold.ALL or one of its "
                 f"fields: {', '.join(models.list_field_names(cls)) or 'none'}"
             )
-        if key_field in get_encrypted_fields(cls):
+        if get_encrypted_fields(cls).keys() & list_outer_fields(key_field):
             raise FunctionDefinitionError(
                 f"{function.name}: key_by= has the encrypted field {cls.__name__}.{key_field}, but a record's key is "
                 "never encrypted; choose another field"
+            )
+        try:
+            keys.resolve_fields(cls, key_field)
+        except EventDefinitionError as error:
+            raise FunctionDefinitionError(f"{function.name}: key_by=: {error}") from None
+        if function.tombstones and function.is_regrouped(cls) and not cls.__event__.rows:
+            raise FunctionDefinitionError(
+                f"{function.name}: a tombstone of {cls.__name__} has no field {key_field!r} for key_by=. Remove "
+                "tombstones=True, and give each class whose events replace each other key= and rows=True"
+            )
+
+
+def _check_distinct_types(function: Function[Any, Any]) -> None:
+    """Raises FunctionDefinitionError if neither the topic nor the type tells two consumed classes apart."""
+    for first, second in itertools.combinations(dict.fromkeys(function.on), 2):
+        has_same_topic = first.__event__.topic == second.__event__.topic
+        is_merged = function.topic_patterns or first in function.key_by or second in function.key_by
+        if first.__event__.type == second.__event__.type and (has_same_topic or is_merged):
+            raise FunctionDefinitionError(
+                f"{function.name}: the classes {first.__name__} of {first.__event__.topic} and {second.__name__} of "
+                f"{second.__event__.topic} both have the type {first.__event__.type}; give each its own with type="
             )
 
 

@@ -1,9 +1,12 @@
 """`key_by=`: brings events to the partition of another key, as a repartition topic does in Kafka Streams.
 
-A function NAME with `key_by=` gets a companion without state, `NAME.key-by`, which runs in the same process. It copies
+A function NAME with `key_by=` gets a companion, `NAME.key-by`, which runs in the same process. It copies
 the records of the named types to the topic `NAME.by-key`, and NAME reads them there. A copy has the value and the
 headers of its original, so it is the same event, and encrypted fields stay encrypted. Its timestamp is the time of
 writing. `worker/key_by_processor.py` has the loop.
+
+For a class with `rows=True`, the companion stores the last new key of each row, its group. After a move or a deletion,
+that group gets a tombstone. As in a compacted topic, the last record of a row counts, so each copy has an id of its own.
 """
 
 from __future__ import annotations
@@ -11,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from sixfold import errors, origin
 from sixfold.bus import binding
@@ -21,6 +26,8 @@ from sixfold_events import Event, Tombstone, cloudevents
 from sixfold_events.event import get_key
 
 SUFFIX = ".key-by"
+DELETED_KEY_HEADER = "sixfold-deleted-key"
+"""In the copy of a tombstone: the text of its own key."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -33,6 +40,10 @@ class KeyByFunction(Function[Any, Any]):
     @property
     def output_topics(self) -> tuple[str, ...]:
         return (self.target.by_key_topic,)
+
+    @property
+    def ordered_classes(self) -> tuple[type[Event], ...]:
+        return tuple(cls for cls in self.target.ordered_classes if cls in self.on)
 
     @property
     def skips_duplicates(self) -> bool:
@@ -88,33 +99,39 @@ def copy_record(
 ) -> list[NewRecord]:
     """Returns the copies of `record` for the topic `NAME.by-key` of `target`, which has `partitions` partitions.
 
-    `event` is the decoded record. Raises PermanentError for a tombstone whose new key is unknown.
+    `event` is the decoded record. A tombstone that needs its group has none; see `copy_to_key`.
     """
     cls = event.type if isinstance(event, Tombstone) else type(event)
     field = target.key_by[cls]
     if isinstance(field, Broadcast):
-        key = record.key
-        numbers = list(range(partitions))
-    else:
-        if isinstance(event, Tombstone) and field != cls.__event__.key:
-            raise errors.PermanentError(
-                f"{target.name}: expected a {cls.__name__} with the field {field!r} of key_by=, found a tombstone, "
-                "which has no fields; publish deletions as events, or remove tombstones=True"
-            )
-        key = get_key(event, field)
-        numbers = [NULL_KEY_PARTITION if key is None else select_partition(key, partitions)]
-    headers = _copy_headers(record, cls)
-    return [NewRecord(target.by_key_topic, record.value, key, headers, number, now_ms) for number in numbers]
+        key = get_key(event) if cls.__event__.has_record_key else record.key
+        copy = copy_to_key(target, record, event, key, partitions=partitions, now_ms=now_ms)
+        return [msgspec.structs.replace(copy, partition=number) for number in range(partitions)]
+    if isinstance(event, Tombstone) and target.is_regrouped(cls):
+        return []
+    return [copy_to_key(target, record, event, get_key(event, field), partitions=partitions, now_ms=now_ms)]
 
 
-def _copy_headers(record: Record, cls: type[Event]) -> list[Header]:
+def copy_to_key(
+    target: AnyFunction, record: Record, event: Event | Tombstone, key: bytes | None, *, partitions: int, now_ms: int
+) -> NewRecord:
+    """Returns the record that brings `event` to the partition of `key`."""
+    value = None if isinstance(event, Tombstone) else record.value
+    number = NULL_KEY_PARTITION if key is None else select_partition(key, partitions)
+    return NewRecord(target.by_key_topic, value, key, _copy_headers(record, event), number, now_ms)
+
+
+def _copy_headers(record: Record, event: Event | Tombstone) -> list[Header]:
     """Returns the headers for a copy. Adds the type and the id, if only the record's topic and position tell them."""
-    by_name = dict(record.headers)
-    added = {}
-    if not by_name.get("ce_type"):
-        added["ce_type"] = cls.__event__.type.encode()
-    if not by_name.get("ce_id") and cloudevents.get_identity(record.headers, record.value) is None:
-        added["ce_id"] = binding.format_position_id(record).encode()
+    added: dict[str, bytes | None] = {}
+    event_type = event.__event__.type.encode()
+    if dict(record.headers).get("ce_type") != event_type:
+        added["ce_type"] = event_type
+    if event.__event__.rows or cloudevents.get_identity(record.headers, record.value) is None:
+        suffix = "-deleted" if isinstance(event, Tombstone) else ""
+        added["ce_id"] = f"{binding.format_position_id(record)}{suffix}".encode()
+    if isinstance(event, Tombstone):
+        added[DELETED_KEY_HEADER] = get_key(event)
     replaced = {origin.HEADER, binding.HEADER, *added}
     headers = [header for header in record.headers if header[0] not in replaced]
     headers += added.items()

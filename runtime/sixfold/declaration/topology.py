@@ -21,6 +21,7 @@ from sixfold.bus import own_events
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold_events import Event, models
+from sixfold_events.event import Key
 from sixfold_events.types.system import ScheduleFired
 
 _Writers = dict[str, frozenset[str]]
@@ -171,7 +172,7 @@ def _advise_time_order(function: AnyFunction) -> str:
     return 'Set ordering="time"' if function.batch is None else 'Replace batch= by ordering="time"'
 
 
-def _is_other_field(function: AnyFunction, cls: type[Event], field: str | None) -> bool:
+def _is_other_field(function: AnyFunction, cls: type[Event], field: Key | None) -> bool:
     """Whether `cls` has `field`, and `function` is known to read it by another key."""
     key = function.key_by.get(cls, cls.__event__.key)
     return key not in (None, field) and field in models.list_field_names(cls)

@@ -176,7 +176,10 @@ async def _apply_key_by(function: AnyFunction, record: Record, process: Process)
         return record if record.topic in function.topics else None
     topic = function.by_key_topic
     partitions = (await process.require_bus().count_partitions([topic])).get(topic, 1)
-    copy, *_ = key_by.copy_record(function, verified, event, partitions=partitions, now_ms=record.timestamp_ms)
+    copies = key_by.copy_record(function, verified, event, partitions=partitions, now_ms=record.timestamp_ms)
+    if not copies:
+        raise errors.UsageError(f"the deletion of a row does not name its group; use its copy in {topic}")
+    copy, *_ = copies
     return Record(topic, copy.partition or 0, -1, record.timestamp_ms, copy.key, copy.value, copy.headers)
 
 
@@ -286,7 +289,7 @@ async def _to_record(
     message = encode_input(event, attributes)
     topic = function.get_input_topic(type(event))
     key_field = function.key_by.get(type(event))
-    key = get_key(event, key_field) if isinstance(key_field, str) else message.key
+    key = get_key(event, key_field) if isinstance(key_field, str | tuple) else message.key
     partition = 0
     if process.bus is not None and key is not None:
         spec = (await process.bus.topics([topic])).get(topic)

@@ -19,14 +19,15 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, publisher, row_codec
 from sixfold.bus.base import Record
-from sixfold.declaration.functions import AnyFunction, Opener
+from sixfold.declaration.functions import BY_KEY_SUFFIX, AnyFunction, Opener
 from sixfold.invocation.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
 from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
 from sixfold.state import windows
 from sixfold.state.ownership import describe_invalid_key
 from sixfold.state.table import Table
-from sixfold_events import AnyEvent, Tombstone, cloudevents, models
+from sixfold_events import AnyEvent, Tombstone, cloudevents, is_event, models
+from sixfold_events.event import NULL_KEY_NAME, get_key
 
 T = TypeVar("T")
 
@@ -46,6 +47,10 @@ def _require_timer_name(name: str | None) -> str:
     return name
 
 
+def _format_key(key: bytes | None) -> str:
+    return NULL_KEY_NAME if key is None else key.decode(errors="surrogateescape")
+
+
 class BaseContext(msgspec.Struct, eq=False):
     """What `Context` and `SyncContext` have in common. Use it to annotate code that both kinds of handlers call."""
 
@@ -59,6 +64,25 @@ class BaseContext(msgspec.Struct, eq=False):
     def record(self) -> Record:
         """The record as read: topic, partition, offset, key, headers, original bytes."""
         return self._effects.record
+
+    @property
+    def key(self) -> str:
+        """The text of the key by which the function gets the event: its own, or that of `key_by=`. `(no key)` if it has none."""
+        record = self.record
+        is_copy = record.topic.endswith(BY_KEY_SUFFIX)
+        return _format_key(record.key if is_copy else self._find_own_key())
+
+    @property
+    def row_key(self) -> str:
+        """The text of the event's own key, also with `key_by=`. A row and its `Tombstone` have the same."""
+        return _format_key(self._find_own_key())
+
+    def _find_own_key(self) -> bytes | None:
+        owner = self._effects.owner
+        if owner is None:
+            raise errors.DeclarationError(f"{self.function.name}: ctx has no keys here; read the fields of the event")
+        has_key = isinstance(owner.event, Tombstone) or (is_event(owner.event) and owner.event.__event__.key)
+        return get_key(owner.event) if has_key else self.record.key
 
     @property
     def attributes(self) -> cloudevents.Attributes:

@@ -335,7 +335,7 @@ class Effects(msgspec.Struct, eq=False):
             system = tracing.get_messaging_system(process.bus_url)
             traceparent = process.tracing.record_create_span(event.__event__.topic, system, output_attributes)
             output_attributes = msgspec.structs.replace(output_attributes, traceparent=traceparent)
-        schema_prefix = process.registry.get_schema_prefix(type(event))
+        schema_prefix = process.registry.get_schema_prefix(event.type if isinstance(event, Tombstone) else type(event))
         return publisher.to_record(event, output_attributes, schema_prefix=schema_prefix)
 
     def _derive_id(self, index: int) -> str:

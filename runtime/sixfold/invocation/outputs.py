@@ -18,7 +18,7 @@ from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.bus.validation import compute_size_bytes
-from sixfold_events import Tombstone, cloudevents
+from sixfold_events import Tombstone, cloudevents, keys
 from sixfold_events.avro import SchemaIdPrefix
 from sixfold_events.event import get_key
 
@@ -82,6 +82,7 @@ class OutputEncoder:
         declaration = cls.__event__
         self._topic = declaration.topic
         self._key_field = declaration.key
+        self._has_record_key = declaration.has_record_key
         self._encoder = cloudevents.get_encoder(cls)
         self._type = "ce_type", declaration.type.encode()
         self._source = "ce_source", f"/functions/{function}".encode()
@@ -102,7 +103,8 @@ class OutputEncoder:
     ) -> Draft:
         """Encodes the `index`-th event that is emitted for `cause`. Raises the errors of `cloudevents.encode`."""
         value = self._encoder.encode_value(event, schema_prefix)
-        key = get_key(event, self._key_field)
+        may_be_record = self._has_record_key or schema_prefix is not None
+        key = keys.encode_key(event, schema_prefix) if may_be_record else get_key(event, self._key_field)
         schema_headers = self._encoder.schema_headers
         if schema_prefix is not None:
             schema_headers += schema_prefix.headers

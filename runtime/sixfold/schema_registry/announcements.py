@@ -19,7 +19,7 @@ from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import Bus, NewRecord, UnknownTopicError
 from sixfold.bus.reader import TopicView
-from sixfold_events import Event, avro, canonical, cloudevents
+from sixfold_events import Event, avro, canonical, cloudevents, keys
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import SchemaAnnounced
 
@@ -36,7 +36,7 @@ async def announce(bus: Bus, classes: Iterable[type[Event]], clock: clocks.Clock
     new_types = [cls for cls in topics.filter_user_types(classes) if cls not in announced_types]
     if not new_types:
         return
-    records = [_build_record(cls, clocks.now_ms(clock)) for cls in new_types]
+    records = [_build_record(cls, schema, clocks.now_ms(clock)) for cls in new_types for schema in _list_schemas(cls)]
     try:
         await bus.publish(records)
     except UnknownTopicError:  # created by `sixfold topics apply` or the first run of a function
@@ -45,11 +45,18 @@ async def announce(bus: Bus, classes: Iterable[type[Event]], clock: clocks.Clock
     announced_types.update(new_types)
 
 
-def _build_record(cls: type[Event], now_ms: int) -> NewRecord:
-    codec = avro.codec(cls)
-    text = canonical.to_text(codec.schema)
+def _list_schemas(cls: type[Event]) -> list[avro.Schema]:
+    value_schema = avro.codec(cls).schema
+    return [value_schema, keys.codec(cls).schema] if cls.__event__.has_record_key else [value_schema]
+
+
+def _build_record(cls: type[Event], schema: avro.Schema, now_ms: int) -> NewRecord:
+    text = canonical.to_text(schema)
     event = SchemaAnnounced(
-        guid=str(canonical.compute_guid(text)), schema_id=codec.id, event_type=cls.__event__.type, schema=text
+        guid=str(canonical.compute_guid(text)),
+        schema_id=avro.fingerprint(schema),
+        event_type=cls.__event__.type,
+        schema=text,
     )
     attributes = cloudevents.Attributes(
         id=os.urandom(16).hex(), type=event.__event__.type, source="/schemas", time_ms=now_ms

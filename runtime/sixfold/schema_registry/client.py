@@ -104,9 +104,7 @@ class RegistryClient:
         if identifier not in self._cached:
             kind = "ids" if isinstance(identifier, int) else "guids"
             body = await self._request("GET", f"/schemas/{kind}/{identifier}")
-            if body.get("schemaType", "AVRO") != "AVRO" or body.get("references"):
-                problem = "references to others" if body.get("references") else f"type {body['schemaType']}"
-                raise RegistryError(f"schema {identifier} has {problem}; expected an Avro schema without references")
+            _check_plain_avro(body, f"schema {identifier}")
             if len(self._cached) >= CACHED_MAX:
                 del self._cached[next(iter(self._cached))]
             self._cached[identifier] = _parse_schema(body.get("schema"), f"schema {identifier}")
@@ -128,6 +126,7 @@ class RegistryClient:
     async def version(self, subject: str, version: int | None = None) -> SubjectVersion:
         """A version of a subject, by default the newest. Raises NotRegisteredError."""
         body = await self._request("GET", f"/subjects/{_quote(subject)}/versions/{version or 'latest'}")
+        _check_plain_avro(body, f"subject {subject}")
         return SubjectVersion(
             subject, body["version"], body["id"], _parse_schema(body.get("schema"), f"subject {subject}")
         )
@@ -206,6 +205,12 @@ class RegistryClient:
         except (OSError, ssl.SSLError) as error:
             raise errors.UsageError(f"cannot use the schema registry's certificates: {error}") from error
         return httpx.AsyncClient(verify=context, timeout=settings.timeout_s, trust_env=False)
+
+
+def _check_plain_avro(body: Mapping[str, Any], name: str) -> None:
+    if body.get("schemaType", "AVRO") != "AVRO" or body.get("references"):
+        problem = "references to others" if body.get("references") else f"type {body['schemaType']}"
+        raise RegistryError(f"{name} has {problem}; expected an Avro schema without references")
 
 
 def _quote(text: str) -> str:

@@ -6,8 +6,9 @@ use fingerprints as schema ids, so that its parts can communicate while a regist
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import structlog
@@ -17,18 +18,17 @@ from sixfold.bus.base import BusError
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.process import Process
-from sixfold.schema_registry import announcements
+from sixfold.schema_registry import announcements, topic_schemas
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, format_subject_name, from_environment
 from sixfold.topics import filter_user_types
-from sixfold_events import DecodeError, Event, avro, canonical, protobuf_format
+from sixfold_events import DecodeError, Event, avro, canonical, keys, protobuf_format
 from sixfold_events.event import Format
-from sixfold_events.type_registry import SchemaConflictError, UnknownSchemaError
+from sixfold_events.type_registry import SchemaConflictError, UnknownSchemaError, UnknownSubjectError
 
 if TYPE_CHECKING:
     from sixfold.schema_registry.client import RegisteredSchema, RegistryClient
 
 T = TypeVar("T")
-SchemaLookup = Callable[[type[Event], str, avro.Schema], Awaitable["RegisteredSchema | None"]]
 
 UNKNOWN_TIMEOUT_S = 3600.0
 """How long records wait for an unknown schema. Long enough to configure a forgotten registry."""
@@ -37,6 +37,8 @@ BACKOFF_MAX_S = 10.0
 RETRY_DELAY_S = 1.0
 """An unknown id is looked up again after this time, then after as long as it has been unknown."""
 RETRY_DELAY_MAX_S = 60.0
+LOOKUPS_MAX = 4
+"""A record can need the schemas and the subjects of its value and of its key."""
 
 
 class _MissingSchema(NamedTuple):
@@ -57,6 +59,8 @@ class SchemaResolver:
         self._settings = settings
         self._lock = SingleFlightLock(schema_registry.RegistryUnavailableError)
         self._missing: dict[avro.Identifier, _MissingSchema] = {}
+        self._plain_topics: set[str] = set()
+        """The topics of JSON classes for which the registry has no schema."""
         self._resolved: set[avro.Identifier] = set()
         self._announced = None if process.bus is None else announcements.AnnouncedSchemas(process.bus, process.clock)
         self._client: RegistryClient | None = None
@@ -78,6 +82,9 @@ class SchemaResolver:
         Raises SchemaUnavailableError if the schema is unknown so far, and RegistryUnavailableError if the registry does
         not respond; both are temporary. Raises DecodeError if it was unknown for `UNKNOWN_TIMEOUT_S`, or is unusable.
         """
+        if isinstance(unknown, UnknownSubjectError):
+            await self._resolve_subject(unknown)
+            return
         identifier = unknown.identifier
         async with self._lock:
             if identifier in self._resolved:
@@ -98,6 +105,20 @@ class SchemaResolver:
             raise schema_registry.SchemaUnavailableError(
                 f"{unknown}{missing.reason}", delay_s=missing.retry_at_s - now_s
             )
+
+    async def _resolve_subject(self, unknown: UnknownSubjectError) -> None:
+        """Without a registry, a subject of keys exists if Sixfold has announced the schema of the record's key."""
+        schemas = []
+        try:
+            if self._client is not None:
+                with contextlib.suppress(schema_registry.NotRegisteredError):
+                    numbers = await self._client.versions(unknown.subject)
+                    schemas = [(await self._client.version(unknown.subject, number)).schema for number in numbers]
+            elif self._announced is not None and unknown.subject.endswith("-key"):
+                schemas = list(filter(None, [await self._announced.find(unknown.identifier)]))
+        except (schema_registry.RegistryError, BusError) as error:
+            raise schema_registry.RegistryUnavailableError(f"cannot read {unknown.subject}: {error}") from error
+        self._process.registry.set_record_names(unknown.subject, map(avro.get_record_name, schemas))
 
     async def _resolve_for_view(self, topic: str, unknown: UnknownSchemaError) -> None:
         """As `resolve`. Sixfold announces no schemas of its own types, so their views do not wait for one."""
@@ -139,13 +160,14 @@ class SchemaResolver:
     async def decode_with_lookup(self, decode: Callable[[], T]) -> T:
         """Calls `decode` and returns its result. Raises the errors of `decode` and of fetching a schema.
 
-        If `decode` raises UnknownSchemaError, fetches the missing schema and calls `decode` once more.
+        If `decode` raises UnknownSchemaError, fetches the missing schema and calls `decode` again.
         """
-        try:
-            return decode()
-        except UnknownSchemaError as unknown:
-            await self.resolve(unknown)
-            return decode()
+        for _ in range(LOOKUPS_MAX):
+            try:
+                return decode()
+            except UnknownSchemaError as unknown:
+                await self.resolve(unknown)
+        return decode()
 
     async def register(self, classes: Iterable[type[Event]]) -> None:
         """Makes the schemas of `classes` known to readers. Call it before events of these types are written.
@@ -161,8 +183,8 @@ class SchemaResolver:
         if self._client is None:
             await self._announce(filter_user_types(classes))
             return
-        for cls in _filter_registered_types(classes):
-            await self._register(cls, self._register_with_retry)
+        for cls in _filter_checked_types(classes):
+            await self._register_with_retry(cls)
 
     async def get_schema_prefix(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
         """Makes the schema of `cls` known to consumers, and returns the prefix with the schema id for its records.
@@ -172,8 +194,8 @@ class SchemaResolver:
         """
         if self._client is None:
             await self._announce(filter_user_types([cls]))
-        elif self._process.registry.get_schema_prefix(cls) is None and _filter_registered_types([cls]):
-            await self._register(cls, self._register_once)
+        elif self._process.registry.get_schema_prefix(cls) is None and _filter_checked_types([cls]):
+            await self._register(cls)
         return self._process.registry.get_schema_prefix(cls)
 
     async def _announce(self, classes: Sequence[type[Event]]) -> None:
@@ -184,38 +206,59 @@ class SchemaResolver:
                 guid = canonical.compute_guid(canonical.to_text(avro.codec(cls).schema))
                 self._process.registry.set_schema_prefix(cls, avro.build_guid_prefix(guid))
 
-    async def _register(self, cls: type[Event], lookup: SchemaLookup) -> None:
-        message = protobuf_format.codec(cls) if cls.__event__.format == "protobuf" else None
-        if cls.__event__.format in _FOREIGN:  # only the name is needed, and Avro may have no type for a field
-            name = f"{avro.get_namespace(cls)}.{cls.__name__}" if message is None else message.name
-            schema: avro.Schema = {"type": "record", "name": name}
-        else:
-            schema = avro.build_schema(cls)
-        registered = await lookup(
-            cls, format_subject_name(self._settings.subjects, cls.__event__.topic, schema), schema
-        )
-        if registered is None:
-            return
-        if cls.__event__.format not in _FOREIGN:
-            self._process.registry.add_schema(registered.id, schema)
-        schema_prefix = self._build_prefix(registered)
-        self._process.registry.set_schema_prefix(
-            cls, schema_prefix if message is None else message.add_message_index(schema_prefix)
-        )
-
-    async def _register_with_retry(
-        self, cls: type[Event], subject: str, schema: avro.Schema
-    ) -> RegisteredSchema | None:
+    async def _register(self, cls: type[Event]) -> None:
         assert self._client is not None
+        declaration = cls.__event__
+        if declaration.format == "avro":
+            self._process.registry.set_schema_prefix(cls, await self._register_avro(self._client, cls))
+        elif declaration.format in _FOREIGN:
+            self._process.registry.set_schema_prefix(cls, await self._look_up_foreign(cls))
+        elif declaration.topic not in self._plain_topics:
+            await topic_schemas.check_has_none(self._client, cls)
+            self._plain_topics.add(declaration.topic)
+
+    async def _look_up_foreign(self, cls: type[Event]) -> avro.SchemaIdPrefix:
+        message = protobuf_format.codec(cls) if cls.__event__.format == "protobuf" else None
+        name = f"{avro.get_namespace(cls)}.{cls.__name__}" if message is None else message.name
+        schema = {"type": "record", "name": name}  # only the name is needed, and Avro may have no type for a field
+        subject = format_subject_name(self._settings.subjects, cls.__event__.topic, schema)
+        schema_prefix = self._build_prefix(await self._register_once(cls, subject, schema))
+        return schema_prefix if message is None else message.add_message_index(schema_prefix)
+
+    async def _register_avro(self, client: RegistryClient, cls: type[Event]) -> avro.SchemaIdPrefix:
+        topic = cls.__event__.topic
+        registry = self._process.registry
+        foreign = await topic_schemas.fetch_value_schema(client, cls, registry.list_topic_classes(topic))
+        if foreign is None:
+            schema = avro.build_schema(cls)
+            registered = await self._register_once(
+                cls, format_subject_name(self._settings.subjects, topic, schema), schema
+            )
+            registry.add_schema(registered.id, schema)
+            schema_prefix = self._build_prefix(registered)
+        else:
+            schema_prefix = topic_schemas.build_prefix(foreign.id, foreign.schema)
+        if foreign is None and not cls.__event__.has_record_key:
+            return schema_prefix
+
+        if key := await topic_schemas.fetch_key_schema(client, cls):
+            return schema_prefix._replace(key=topic_schemas.build_prefix(key.id, key.schema))
+        if not cls.__event__.has_record_key:
+            return schema_prefix
+        key_schema = keys.codec(cls).schema
+        registered = await self._register_once(cls, f"{topic}-key", key_schema)
+        return schema_prefix._replace(key=topic_schemas.build_prefix(registered.id, key_schema))
+
+    async def _register_with_retry(self, cls: type[Event]) -> None:
         backoff = Backoff(BACKOFF_S, BACKOFF_MAX_S)
         while not self._process.stopping.is_set():
             try:
-                return await self._register_once(cls, subject, schema)
+                return await self._register(cls)
             except schema_registry.RegistryUnavailableError as error:
                 structlog.get_logger().warning(
                     "schema registry unavailable; will be retried",
                     action="registry.waiting",
-                    subject=subject,
+                    topic=cls.__event__.topic,
                     reason=str(error),
                 )
             await self._process.unless_stopped(self._process.clock.sleep(backoff.next_delay_s()))
@@ -269,19 +312,17 @@ _FOREIGN: dict[Format, str] = {"protobuf": "PROTOBUF", "json-schema": "JSON"}
 """Formats whose schemas others register, with their type in the registry."""
 
 
-def _filter_registered_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
-    """Returns the event classes in `classes` whose records contain a schema id from the registry, each once."""
-    foreign = [cls for cls in dict.fromkeys(classes) if cls.__event__.format in _FOREIGN]
-    return [*filter_user_types(classes), *foreign]
+def _filter_checked_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
+    """Returns the event classes in `classes` that are not Sixfold's own, each once."""
+    return [cls for cls in dict.fromkeys(classes) if cls.__event__.format != "avro" or filter_user_types([cls])]
 
 
 async def decode_with_lookup(process: Process, decode: Callable[[], T]) -> T:
     """Calls `decode` and returns its result. If it raises UnknownSchemaError, fetches the schema and calls it again."""
     try:
         return decode()
-    except UnknownSchemaError as unknown:
-        await (await process.resources.get(open_schemas)).resolve(unknown)
-        return decode()
+    except UnknownSchemaError:
+        return await (await process.resources.get(open_schemas)).decode_with_lookup(decode)
 
 
 async def get_schema_prefix(process: Process, cls: type[Event]) -> avro.SchemaIdPrefix | None:

@@ -21,10 +21,8 @@ from sixfold.bus.base import Record
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.declaration.functions import BY_KEY_SUFFIX, NAMED_TIMERS_TABLE
 from sixfold_events import cloudevents, is_event
-from sixfold_events.event import get_key
+from sixfold_events.event import NULL_KEY_NAME, get_key
 
-NULL_KEY_NAME = "(no key)"
-"""The name of the rows of the events whose key field is None. It is reserved: a real key is in another partition."""
 _SHOWN_MAX = 100
 """Characters of a key in an error message."""
 _NEW_NAME = "A function that has handled events then needs a new name=, under which it handles and emits them again"

@@ -96,7 +96,7 @@ def _to_json_or_repr(value: Any) -> Any:
 
 def _always_has_key(function: AnyFunction, cls: type[Event]) -> bool:
     new_key = function.key_by.get(cls)
-    key_field = new_key if isinstance(new_key, str) else cls.__event__.key
+    key_field = new_key if isinstance(new_key, str | tuple) else cls.__event__.key
     return any(field.name == key_field and not models.allows_none(field.type) for field in models.list_fields(cls))
 
 

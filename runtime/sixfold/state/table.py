@@ -11,7 +11,8 @@ from sixfold.bus.base import ROW_BYTES_MAX, Rows
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state import rows
 from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
-from sixfold.state.ownership import NULL_KEY_NAME, Owner, describe_invalid_key
+from sixfold.state.ownership import Owner, describe_invalid_key
+from sixfold_events.event import NULL_KEY_NAME
 
 __all__ = ["RowTooLargeError", "Table", "TableReader"]
 

@@ -47,9 +47,10 @@ from sixfold.bus.base import ROW_BYTES_MAX
 from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import Overlay
-from sixfold.state.ownership import NULL_KEY_NAME, Owner, describe_invalid_key
+from sixfold.state.ownership import Owner, describe_invalid_key
 from sixfold.state.table import RowTooLargeError, Table
 from sixfold.state.window_store import CLOSING_END_MS, DUE_RANGE, Progress, WindowChanges, parse_index_key
+from sixfold_events.event import NULL_KEY_NAME
 
 __all__ = [
     "DUE_RANGE",

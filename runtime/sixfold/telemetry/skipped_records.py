@@ -44,6 +44,8 @@ _LEVELS = {
 }
 """Log levels by reason. Skips that the user requested, or that are harmless, are logged only for debugging."""
 _HINTS = {
+    SkipReason.UNKNOWN_TYPE: "no class has their type; if one should read them, give it that type=, or the name of "
+    "their Avro record",
     SkipReason.CONFLICT: "they have the ce_source and ce_id of handled events, but another value, key or topic; if they "
     "are other events, their producer must give each its own ce_id, or remove the header that it has copied",
 }

@@ -17,6 +17,7 @@ from sixfold.bus import changelog_topics
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import (
+    GROUPS_TABLE,
     HANDLED_SUFFIX,
     INTERNAL_TOPIC_SUFFIXES,
     NAMED_TIMERS_TABLE,
@@ -178,6 +179,8 @@ def _list_tables(function: AnyFunction, topology: Topology) -> list[str]:
         tables.append(NAMED_TIMERS_TABLE)
     if function.skips_duplicates:
         tables.append(SEEN_TABLE)
+    if isinstance(function, key_by.KeyByFunction) and function.row_classes:
+        tables.append(GROUPS_TABLE)
     if function.ordering == "time" or (function.tables and topology.forwards_origin(function.name)):
         tables.append(PROGRESS_TABLE)
     return tables

@@ -129,7 +129,7 @@ class BatchProcessor(Processor):
             if record.offset > partition.highest:
                 partition.highest = record.offset
             if failed_attempts:
-                if failed_attempts >= self._function.retry.attempts_max:
+                if failed_attempts >= self._function.retry.attempts_max and not self._is_row(record):
                     self._dead_letter_exhausted(item, failed_attempts)
                     continue
                 has_failed = True

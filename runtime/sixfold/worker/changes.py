@@ -95,7 +95,7 @@ async def find_skipped_events(bus: Bus, function: AnyFunction, previous: Sequenc
     inputs = declarations.list_inputs(function)
     for old in () if function.topic_patterns else previous:
         moved = next((item for item in inputs if item.type and item.type == old.type and item.topic != old.topic), None)
-        if moved is None:
+        if moved is None or any((item.type, item.topic) == (old.type, old.topic) for item in inputs):
             continue
         group = get_group(function.name, old)
         has_read = any(offset for tp, offset in (await bus.committed(group)).items() if _matches(tp, old))
@@ -316,7 +316,8 @@ async def _has_declared_keys(
     """
     if item.key == "ALL":
         return False
-    cls = next(cls for cls in function.on if cls.__event__.type == item.type)
+    classes = {cls.__event__.topic: cls for cls in function.on if cls.__event__.type == item.type}
+    cls = classes.get(item.topic) or next(iter(classes.values()))
     field = function.key_by.get(cls)
     is_confirmed = False
     for record in map(binding.verify, await _read_last_records(process.require_bus(), ends)):
@@ -326,7 +327,7 @@ async def _has_declared_keys(
             event = await resolver.decode_with_lookup(
                 process, functools.partial(process.registry.decode_as, cls, record.value, record.headers)
             )
-            if record.key != get_key(event, field if isinstance(field, str) else None):
+            if record.key != get_key(event, field if isinstance(field, str | tuple) else None):
                 return False
             is_confirmed = True
     return is_confirmed
@@ -437,6 +438,8 @@ class TableCheck:
         if previous == inputs or previous in self._accepted_inputs:
             return ""
         pairs = [(old, item) for old in previous for item in inputs if _is_same_input(old, item)]
+        unmoved = {old for old, item in pairs if old.topic == item.topic}  # two topics can have the same type
+        pairs = [(old, item) for old, item in pairs if old.topic == item.topic or old not in unmoved]
         if previous and inputs and not pairs and not _has_common_topic(previous, inputs):
             return (
                 f"its rows come from {_format_topics(previous)}, but it reads {_format_topics(inputs)}, so they may "

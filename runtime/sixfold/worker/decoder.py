@@ -1,45 +1,62 @@
 """Decides which records of a topic are events of a function, and decodes them.
 
-The event type is checked first, which is cheap, then the value is decoded (`type_registry.py`).
+It has three steps: select the class, decode the key (`keys.py`), and decode the value (`type_registry.py`). The topic
+selects the candidate classes, and the CloudEvents attribute `type` one of them:
 
 =======================================================  ==============================================
 event type of the record                                 result
 =======================================================  ==============================================
-a type of the function's `on`                            the event; `DecodeError` if its value is invalid
+that of a candidate in the function's `on`               the event; `DecodeError` if its value is invalid
 the same, but no pattern of `filter` matches             `SkipReason.FILTER`
-another type that this process knows                     `SkipReason.OTHER_TYPE`: several types share the topic
+that of another candidate                                `SkipReason.OTHER_TYPE`: several types share the topic
 unknown, on a topic with several known types             `SkipReason.UNKNOWN_TYPE`: a newer producer added a type
 unknown, on a topic with one known type                  `DecodeError`
 =======================================================  ==============================================
 
-Its type is the CloudEvents attribute `type`. Records of producers that do not use CloudEvents have none. They are of
-the one known type of their topic. If there are several, the name of the Avro record decides: `OrderPlaced` for the
-class `OrderPlaced`. In Protobuf, the position of the message in its `.proto` file decides. The same holds
-if another program has copied the attribute from another record (`bus/binding.py`).
+Records of producers that do not use CloudEvents have no type, and a type that was copied from another topic does not
+count (`bus/binding.py`). Such a record is of the only candidate, unless it is Avro of another type. Among several, the
+name of the Avro record decides, or the position of the Protobuf message in its `.proto` file.
 
-A tombstone (a record without a value) marks a key as deleted. Functions with `tombstones=True` get a `Tombstone`,
-others skip it (`SkipReason.TOMBSTONE`).
+A tombstone (a record without a value) marks a key as deleted. A function gets a `Tombstone` for a class with
+`rows=True`, or if it has `tombstones=True`. Otherwise it skips the record (`SkipReason.TOMBSTONE`).
 """
 
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
+from sixfold import errors
 from sixfold.bus import binding, own_events
 from sixfold.bus.base import Record
 from sixfold.declaration import filters
 from sixfold.declaration.functions import BY_KEY_SUFFIX, AnyFunction
+from sixfold.declaration.key_by import DELETED_KEY_HEADER
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.topics import filter_user_types
-from sixfold_events import DecodeError, Event, Tombstone, avro, cloudevents, json_format, protobuf_format
-from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
+from sixfold_events import (
+    DecodeError,
+    Event,
+    Tombstone,
+    avro,
+    cloudevents,
+    debezium,
+    json_format,
+    keys,
+    models,
+    protobuf_format,
+)
+from sixfold_events.event import get_key
+from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError, has_record_name
 from sixfold_events.types.system import ScheduleFired
 
 _TYPE_INDEX = 2
 """Position of `ce_type` in headers written by Sixfold (cloudevents.to_headers). Others' headers are searched."""
+_JSON_NULL = b"null"
+"""A deletion behind Debezium's `ExtractNewRecordState`."""
 _STRUCTURED_MARK = b'"specversion"'
 """A value without it is no whole CloudEvent in JSON, so its content type need not be read."""
 
@@ -51,59 +68,105 @@ class EventDecoder:
         self._function = function
         self._registry = registry
         self._classes = {cls.__event__.type.encode(): cls for cls in function.on}
-        self._known_types = {name.encode() for name in registry.classes}
+        self._known_types = {name.encode() for name in registry.classes} | self._classes.keys()
         self._own_topics = own_events.list_topics(function.on)
-        by_topic: dict[str, set[str]] = {topic: set() for topic in function.topics}
-        for cls in (*registry.classes.values(), *function.on):
-            if cls.__event__.topic in by_topic:
-                by_topic[cls.__event__.topic].add(cls.__event__.type)
+        self._candidates: dict[str, dict[bytes, type[Event]]] = {}
+        """The known classes of each declared topic, by type."""
+        self._consumed: dict[str, dict[bytes, type[Event]]] = {}
+        """Those that the function consumes."""
+        for topic in dict.fromkeys(
+            cls.__event__.topic for cls in function.on if cls.__event__.topic in function.topics
+        ):
+            self._consumed[topic] = _index_by_type(cls for cls in function.on if cls.__event__.topic == topic)
+            self._candidates[topic] = _index_by_type(registry.list_topic_classes(topic)) | self._consumed[topic]
         self._filter = filters.Filter(function.filter) if function.filter else None
         self._filtered_classes = function.filtered_classes
-        takes_all = self._filter is None and ScheduleFired not in function.on
-        self._codecs: dict[bytes, avro.Codec | json_format.JsonCodec] = {
-            name: avro.codec(cls) if cls.__event__.format == "avro" else json_format.codec(cls)
-            for name, cls in self._classes.items()
-            if takes_all and cls.__event__.format in ("avro", "json")
+        self._deletable_classes = set(function.filtered_classes if function.tombstones else function.row_classes)
+        self._envelopes = {cls for cls in function.on if debezium.is_envelope(models.list_field_names(cls))}
+        special_classes = {ScheduleFired, *self._deletable_classes, *self._envelopes}
+        self._codecs: dict[type[Event], avro.Codec | json_format.JsonCodec] = {
+            cls: avro.codec(cls) if cls.__event__.format == "avro" else json_format.codec(cls)
+            for cls in function.on
+            if self._filter is None and cls not in special_classes and cls.__event__.format in ("avro", "json")
         }
-        """Codecs by type, if the handler takes every event of these types."""
-        self._single_type_by_topic = {
-            topic: next(iter(types)).encode() for topic, types in by_topic.items() if len(types) == 1
-        }
-        """The type of topics with one known type."""
-        own_types = [name for name, cls in self._classes.items() if cls is not ScheduleFired]
-        self._only_type = own_types[0] if len(own_types) == 1 else b""
-        """The type of records without one in topics that only match a pattern."""
-        self._topics = by_topic
+        """The codecs of the classes whose values only need to be decoded."""
 
     def decode(self, record: Record) -> Event | Tombstone | SkipReason:
         """Decodes `record` and returns its event, or the reason why the worker skips the record. Raises DecodeError."""
         value = record.value
+        if value is None and not self._deletable_classes:
+            return SkipReason.TOMBSTONE
+        name = get_event_type(record) if record.headers else b""
+        cls = self._consumed.get(record.topic, self._classes).get(name) or self._select_class(record, name)
+        if not isinstance(cls, type):
+            return cls
+        if cls in self._deletable_classes:
+            return self._decode_change(cls, record)
         if value is None:
-            return self._decode_tombstone(record)
-        name = get_event_type(record) if record.headers else self._single_type_by_topic.get(record.topic)
-        name = name or self._infer_type(record, value)
-        codec = self._codecs.get(name)
+            return SkipReason.TOMBSTONE
+        codec = self._codecs.get(cls)
         if codec is not None and value.startswith(codec.prefix) and value.find(_STRUCTURED_MARK) < 0:
             return codec.decode_current(value)  # same result as `decode_as`, but faster
-        cls = self._classes.get(name)
-        if cls is not None:
-            return self._decode_or_skip(cls, record, value)
+        return self._decode_or_skip(cls, record, value)
+
+    def _select_class(self, record: Record, name: bytes) -> type[Event] | SkipReason:
+        """Selects the class of a record whose header `ce_type`, `name`, names no consumed class of its topic."""
+        if record.headers and record.value and not name:
+            event = cloudevents.parse_structured(record.value, record.headers)
+            name = b"" if event is None else event.type.encode()
+        candidates = self._candidates.get(record.topic, {})
+        if not name or self._is_type_of_other_topic(record, name, candidates):
+            return self._infer_class(record, candidates)
+
+        cls = candidates.get(name) or self._classes.get(name)
+        if cls is not None and cls in self._function.on:
+            return cls
         self._reject_copy(record, name)
         if name in self._known_types or self._is_service_type(record.topic, name):
             return SkipReason.OTHER_TYPE
-        if name and record.topic not in self._single_type_by_topic:
+        if len(candidates) != 1 or record.value is None:
             return SkipReason.UNKNOWN_TYPE
-        of_topic = [event_class for event_class in self._function.on if event_class.__event__.topic == record.topic]
-        expected = ", ".join(event_class.__event__.type for event_class in of_topic or self._function.on)
-        actual = (
-            f"the unknown type {name.decode(errors='replace')!r}"
-            if name
-            else (
-                "a record without the header ce_type, which producers must set because the topic has several event types; "
-                "a header that was copied from another record does not count"
-            )
+        raise self._type_error(record, f"the unknown type {name.decode(errors='replace')!r}")
+
+    def _is_type_of_other_topic(self, record: Record, name: bytes, candidates: Mapping[bytes, type[Event]]) -> bool:
+        """Whether another program has copied the type `name` to this topic."""
+        is_misplaced = bool(candidates) and name not in candidates and name in self._known_types
+        return is_misplaced and record.topic not in self._own_topics and not binding.is_bound(record)
+
+    def _infer_class(self, record: Record, candidates: Mapping[bytes, type[Event]]) -> type[Event] | SkipReason:
+        """Selects the class of a record without a type. A topic that only matches a pattern has no `candidates`."""
+        classes = list(candidates.values()) if candidates else self._filtered_classes
+        value = record.value
+        hint = binding.get_type_hint(record).encode() if record.headers else b""
+        if hint in (candidates or self._known_types):
+            cls = candidates.get(hint) or self._classes.get(hint)
+        elif value is None or value == _JSON_NULL:
+            cls = next((cls for cls in self._function.on if cls in classes), None)
+        elif len(classes) == 1:
+            (cls,) = classes
+            may_be_avro = value[:1] != b"{" or record.headers
+            if may_be_avro and self._registry.is_other_record(cls, value, record.headers, record.topic):
+                return SkipReason.UNKNOWN_TYPE
+        elif (cls := self._find_by_schema(record, value, classes)) is None:
+            return SkipReason.UNKNOWN_TYPE
+        return cls if cls is not None and cls in self._function.on else SkipReason.OTHER_TYPE
+
+    def _find_by_schema(self, record: Record, value: bytes, classes: Sequence[type[Event]]) -> type[Event] | None:
+        if value[:1] != b"{" and record.topic in self._candidates:
+            if not any(cls.__event__.format == "protobuf" for cls in classes):
+                name = self._registry.record_name(value, record.headers)
+                return next((cls for cls in classes if has_record_name(cls, name)), None)
+            if cls := protobuf_format.find_class(classes, value, record.headers):
+                return cls
+        raise self._type_error(
+            record,
+            "a record without the header ce_type, which producers must set because the topic has several event types; "
+            "a header that was copied from another record does not count",
         )
-        raise DecodeError(f"{self._function.name}: expected an event of {expected} on {record.topic}, found {actual}")
+
+    def _type_error(self, record: Record, actual: str) -> DecodeError:
+        expected = b", ".join(self._consumed.get(record.topic, self._classes)).decode()
+        return DecodeError(f"{self._function.name}: expected an event of {expected} on {record.topic}, found {actual}")
 
     def _is_service_type(self, topic: str, event_type: bytes) -> bool:
         """Without the services, the registry lacks the other types of their topics."""
@@ -117,53 +180,51 @@ class EventDecoder:
                 f"{event_type.decode(errors='replace')}, which another version consumes; redrive it if that version returns"
             )
 
-    def _decode_tombstone(self, record: Record) -> Tombstone | SkipReason:
-        if not self._function.tombstones or record.key is None:
-            return SkipReason.TOMBSTONE
-        if name := get_event_type(record) or self._get_hinted_type(record):
-            cls = self._classes.get(name)
-            if cls is None:
-                self._reject_copy(record, name)
-                return SkipReason.OTHER_TYPE if name in self._known_types else SkipReason.UNKNOWN_TYPE
+    def _decode_change(self, cls: type[Event], record: Record) -> Event | Tombstone | SkipReason:
+        """Decodes a record of a class whose deletions the function gets."""
+        event = self._decode_unless_deleted(cls, record)
+        if isinstance(event, SkipReason):
+            return event
+        if record.topic.endswith(BY_KEY_SUFFIX):
+            key = dict(record.headers).get(DELETED_KEY_HEADER, record.key)
         else:
-            types = self._topics.get(record.topic) or ()
-            cls = next(
-                (event_class for event_class in self._function.on if event_class.__event__.type in types),
-                self._function.on[0],
-            )
+            key = self._decode_key(cls, record, event)
+        if event is not None:
+            return event
+        if key is None:
+            return SkipReason.TOMBSTONE
         if self._filter is not None and not self._filter.admits(record, lambda: None):
             return SkipReason.FILTER
-        return Tombstone(cls, record.key.decode(errors="surrogateescape"))
+        return Tombstone(cls, key.decode(errors="surrogateescape"))
 
-    def _infer_type(self, record: Record, value: bytes) -> bytes:
-        """The event type of a record without the header `ce_type`; empty if it is unknown. Raises DecodeError."""
-        if record.headers and (event := cloudevents.parse_structured(value, record.headers)) is not None:
-            return event.type.encode()
-        if record.topic in self._single_type_by_topic:
-            return self._single_type_by_topic[record.topic]
-        if record.headers and (hinted := self._get_hinted_type(record)):
-            return hinted
-        types = self._topics.get(record.topic)
-        if not types:
-            return self._only_type
-        if value[:1] == b"{":
-            return b""
-        classes = {**self._registry.classes, **{cls.__event__.type: cls for cls in self._function.on}}
-        if any(classes[event_type].__event__.format == "protobuf" for event_type in types):
-            cls = protobuf_format.find_class((classes[event_type] for event_type in types), value, record.headers)
-            return b"" if cls is None else cls.__event__.type.encode()
-        name = self._registry.record_name(value, record.headers)
-        return next(
-            (event_type.encode() for event_type in types if classes[event_type].__name__ == name), name.encode()
-        )
+    def _decode_unless_deleted(self, cls: type[Event], record: Record) -> Event | SkipReason | None:
+        if record.value is None or record.value == _JSON_NULL:
+            return None
+        if not cls.__event__.rows:
+            return self._decode_or_skip(cls, record, record.value)
+        try:
+            return self._registry.decode_row(cls, record.value, record.headers)
+        except debezium.TruncateError as error:
+            if error.is_empty_snapshot and record.offset == 0:
+                return SkipReason.FILTER
+            raise
 
-    def _get_hinted_type(self, record: Record) -> bytes:
-        """The type that a copied value had in its first topic, if this topic can have that type; otherwise empty."""
-        hint = binding.get_type_hint(record)
-        name = hint.encode()
-        if types := self._topics.get(record.topic):
-            return name if hint in types else b""
-        return name if name in self._known_types or name in self._classes else b""
+    def _decode_key(self, cls: type[Event], record: Record, event: Event | None) -> bytes | None:
+        """Returns the text of the record's key. It must be that of `event`, or its tombstone would delete another key."""
+        declaration = cls.__event__
+        if record.key is None and declaration.rows:
+            raise DecodeError(f"expected a row with a key, found none; give the table of {record.topic} a primary key")
+        if record.key is None or declaration.key is None:
+            return record.key
+        if not declaration.has_record_key and binding.is_bound(record) and not record.key.startswith(b"\0"):
+            return record.key
+        key = keys.decode_key(cls, record.key, self._registry, record.headers)
+        if event is not None and get_key(event) not in (key, None):
+            raise DecodeError(
+                f"expected the value of {declaration.key!r} as the record's key, found {key[:100]!r}, so a tombstone would "
+                f"delete another key; give {cls.__name__} the fields of the record's key as key="
+            )
+        return key
 
     def _decode_or_skip(self, cls: type[Event], record: Record, value: bytes) -> Event | SkipReason:
         """Decodes a record's event. Returns a `SkipReason` instead if the function must skip the event.
@@ -183,7 +244,22 @@ class EventDecoder:
             return tick if is_own_schedule else SkipReason.OTHER_TYPE
         if self._filter is not None and cls in self._filtered_classes and not self._filter.admits(record, decode):
             return SkipReason.FILTER
+        if cls in self._envelopes:
+            self._check_envelope(decode(), record)
         return decode()
+
+    def _check_envelope(self, change: Any, record: Record) -> None:
+        """Stops the function at an update without the old row, which its handler would take for an insert."""
+        if getattr(change.op, "value", change.op) == "u" and change.before is None:
+            raise errors.DeclarationError(
+                f"{self._function.name}: expected `before` in the update {record.topic}:{record.partition}:{record.offset}, "
+                "found null. PostgreSQL sends it only after ALTER TABLE … REPLICA IDENTITY FULL. Or describe the row "
+                f"with rows=True (docs/coming-from/debezium.md), or remove `before` from {type(change).__name__}"
+            )
+
+
+def _index_by_type(classes: Iterable[type[Event]]) -> dict[bytes, type[Event]]:
+    return {cls.__event__.type.encode(): cls for cls in classes}
 
 
 class KeyByDecoder:

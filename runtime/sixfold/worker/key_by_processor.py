@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
+from typing import Any
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import BusError
+from sixfold.bus.base import BusError, Record
 from sixfold.declaration import key_by
+from sixfold.declaration.functions import GROUPS_TABLE
 from sixfold.invocation.effects import Effects
+from sixfold.state.table import Table
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.queues import QueuedRecord
 from sixfold.worker.record_processor import RecordProcessor
 from sixfold.worker.run import NO_RESULTS, Results
 from sixfold.worker.topic_monitor import fetch_used_topics
+from sixfold_events import Event, Tombstone, avro
+from sixfold_events.event import get_key
+
+_JAVA_LONG_BYTES = 8
 
 
 class KeyByProcessor(RecordProcessor):
@@ -35,7 +43,34 @@ class KeyByProcessor(RecordProcessor):
         slot.started_s = now_s
         now_ms = clocks.now_ms(self._process.clock)
         effects.copies = key_by.copy_record(target, record, event, partitions=partitions, now_ms=now_ms)
+        if event.__event__.rows:
+            table = effects.open_table(GROUPS_TABLE)
+            await self._check_partitioning(table, record)
+            cls = event.type if isinstance(event, Tombstone) else type(event)
+            if target.is_regrouped(cls):
+                tombstone = _to_tombstone(event)
+                left_groups = await _replace_groups(table, tombstone, [copy.key for copy in effects.copies])
+                deletions = [
+                    key_by.copy_to_key(target, record, tombstone, group, partitions=partitions, now_ms=now_ms)
+                    for group in left_groups
+                ]
+                effects.copies = [*deletions, *effects.copies]
         return self._encode_nowait(effects)
+
+    async def _check_partitioning(self, table: Table[Any], record: Record) -> None:
+        """Raises DeclarationError if rows may have moved to other partitions, which know neither their order nor group."""
+        count = self._outputs.get_partition_count(record.topic) or await self._fetch_partition_count(record.topic)
+        schema = _hash_key_schema(record) if count > 1 else ""
+        previous_count, previous_schema = await table.get(record.topic, (0, ""))
+        if previous_count not in (0, count) or (schema and previous_schema not in ("", schema)):
+            change = "the schema of its keys" if previous_count == count else "its number of partitions"
+            raise errors.DeclarationError(
+                f"{self._function.name}: {record.topic} has changed {change} before offset {record.offset} of partition "
+                f"{record.partition}, so the changes of a row are in several partitions, without an order. Publish a new "
+                "snapshot to another topic, and read that under a new name="
+            )
+        if not previous_count or (schema and not previous_schema):
+            table.put(record.topic, [count, schema])
 
     async def _fetch_partition_count(self, topic: str) -> int:
         """Returns the number of partitions of `topic`. Raises TemporaryError while the topic is missing."""
@@ -45,3 +80,35 @@ class KeyByProcessor(RecordProcessor):
         if not partitions:
             raise errors.TemporaryError(f"the topic {topic} does not exist; create it, or restart the process")
         return partitions
+
+
+def _to_tombstone(event: Event | Tombstone) -> Tombstone:
+    if isinstance(event, Tombstone):
+        return event
+    return Tombstone(type(event), (get_key(event) or b"").decode(errors="surrogateescape"))
+
+
+async def _replace_groups(table: Table[Any], row: Tombstone, groups: list[bytes | None]) -> list[bytes | None]:
+    """Stores the group of a row, which has none after its deletion. Returns the group that it has left, if any."""
+    name = f"{row.__event__.topic}/{_hash(get_key(row) or b'')}"
+    previous: list[bytes | None] = await table.get(name, [])
+    if previous == groups:
+        return []
+    if groups:
+        table.put(name, groups)
+    else:
+        table.delete(name)
+    return previous
+
+
+def _hash_key_schema(record: Record) -> str:
+    """Returns a hash of the schema or the schema id that is part of a key's bytes, and so selects its partition."""
+    key = record.key or b""
+    if key.startswith(b'{"schema"'):
+        return _hash(key.partition(b'"payload":')[0])
+    is_avro = key.startswith(b"\0") and len(key) > avro.PREFIX_BYTES and len(key) != _JAVA_LONG_BYTES
+    return _hash(key[: avro.PREFIX_BYTES]) if is_avro else ""
+
+
+def _hash(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=16).hexdigest()

@@ -395,6 +395,15 @@ class Processor(abc.ABC):
         """
         return retry.parse_retry_record(record) if record.topic == self._retry_topic else retry.RetriedRecord(record, 1)
 
+    def _is_row(self, record: Record) -> bool:
+        """Whether `record` is of one of the function's `ordered_classes`."""
+        function = self._function
+        original = self._get_original(record)
+        declarations = [cls.__event__ for cls in function.ordered_classes]
+        if original.topic == function.by_key_topic:
+            return any(declared.type.encode() == decoder.get_event_type(original) for declared in declarations)
+        return any(function.topic_patterns or declared.topic == original.topic for declared in declarations)
+
     def _dead_letter_exhausted(self, item: queues.QueuedRecord, attempt: int) -> None:
         """Sends a record to the dead-letter topic without calling the handler, because it has no attempts left."""
         record = item.record
@@ -413,6 +422,14 @@ class Processor(abc.ABC):
         record = item.record
         partition = item.partition
         original, _, redrives = self._unwrap_retry(record)
+        if self._is_row(record):
+            stop_error = errors.DeclarationError(
+                f"{self._function.name} stops at {original.topic}:{original.partition}:{original.offset}: {reason}. The "
+                "record is the change of a row, and the redrive of a dead letter would undo later changes. Fix the "
+                "cause and start the function again, or skip the record with `sixfold rewind`"
+            )
+            self._counters.halted = retry.describe(stop_error)
+            raise stop_error from error
         outputs = [
             dead_letters.to_dead_letter(self._function, original, attempt, error, redrives, settings=self._settings)
         ]

@@ -59,7 +59,7 @@ class RecordProcessor(Processor):
                 self._on_partition_idle()
             elif self._circuit is not None and (open_until_s := self._get_breaker_open_until(now_s)) is not None:
                 may_continue = self._postpone_record(queue, item, open_until_s)
-            elif attempt > self._function.retry.attempts_max:
+            elif attempt > self._function.retry.attempts_max and not self._is_row(record):
                 records_left -= 1
                 self._cancel_breaker_call()
                 self._dead_letter_exhausted(item, attempt - 1)

@@ -1,0 +1,55 @@
+"""The JSON of Kafka Connect's `JsonConverter`: `{"schema": …, "payload": …}`, or the payload alone."""
+
+from __future__ import annotations
+
+import decimal
+import functools
+from typing import Any
+
+import msgspec
+
+from sixfold_events import connect
+from sixfold_events.conversion import NO_SCHEMA, Converter
+from sixfold_events.errors import EventDataError
+from sixfold_events.event import EventDefinitionError
+
+PLAIN = Converter(is_json=True)
+"""For JSON without a schema."""
+_decode_exactly = msgspec.json.Decoder(float_hook=decimal.Decimal).decode
+_decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def parse(text: bytes) -> tuple[Any, Converter]:
+    """Returns the payload, and the converter for its schema. Raises EventDataError."""
+    try:
+        members = _decode_members(text) if text.startswith(b"{") else {}
+        if members.keys() != {"schema", "payload"}:
+            return _decode_exactly(text), PLAIN
+        return _decode_exactly(members["payload"]), _get_converter(bytes(members["schema"]))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, ArithmeticError) as error:
+        raise EventDataError(f"not valid JSON: {error}") from None
+    except (LookupError, TypeError, ValueError, AttributeError):
+        raise EventDataError("expected a schema of Kafka Connect", field="schema") from None
+
+
+@functools.lru_cache(maxsize=128)
+def _get_converter(text: bytes) -> Converter:
+    schema = msgspec.json.decode(text)
+    return Converter(NO_SCHEMA if schema is None else connect.to_avro_schema(schema), is_json=True)
+
+
+class Encoder:
+    """Writes values with their schema."""
+
+    def __init__(self, avro_schema: Any) -> None:
+        """Raises EventDefinitionError if Connect has no such schema."""
+        self._converter = Converter(avro_schema, is_json=True)
+        try:
+            schema = connect.from_avro_schema(self._converter.schema, self._converter.named_types)
+        except ValueError as error:
+            raise EventDefinitionError(f"{avro_schema['name']}: {error}; declare such a field as Any") from None
+        self._schema = msgspec.Raw(msgspec.json.encode(schema))
+
+    def encode(self, value: Any) -> bytes:
+        """Raises EventDataError."""
+        return msgspec.json.encode({"schema": self._schema, "payload": self._converter.to_datum(value)})
