@@ -227,7 +227,7 @@ def _build_union(hint: Any, options: Field, path: str, namespace: str, named_typ
         if member is not types.NoneType:
             inner: Any = typing.Annotated[member, options] if options.precision else member
             branches.append(_build_type(inner, path, namespace, named_types))
-    kinds = [branch.get("name", branch["type"]) if isinstance(branch, dict) else str(branch) for branch in branches]
+    kinds = [str(branch.get("name", branch["type"]) if isinstance(branch, dict) else branch) for branch in branches]
     if len(set(kinds)) < len(kinds):
         raise EventDefinitionError(
             f"{path}: the members of a union need different Avro types, found {', '.join(kinds)}"

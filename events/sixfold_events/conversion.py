@@ -381,7 +381,8 @@ def _decode_plain(datum: Any, target: Any) -> Any:
     if not isinstance(datum, str):
         return datum.decode() if target is str and isinstance(datum, bytes) else datum
     if models.has_fields(target) or (typing.get_origin(target) or target) in (dict, list):
-        return msgspec.json.decode(datum)
+        with contextlib.suppress(msgspec.DecodeError):
+            return msgspec.json.decode(datum)
     if target is bytes:
         return datum.encode()
     return datum.removesuffix("Z") if target is datetime.date else datum

@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from sixfold_events import avro
+from sixfold_events.conversion import Converter
 from sixfold_events.errors import DecodeError
 from sixfold_events.event import Event
 
@@ -57,7 +58,7 @@ def decode(cls: type[Event], value: bytes, headers: Iterable[tuple[str, bytes | 
 
 
 @functools.lru_cache(maxsize=64)
-def _resolve(cls: type[Event], identifier: avro.Identifier, header: bytes) -> avro.ForeignSchema:
+def _resolve(cls: type[Event], identifier: avro.Identifier, header: bytes) -> avro.ForeignSchema | Converter:
     import fastavro
 
     schema = json.loads(zlib.decompressobj().decompress(base64.b64decode(header[len(_PREFIX) :]), SCHEMA_BYTES_MAX))

@@ -67,7 +67,7 @@ def convert(cls: type[Event], raw: Any) -> Event:
             f"expected a JSON object with the fields of {cls.__event__.type}, found {_describe_type(raw)}"
         )
     try:
-        event = models.from_json_data(raw, cls)
+        event = _from_json_data(raw, cls)
         unknown = _find_unknown_field(raw, models.to_json_data(event), "")
     except msgspec.ValidationError as error:
         raise parse_validation_error(str(error)) from error
@@ -81,6 +81,13 @@ def convert(cls: type[Event], raw: Any) -> Event:
             f"unknown field of {cls.__event__.type}; {guess}its fields are: {', '.join(siblings)}", field=name
         )
     return event
+
+
+def _from_json_data(raw: Any, cls: type[Event]) -> Event:
+    try:
+        return models.from_json_data(raw, cls)
+    except TypeError:  # a union that Avro has, and msgspec does not
+        return typing.cast("Event", connect_json.PLAIN.read(raw, cls))
 
 
 def _find_unknown_field(raw: Any, decoded: Any, path: str) -> tuple[str, list[str]] | None:

@@ -160,7 +160,7 @@ async def abort_receipts(bootstrap: str) -> None:
         await producer.abort_transaction()
 
 
-async def test_a_connect_sink_gets_each_committed_event_and_a_source_envelope_is_rejected(
+async def test_a_connect_sink_gets_each_committed_event_and_a_source_of_plain_text_is_rejected(
     java: None, kafka_bootstrap: str, tmp_path: Path
 ) -> None:
     notes: list[Note] = []
@@ -187,5 +187,5 @@ async def test_a_connect_sink_gets_each_committed_event_and_a_source_envelope_is
             letter = await waiting.eventually(lambda: reader.record_at(bus, dead_letter_partition, 0), "a dead letter")
     assert sorted(receipts.read_text().split()) == expected
     assert letter is not None
-    assert "value.converter.schemas.enable=false" in dead_letters.parse_dead_letter(letter).error_message
+    assert "expected object, got str" in dead_letters.parse_dead_letter(letter).error_message
     assert notes == []

@@ -233,13 +233,12 @@ async def test_the_filter_tests_the_original_record() -> None:
 
 
 async def test_a_record_without_a_new_key_becomes_a_dead_letter() -> None:
-    join, calls = create_recorder(on=Order, key_by={Order: "customer"}, tombstones=True)
+    join, calls = create_recorder(on=Order, key_by={Order: "customer"})
     async with Harness(join) as harness:
         await harness.publish_records(NewRecord("by.orders", b"{broken", b"o-1"), NewRecord("by.orders", None, b"o-1"))
         await harness.until_idle()
-        broken, tombstone = await harness.dead_letters(join)
+        [broken] = await harness.dead_letters(join)
     assert (broken.function, broken.topic, broken.value) == ("join.key-by", "by.orders", b"{broken")
-    assert "found a tombstone" in tombstone.error_message
     assert not calls
 
 

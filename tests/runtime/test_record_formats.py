@@ -439,10 +439,9 @@ class Enveloped(Event, topic="enveloped", format="json"):
 
 
 def test_the_envelope_of_kafka_connect_is_not_read_as_an_empty_event() -> None:
-    value = b'{"schema":{"type":"struct"},"payload":{"text":"a"}}'
+    value = b'{"schema":{"type":"struct","fields":[{"type":"string","field":"text"}]},"payload":{"text":"a"}}'
     registry = TypeRegistry([Remark, Enveloped])
-    with pytest.raises(DecodeError, match=r"found Kafka Connect's envelope.*schemas\.enable=false"):
-        registry.decode_as(Remark, value)
+    assert registry.decode_as(Remark, value) == Remark(text="a")
     assert registry.decode_as(Enveloped, value) == Enveloped(payload={"text": "a"})
     assert registry.decode_as(Remark, b'{"schema":"v1","text":"a"}') == Remark(text="a")
 

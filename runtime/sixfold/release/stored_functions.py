@@ -37,6 +37,8 @@ class StoredFunction(msgspec.Struct, frozen=True, kw_only=True):
     on_failure: str | None
     workflow: str
     """The name of its workflow; empty if it has none."""
+    row_types: tuple[tuple[str, str], ...] = ()
+    """Those of `on` that have `rows=True`."""
 
 
 def describe(functions: Iterable[AnyFunction]) -> tuple[StoredFunction, ...]:
@@ -47,6 +49,7 @@ def describe(functions: Iterable[AnyFunction]) -> tuple[StoredFunction, ...]:
             on=_describe_types(function.on),
             emits=_describe_types(function.emits),
             key_by=_describe_types(function.key_by),
+            row_types=_describe_types(function.row_classes),
             raw_topics=function.raw_topics,
             topic_patterns=function.topic_patterns,
             ordering=function.ordering,
@@ -71,7 +74,11 @@ def _describe_types(classes: Iterable[type[Event]]) -> tuple[tuple[str, str], ..
 def rebuild(stored_functions: Sequence[StoredFunction]) -> tuple[AnyFunction, ...]:
     """Returns placeholders with the topics and tables of an application's functions. They cannot run."""
     names = {name for stored in stored_functions for name in (*stored.on, *stored.emits, *stored.key_by)}
-    classes = {name: types.new_class("Stored", (Event,), {"type": name[0], "topic": name[1]}) for name in names}
+    classes: dict[tuple[str, str], type[Event]] = {
+        name: types.new_class("Stored", (Event,), {"type": name[0], "topic": name[1]}) for name in names
+    }
+    for name in names & {name for stored in stored_functions for name in stored.row_types}:
+        classes[name].__event__ = classes[name].__event__._replace(rows=True)
     return key_by.expand(_rebuild(stored, classes) for stored in stored_functions)
 
 

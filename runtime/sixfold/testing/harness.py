@@ -41,11 +41,8 @@ from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicS
 from sixfold.client import async_client, hosting, sync_client
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import (
+    INTERNAL_TABLES,
     INTERNAL_TOPIC_SUFFIXES,
-    NAMED_TIMERS_TABLE,
-    PROGRESS_TABLE,
-    SEEN_TABLE,
-    TIMERS_TABLE,
     AnyFunction,
     DuplicateFunctionError,
     Opener,
@@ -410,11 +407,10 @@ class Harness:
 
     def _changelogs(self) -> list[str]:
         """Returns the names of the changelog topics in which Kafka may store the functions' tables."""
-        tables = (TIMERS_TABLE, NAMED_TIMERS_TABLE, SEEN_TABLE, PROGRESS_TABLE)
         return [
             f"{function.name}.{table}.changelog"
             for function in self._functions
-            for table in (*function.tables, *tables)
+            for table in (*function.tables, *INTERNAL_TABLES)
         ]
 
     async def _own_topics(self) -> list[TopicSpec]:

@@ -156,7 +156,8 @@ class EventDecoder:
             if not any(cls.__event__.format == "protobuf" for cls in classes):
                 name = self._registry.record_name(value, record.headers)
                 return next((cls for cls in classes if has_record_name(cls, name)), None)
-            if cls := protobuf_format.find_class(classes, value, record.headers):
+            cls: type[Event] | None = protobuf_format.find_class(classes, value, record.headers)
+            if cls is not None:
                 return cls
         raise self._type_error(
             record,

@@ -39,6 +39,7 @@ from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
 from sixfold.process import Process
+from sixfold.state.ownership import Owner, Ownership
 from sixfold.state.timers import NAMED_PREFIX
 from sixfold.worker import handler_call
 from sixfold.worker.partition import Partition
@@ -181,6 +182,7 @@ def call_handler(function: AnyFunction, call: CallRequest) -> CallResponse:
 
 def _call_with_record(function: AnyFunction, call: CallRequest, process: Process) -> CallResponse:
     effects = Effects(function, call.records[0], process, _NoRows(), call.attempts[0])
+    effects.owner = Owner(effects.record, call.events, Ownership())
     with contextlib.closing(effects):
         result = function.handler(call.events, handler_call.create_sync_context(effects, None))
         handler_call.apply_worker_result(effects, result)
@@ -190,7 +192,8 @@ def _call_with_record(function: AnyFunction, call: CallRequest, process: Process
 def _call_with_batch(function: AnyFunction, call: CallRequest, process: Process) -> CallResponse:
     rows = _NoRows()
     partitions = [_PartitionStub(TopicPartition(record.topic, record.partition), rows) for record in call.records]
-    batch = BatchEffects(function, call.records, partitions, process, call.attempts)
+    owners = [Owner(record, event, Ownership()) for record, event in zip(call.records, call.events, strict=True)]
+    batch = BatchEffects(function, call.records, partitions, process, call.attempts, owners.__getitem__)
     with contextlib.closing(batch):
         result = function.handler(call.events, handler_call.create_sync_context(batch, None))
         handler_call.apply_worker_result(batch, result)

@@ -33,7 +33,7 @@ from tests.runtime.schema_registry.stub_server import StubResponse, serve_respon
 from tests.support import brokers, buses, orders_pb2
 from tests.support.waiting import deliver
 
-from sixfold import Batch, BatchContext, Context, Event, Retry, function
+from sixfold import Batch, BatchContext, Context, Event, Retry, Tombstone, function
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record
 from sixfold.declaration.functions import AnyFunction
@@ -42,7 +42,7 @@ from sixfold.schema_registry import IncompatibleError, NotRegisteredError, Regis
 from sixfold.schema_registry.resolver import SchemaResolver, open_schemas
 from sixfold.schema_registry.settings import from_environment
 from sixfold.testing import Harness
-from sixfold_events import avro, canonical
+from sixfold_events import DecodeError, avro, canonical
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ScheduleFired
 
@@ -422,3 +422,54 @@ async def test_a_huge_decimal_is_rejected_as_text() -> None:
         assert await deliver_value(bytes, kind, long) == ([(2**8_000).to_bytes(1_001, "big")], [])
     assert not values
     assert "a decimal with 1,001 bytes" in errors[0]
+
+
+def build_record_schema(name: str, *optional_fields: Any, **field_types: Any) -> str:
+    fields = [{"name": field, "type": avro_type} for field, avro_type in field_types.items()]
+    return json.dumps({"type": "record", "name": name, "fields": [*fields, *optional_fields]})
+
+
+class Reading(Event, topic="readings", key="sensor"):
+    sensor: int
+    value: float
+    at: datetime.datetime
+
+
+async def test_a_topic_is_read_and_written_with_the_schemas_that_another_program_has_registered(confluent: Any) -> None:
+    millis = {"type": "long", "logicalType": "timestamp-millis"}
+    unit = {"name": "unit", "type": ["string", "null"], "default": "K"}
+    schema = build_record_schema("lab.Sample", unit, at=millis, sensor="int", value="float")
+    key_context, value_context = (
+        SerializationContext("readings", part) for part in (MessageField.KEY, MessageField.VALUE)
+    )
+    reading = Reading(sensor=10_000, value=0.5, at=datetime.datetime(2026, 3, 1, tzinfo=datetime.UTC))
+    datum = msgspec.structs.asdict(reading) | {"unit": "K"}
+    key_serializer = AvroSerializer(confluent, build_record_schema("lab.Id", sensor="int"))
+    key = await asyncio.to_thread(key_serializer, datum, key_context)  # eight bytes, as Java's long
+    value = await asyncio.to_thread(AvroSerializer(confluent, schema), datum, value_context)
+    events: list[Any] = []
+
+    collect = function(on=Reading, name="collect", tombstones=True)(lambda event, ctx: events.append(event))
+    async with harness(collect) as running:
+        await running.publish_records(NewRecord("readings", value, key))
+        await running.publish(reading, Tombstone(Reading, "10000"))
+        with pytest.raises(DecodeError, match="field sensor: the number is too large"):
+            await running.publish(msgspec.structs.replace(reading, sensor=2**31))
+        await running.until_idle()
+        records = await running.records("readings")
+    assert [(record.key, record.value) for record in records] == [(key, value), (key, value), (key, None)]
+    assert events == [reading, reading, Tombstone(Reading, "10000")]
+
+
+@pytest.mark.parametrize(("event_format", "problem"), [("avro", "has no field note"), ("json", "it is Avro")])
+async def test_a_class_that_does_not_fit_the_schema_of_its_topic_is_refused(
+    confluent: Any, event_format: Any, problem: str
+) -> None:
+    class Noted(Event, topic="readings", format=event_format):
+        note: str
+
+    serializer = AvroSerializer(confluent, build_record_schema("lab.Sample", sensor="int"))
+    await asyncio.to_thread(serializer, {"sensor": 1}, SerializationContext("readings", MessageField.VALUE))
+    async with harness(function(on=Noted, name="ignore")(lambda event, ctx: None)) as running:
+        with pytest.raises(IncompatibleError, match=problem):
+            await running.publish(Noted(note="a"))

@@ -15,7 +15,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.release.checks.positions import add_position, locate
 from sixfold.release.checks.protocol import EventSchema, Request
-from sixfold.schema_registry import registration
+from sixfold.schema_registry import IncompatibleError, registration, topic_schemas
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import RegistrySettings, format_subject_name, from_environment
 from sixfold_events import DecodeError, Event, EventDefinitionError, avro, compatibility, field_rules, stored_types
@@ -83,7 +83,7 @@ async def find_problems(process: Process, usages: Sequence[Usage], request: Requ
         reasons = [*_compare_frozen(usage.cls), *(reason for peer in peers for reason in _compare(usage, peer))]
         if not reasons and settings.urls:
             reasons = await _compare_registered(process, settings, usage)
-        if not reasons:
+        if not reasons and (usage.event.is_written or not usage.cls.__event__.rows):
             history = [event for event in announced if event.event_type == usage.event.type]
             reasons = [reason async for reason in _compare_announced(process.require_bus(), usage, history)]
         problems += [add_position(f"{usage.event.type}: {reason}", locate(usage.cls)) for reason in reasons]
@@ -177,10 +177,15 @@ async def _compare_registered(process: Process, settings: RegistrySettings, usag
     """Returns why the registry would reject the schema, or the new code cannot read the subject's latest version."""
     declared = usage.cls.__event__
     schema = usage.event.schema
-    if declared.format != "avro":
+    if declared.format != "avro" or (declared.rows and not usage.event.is_written):  # its schema may be an envelope
         return []
     subject = format_subject_name(settings.subjects, declared.topic, schema)
     async with RegistryClient(settings, data_dir=process.data_dir, clock=process.clock) as client:
+        try:
+            if usage.event.is_written and await topic_schemas.fetch_value_schema(client, usage.cls, ()):
+                return []
+        except IncompatibleError as error:
+            return [str(error)]
         subjects = await registration.fetch_subjects(client, [subject])
     reasons = []
     if usage.event.is_written:
