@@ -8,6 +8,7 @@ import random
 import struct
 import uuid
 from decimal import Decimal
+from pathlib import Path
 from typing import Annotated, Any
 
 import fastavro
@@ -303,3 +304,31 @@ def test_declarations_that_would_lose_changes_are_rejected() -> None:
             function(**options)(ignore)
     with pytest.raises(EventDefinitionError, match="name them"):
         TypeRegistry([declare({"card": Card}, key="card")])
+
+
+def test_an_output_that_two_groups_would_write_is_rejected() -> None:
+    order = declare_row("orders-json", id=int, customer_id=int)
+    output = declare({"id": int}, topic="enriched", key="id", rows=True)
+
+    @function(on=order, key_by={order: "customer_id"}, emits=output, tables="rows")
+    async def enrich(change: Any, ctx: Context) -> None:
+        ctx.emit(Tombstone(output, ctx.row_key) if isinstance(change, Tombstone) else output(id=change.id))
+
+    with pytest.raises(DeclarationError, match="Begin the key= of the output with the group"):
+        apply_records(enrich, debezium.load_records("orders-json"))
+
+
+def test_a_class_of_envelopes_does_not_hide_the_rows_of_its_topic() -> None:
+    envelope = declare({"op": str}, "Envelope", topic="a.public.orders")
+    keep = declare_keeper(declare_row("orders-avro", id=int), reads=envelope)
+    assert set(apply_records(keep, debezium.load_records("orders-avro"))) == {"2/2", "30/30"}
+
+
+async def test_a_function_with_state_cannot_begin_to_read_its_events_as_rows(tmp_path: Path) -> None:
+    fact, row = (declare({"id": int, "group": int}, key="id", format="json", rows=rows) for rows in (False, True))
+    async with Harness(declare_keeper(fact, key_by={fact: "group"}), data_dir=tmp_path) as harness:
+        await harness.publish(fact(id=1, group=2))
+        await harness.until_idle()
+    with pytest.raises(DeclarationError, match="new name="):
+        async with Harness(declare_keeper(row, key_by={row: "group"}), data_dir=tmp_path) as harness:
+            await harness.until_idle()

@@ -31,7 +31,7 @@ from sixfold.state.table import BatchTable, Table, TableReader, WriteLog
 from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.telemetry import tracing
 from sixfold_events import Event, Tombstone, cloudevents
-from sixfold_events.event import get_key
+from sixfold_events.event import get_key, list_paths
 
 _REPLY_INDEX = -1_000_000
 """Index for the event id of a reply. It is far from the indexes of emitted and scheduled events, so that ids stay
@@ -235,6 +235,8 @@ class Effects(msgspec.Struct, eq=False):
                 )
         if self.owner is not None and self.owner.is_broadcast:
             self._check_broadcast(self.owner.event)
+        if self.owner is not None and self.function.row_classes:
+            self._check_row_outputs(self.owner.event)
         if self.function.name in self.process.topology.same_key_readers:
             self._check_output_keys()
         state: dict[tuple[str, int], Rows] = {}
@@ -258,6 +260,23 @@ class Effects(msgspec.Struct, eq=False):
             reader = topology.same_key_readers[self.function.name].get(emitted.event.__event__.type)
             if reader is not None and get_key(emitted.event) != record.key:
                 raise topology.missing_ordering_error(reader, describe_new_key(self.function.name))
+
+    def _check_row_outputs(self, change: Event | Tombstone) -> None:
+        """After a move, the old and the new group of a row would write an output with its key, in any order."""
+        cls = change.type if isinstance(change, Tombstone) else type(change)
+        group = self.function.key_by.get(cls)
+        if cls not in self.function.row_classes or not isinstance(group, str | tuple):
+            return
+        if set(list_paths(group)) <= set(list_paths(cls.__event__.key)):
+            return  # with another group, it is another row
+        for output in (emitted.event for emitted in self.emitted):
+            is_change = isinstance(output, Tombstone) or output.__event__.has_record_key
+            if is_change and get_key(output) == get_key(change) != self.record.key:
+                raise errors.DeclarationError(
+                    f"{self.function.name} emitted {output.__event__.type} under the key of a {cls.__name__}. If that row "
+                    f"changes its {group!r}, two partitions write this key in any order, and a sink can lose it. Begin "
+                    'the key= of the output with the group, and delete it with the key f"{ctx.key}/{ctx.row_key}"'
+                )
 
     def _check_broadcast(self, event: Event | Tombstone) -> None:
         cls = event.type if isinstance(event, Tombstone) else type(event)

@@ -36,7 +36,11 @@ async def announce(bus: Bus, classes: Iterable[type[Event]], clock: clocks.Clock
     new_types = [cls for cls in topics.filter_user_types(classes) if cls not in announced_types]
     if not new_types:
         return
-    records = [_build_record(cls, schema, clocks.now_ms(clock)) for cls in new_types for schema in _list_schemas(cls)]
+    records = [
+        _build_record(name, schema, clocks.now_ms(clock))
+        for cls in new_types
+        for name, schema in _index_schemas(cls).items()
+    ]
     try:
         await bus.publish(records)
     except UnknownTopicError:  # created by `sixfold topics apply` or the first run of a function
@@ -45,17 +49,20 @@ async def announce(bus: Bus, classes: Iterable[type[Event]], clock: clocks.Clock
     announced_types.update(new_types)
 
 
-def _list_schemas(cls: type[Event]) -> list[avro.Schema]:
-    value_schema = avro.codec(cls).schema
-    return [value_schema, keys.codec(cls).schema] if cls.__event__.has_record_key else [value_schema]
+def _index_schemas(cls: type[Event]) -> dict[str, avro.Schema]:
+    """The schema of a key has a name of its own, because it is no version of the event type."""
+    schemas = {cls.__event__.type: avro.codec(cls).schema}
+    if cls.__event__.has_record_key:
+        schemas[f"{cls.__event__.type}-key"] = keys.codec(cls).schema
+    return schemas
 
 
-def _build_record(cls: type[Event], schema: avro.Schema, now_ms: int) -> NewRecord:
+def _build_record(event_type: str, schema: avro.Schema, now_ms: int) -> NewRecord:
     text = canonical.to_text(schema)
     event = SchemaAnnounced(
         guid=str(canonical.compute_guid(text)),
         schema_id=avro.fingerprint(schema),
-        event_type=cls.__event__.type,
+        event_type=event_type,
         schema=text,
     )
     attributes = cloudevents.Attributes(

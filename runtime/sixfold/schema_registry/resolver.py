@@ -246,6 +246,11 @@ class SchemaResolver:
         if not cls.__event__.has_record_key:
             return schema_prefix
         key_schema = keys.codec(cls).schema
+        if not self._settings.auto_register:
+            raise schema_registry.NotRegisteredError(
+                f"the key of {cls.__name__} is not registered, and automatic registration is disabled; register this "
+                f"schema as {topic}-key: {canonical.to_text(key_schema)}"
+            )
         registered = await self._register_once(cls, f"{topic}-key", key_schema)
         return schema_prefix._replace(key=topic_schemas.build_prefix(registered.id, key_schema))
 

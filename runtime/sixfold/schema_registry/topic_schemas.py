@@ -5,10 +5,13 @@ Its consumers read with them, so Sixfold writes with them too, or refuses. All f
 
 from __future__ import annotations
 
+import http
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from sixfold.schema_registry import IncompatibleError, NotRegisteredError
+import structlog
+
+from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
 from sixfold_events import Event, avro, canonical, conversion, keys
 from sixfold_events.event import get_encrypted_fields
 
@@ -21,6 +24,20 @@ async def _fetch_latest(client: RegistryClient, subject: str) -> SubjectVersion 
         return await client.version(subject)
     except NotRegisteredError:
         return None
+    except RegistryError as error:
+        if error.status != http.HTTPStatus.FORBIDDEN:  # a registry says that of a missing subject too
+            raise
+        _warn_unchecked(subject, error)
+        return None
+
+
+def _warn_unchecked(subject: str, error: Exception) -> None:
+    structlog.get_logger().warning(
+        "cannot see whether the topic has another program's schema; writing in the format of the class",
+        action="registry.unchecked",
+        subject=subject,
+        reason=str(error),
+    )
 
 
 async def fetch_value_schema(
@@ -49,7 +66,12 @@ async def fetch_key_schema(client: RegistryClient, cls: type[Event]) -> SubjectV
 
 async def check_has_none(client: RegistryClient, cls: type[Event]) -> None:
     """Refuses a class that writes JSON without a schema id to a topic whose consumers expect another program's schema."""
-    latest = await _fetch_latest(client, f"{cls.__event__.topic}-value")
+    subject = f"{cls.__event__.topic}-value"
+    try:
+        latest = await _fetch_latest(client, subject)
+    except RegistryUnavailableError as error:  # JSON does not depend on a registry
+        _warn_unchecked(subject, error)
+        return
     if latest is not None and not _is_version_of(latest.schema, cls):
         raise _mismatch_error(
             cls, latest, f'it is Avro, but the class has format="{cls.__event__.format}"; remove that'

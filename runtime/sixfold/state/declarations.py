@@ -111,6 +111,8 @@ def _list_type_inputs(function: AnyFunction, cls: type[Event]) -> list[Input]:
     if declared.topic == topics.TICKS.name:  # all schedules share it
         return []
     key = "ALL" if isinstance(field, Broadcast) else repr(field or declared.key)
+    if declared.rows and field is not None and not isinstance(field, Broadcast):
+        key += f" of rows with the key {declared.key!r}"  # `NAME.key-by` knows the groups only of these
     return [
         Input(type=declared.type, topic=topic, key=key, is_copied=field is not None)
         for topic in function.topic_patterns or [declared.topic]

@@ -318,6 +318,8 @@ async def _has_declared_keys(
         return False
     classes = {cls.__event__.topic: cls for cls in function.on if cls.__event__.type == item.type}
     cls = classes.get(item.topic) or next(iter(classes.values()))
+    if cls.__event__.rows:
+        return False
     field = function.key_by.get(cls)
     is_confirmed = False
     for record in map(binding.verify, await _read_last_records(process.require_bus(), ends)):

@@ -74,11 +74,20 @@ class EventDecoder:
         """The known classes of each declared topic, by type."""
         self._consumed: dict[str, dict[bytes, type[Event]]] = {}
         """Those that the function consumes."""
+        self._untyped_candidates: dict[str, Sequence[type[Event]]] = {}
+        """Those that a record without a type can have."""
         for topic in dict.fromkeys(
             cls.__event__.topic for cls in function.on if cls.__event__.topic in function.topics
         ):
             self._consumed[topic] = _index_by_type(cls for cls in function.on if cls.__event__.topic == topic)
             self._candidates[topic] = _index_by_type(registry.list_topic_classes(topic)) | self._consumed[topic]
+            # A class of rows and one of their envelopes are two views of the same records.
+            has_rows = any(cls.__event__.rows for cls in self._consumed[topic].values())
+            self._untyped_candidates[topic] = [
+                cls
+                for cls in self._candidates[topic].values()
+                if cls in function.on or not (has_rows or cls.__event__.rows)
+            ]
         self._filter = filters.Filter(function.filter) if function.filter else None
         self._filtered_classes = function.filtered_classes
         self._deletable_classes = set(function.filtered_classes if function.tombstones else function.row_classes)
@@ -135,7 +144,7 @@ class EventDecoder:
 
     def _infer_class(self, record: Record, candidates: Mapping[bytes, type[Event]]) -> type[Event] | SkipReason:
         """Selects the class of a record without a type. A topic that only matches a pattern has no `candidates`."""
-        classes = list(candidates.values()) if candidates else self._filtered_classes
+        classes = self._untyped_candidates.get(record.topic, self._filtered_classes)
         value = record.value
         hint = binding.get_type_hint(record).encode() if record.headers else b""
         if hint in (candidates or self._known_types):

@@ -33,7 +33,7 @@ from tests.runtime.schema_registry.stub_server import StubResponse, serve_respon
 from tests.support import brokers, buses, orders_pb2
 from tests.support.waiting import deliver
 
-from sixfold import Batch, BatchContext, Context, Event, Retry, Tombstone, function
+from sixfold import Batch, BatchContext, Context, Event, Publisher, Retry, Tombstone, function
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record
 from sixfold.declaration.functions import AnyFunction
@@ -429,6 +429,11 @@ def build_record_schema(name: str, *optional_fields: Any, **field_types: Any) ->
     return json.dumps({"type": "record", "name": name, "fields": [*fields, *optional_fields]})
 
 
+async def publish_with_registry(running: Harness, *events: Any) -> None:
+    schemas = await running.process.resources.get(open_schemas)
+    await Publisher(running.bus, source="/test", schemas=schemas).publish(*events)
+
+
 class Reading(Event, topic="readings", key="sensor"):
     sensor: int
     value: float
@@ -452,9 +457,9 @@ async def test_a_topic_is_read_and_written_with_the_schemas_that_another_program
     collect = function(on=Reading, name="collect", tombstones=True)(lambda event, ctx: events.append(event))
     async with harness(collect) as running:
         await running.publish_records(NewRecord("readings", value, key))
-        await running.publish(reading, Tombstone(Reading, "10000"))
+        await publish_with_registry(running, reading, Tombstone(Reading, "10000"))
         with pytest.raises(DecodeError, match="field sensor: the number is too large"):
-            await running.publish(msgspec.structs.replace(reading, sensor=2**31))
+            await publish_with_registry(running, msgspec.structs.replace(reading, sensor=2**31))
         await running.until_idle()
         records = await running.records("readings")
     assert [(record.key, record.value) for record in records] == [(key, value), (key, value), (key, None)]
@@ -462,7 +467,7 @@ async def test_a_topic_is_read_and_written_with_the_schemas_that_another_program
 
 
 @pytest.mark.parametrize(("event_format", "problem"), [("avro", "has no field note"), ("json", "it is Avro")])
-async def test_a_class_that_does_not_fit_the_schema_of_its_topic_is_refused(
+async def test_a_class_that_does_not_fit_the_schema_of_its_topic_is_rejected(
     confluent: Any, event_format: Any, problem: str
 ) -> None:
     class Noted(Event, topic="readings", format=event_format):
@@ -472,4 +477,4 @@ async def test_a_class_that_does_not_fit_the_schema_of_its_topic_is_refused(
     await asyncio.to_thread(serializer, {"sensor": 1}, SerializationContext("readings", MessageField.VALUE))
     async with harness(function(on=Noted, name="ignore")(lambda event, ctx: None)) as running:
         with pytest.raises(IncompatibleError, match=problem):
-            await running.publish(Noted(note="a"))
+            await publish_with_registry(running, Noted(note="a"))

@@ -180,9 +180,10 @@ async def _compare_registered(process: Process, settings: RegistrySettings, usag
     if declared.format != "avro" or (declared.rows and not usage.event.is_written):  # its schema may be an envelope
         return []
     subject = format_subject_name(settings.subjects, declared.topic, schema)
+    topic_classes = process.registry.list_topic_classes(declared.topic)
     async with RegistryClient(settings, data_dir=process.data_dir, clock=process.clock) as client:
         try:
-            if usage.event.is_written and await topic_schemas.fetch_value_schema(client, usage.cls, ()):
+            if usage.event.is_written and await topic_schemas.fetch_value_schema(client, usage.cls, topic_classes):
                 return []
         except IncompatibleError as error:
             return [str(error)]
