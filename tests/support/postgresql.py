@@ -30,11 +30,12 @@ def _find_directory(programs: debian.Programs) -> Path:
 class Server:
     """A server on a port of the loopback address. `USER` needs no password. Raises PackageError."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *settings: str) -> None:
         version = _MAJOR_VERSIONS.get(platform.freedesktop_os_release().get("VERSION_CODENAME", ""), 17)
         programs = debian.find("postgresql", [f"postgresql-{version}"], _find_directory)
         self._programs = _find_directory(programs)
         self._environment = os.environ | programs.environment
+        self._options = [f"--{setting}" for setting in settings]
         self._data = directory / "postgresql"
         self._log = directory / "postgresql.log"
         self._process: subprocess.Popen[bytes] | None = None
@@ -50,6 +51,7 @@ class Server:
     def start(self) -> None:
         """Returns when it accepts connections."""
         command = self._create_command("postgres", f"-D{self._data}", "-h127.0.0.1", f"-p{self.port}", "-k", "")
+        command += self._options
         with self._log.open("wb") as log:
             self._process = process = subprocess.Popen(command, env=self._environment, stderr=log)
 
@@ -73,9 +75,9 @@ class Server:
 
 
 @contextlib.contextmanager
-def run(directory: Path) -> Iterator[Server]:
-    """Runs a new server with its files in `directory`."""
-    server = Server(directory)
+def run(directory: Path, *settings: str) -> Iterator[Server]:
+    """Runs a new server with its files in `directory`. A setting is `NAME=VALUE`."""
+    server = Server(directory, *settings)
     try:
         server.start()
         yield server
