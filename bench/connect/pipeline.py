@@ -80,9 +80,7 @@ class Pipeline:
         self.workers = workers
 
     def read_rows(self, table: str) -> dict[tuple[str, int], list[object]]:
-        """Returns totals by key. A column with a wrong type gives other Python values."""
-        if self.database.execute("SELECT to_regclass(%s)", [table]).fetchone() == (None,):
-            return {}
+        """Returns totals by key."""
         rows = self.database.execute(f"SELECT region, id, name, amount, last_order, due FROM {table}")
         return {(region, customer): values for region, customer, *values in rows}
 

@@ -16,7 +16,17 @@ CREATE TABLE orders (
     PRIMARY KEY (region, id)
 );
 
--- The sink creates the table `totals`. It will have the rows of this view.
+CREATE TABLE totals (
+    region text,
+    id int,
+    name text NOT NULL,
+    amount numeric(14, 2) NOT NULL,
+    last_order timestamptz NOT NULL,
+    due date,
+    PRIMARY KEY (region, id)
+);
+
+-- The sink will fill `totals` with the rows of this view.
 CREATE VIEW expected_totals AS
 SELECT c.region, c.id, c.name, sum(o.amount) AS amount, max(o.placed_at) AS last_order, min(o.due) AS due
 FROM customers c JOIN orders o ON (o.region, o.customer_id) = (c.region, c.id)

@@ -7,7 +7,10 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
+from tests.support import debezium
+from tests.support.pages import ROOT, Page
 from tests.support.waiting import deliver
 
 from sixfold import user_code
@@ -111,3 +114,18 @@ def test_the_lambda_example_names_an_invalid_order() -> None:
     event = {"records": {"orders-0": [{"offset": 4, "value": base64.b64encode(b'{"amount_cents": -1}')}]}}
     response = load("06-lambda/app.py").handler(event, None)
     assert response == {"batchItemFailures": [{"itemIdentifier": {"partition": "orders-0", "offset": 4}}]}
+
+
+async def test_the_page_on_debezium_pays_once_although_connect_repeats_changes(tmp_path: Path) -> None:
+    (block,) = Page(ROOT / "docs/coming-from/debezium.md").select_blocks("Topics of rows")
+    path = tmp_path / "debezium_page.py"
+    path.write_text(block.text)
+    page = load(str(path))
+    changes = [
+        msgspec.structs.replace(record, topic="shop.public.orders") for record in debezium.load_records("paid-once")
+    ]
+    deletion = msgspec.structs.replace(changes[-1], value=None)
+    async with Harness(page.find_payments) as harness:
+        for _ in range(2):
+            await deliver(harness, *changes, deletion)
+            assert await harness.emitted(page.OrderPaid) == [page.OrderPaid(order_id=7)]
