@@ -166,8 +166,8 @@ def _build_struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Co
 
     def read(message: Any) -> dict[str, Any]:
         values = {}
-        for name, has_presence, nullable, convert in fields:
-            if not has_presence or message.HasField(name):
+        for name, can_be_absent, nullable, convert in fields:
+            if not can_be_absent or message.HasField(name):
                 try:
                     values[name] = convert(getattr(message, name))
                 except EventDataError as error:
@@ -188,7 +188,10 @@ def _build_struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Co
                 f"its fields are: {field_names}"
             )
         nullable = info.required and getattr(info.type, "includes_none", False)
-        fields.append((field.name, field.has_presence, nullable, _build_field_converter(info.type, field, converters)))
+        # In a oneof, a default would hide which of the fields is set.
+        has_default = field.has_default_value and field.containing_oneof is None
+        can_be_absent = field.has_presence and not has_default
+        fields.append((field.name, can_be_absent, nullable, _build_field_converter(info.type, field, converters)))
     return read
 
 
