@@ -37,7 +37,7 @@ class SkipReason(enum.Enum):
 
 
 _LEVELS = {
-    SkipReason.TOMBSTONE: "warning",
+    SkipReason.TOMBSTONE: "info",
     SkipReason.CONFLICT: "warning",
     SkipReason.UNKNOWN_TYPE: "warning",
     SkipReason.OTHER_TYPE: "info",
