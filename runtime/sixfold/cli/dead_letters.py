@@ -134,9 +134,13 @@ async def _redrive(
     async with contextlib.AsyncExitStack() as stack:
         process = await stack.enter_async_context(base.process(ctx))
         function = await _find_function(ctx, process, name)
-        if name not in base.get_catalog(ctx).functions and not function.dead_letter_topic.startswith(
-            MAPPING_TOPIC_PREFIX
-        ):
+        is_mapping = function.dead_letter_topic.startswith(MAPPING_TOPIC_PREFIX)
+        is_loaded = name in base.get_catalog(ctx).functions
+        if function.tables:
+            _warn_of_order(f"{name} has tables, so")
+        elif not (is_loaded or is_mapping or function.on):  # its declaration is unknown
+            _warn_of_order(f"If {name} has tables,")
+        if not is_loaded and not is_mapping:
             function = await _add_reported_topics(process, function)
         dead_letter_queue = dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock)
         letters = await stack.enter_async_context(dead_letter_queue)
@@ -148,6 +152,14 @@ async def _redrive(
                 redrives_max=redrives_max,
                 progress=lambda count: wait.count(count, unit="sent"),
             )
+
+
+def _warn_of_order(condition: str) -> None:
+    warning = (
+        f"warning: a dead letter is handled after later events of its key. {condition} it can undo their changes; "
+        "check the rows of these keys."
+    )
+    output.errors.print(warning, markup=False, highlight=False, soft_wrap=True)
 
 
 async def _add_reported_topics(process: Process, placeholder: AnyFunction) -> AnyFunction:

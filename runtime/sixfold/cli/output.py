@@ -23,7 +23,7 @@ from rich.text import Text
 from sixfold import bus, times
 from sixfold.bus import binding
 from sixfold.errors import SixfoldError, UsageError
-from sixfold_events import DecodeError, avro, cloudevents, models
+from sixfold_events import DecodeError, EventDefinitionError, avro, cloudevents, models
 from sixfold_events.errors import EventDataError
 from sixfold_events.type_registry import TypeRegistry
 
@@ -182,7 +182,7 @@ def as_failure(error: BaseException) -> SixfoldError | None:
     error = unwrap_group(error)
     if isinstance(error, SixfoldError):
         return error
-    if isinstance(error, EventDataError):
+    if isinstance(error, EventDataError | EventDefinitionError):
         return UsageError(str(error))
     httpx_module = sys.modules.get("httpx")
     if httpx_module is not None and isinstance(error, httpx_module.TransportError):

@@ -184,6 +184,21 @@ def test_dead_letters_of_an_event_source_mapping_can_be_redriven(sixfold: Sixfol
     assert json.loads(sixfold.run_ok("tail", "u-1.retry", "--json"))["partition"] == 2, "in the partition of its number"
 
 
+@pytest.mark.parametrize("tables", [[], ["orders"]])
+def test_a_redrive_warns_of_the_order_if_the_function_has_tables(sixfold: Sixfold, tables: list[str]) -> None:
+    sixfold.rewrite(sixfold.app.read_text().replace("@function(", f"@function(tables={tables}, "))
+    letter = build_dead_letter(bus.Record("orders", 0, 0, 7, None, b"{}", []), "accept", "accept.dlq")
+    sixfold.create_topics(bus.TopicSpec(name="accept.dlq", partitions=1), records=[letter])
+    result = sixfold.run("--app", str(sixfold.app), "dlq", "redrive", "accept", "--all")
+    assert result.returncode == 0, result.stderr
+    assert ("after later events" in result.stderr) == bool(tables)
+
+
+def test_an_invalid_event_class_is_no_internal_error(sixfold: Sixfold, app: list[str]) -> None:
+    sixfold.rewrite(sixfold.app.read_text().replace("amount_cents: int", "amount_cents: complex"))
+    assert "amount_cents" in sixfold.run_failing(*app, "events", "list", code=2)
+
+
 def test_a_dead_letter_without_a_value_is_read_from_its_source(sixfold: Sixfold, app: list[str]) -> None:
     letter = build_dead_letter(bus.Record("orders", 0, 0, 7, None, b'{"id": "o-1"}', []), "accept", "accept.dlq")
     headers = [*letter.headers, (dead_letters.MISSING, b"takes 9 bytes")]
