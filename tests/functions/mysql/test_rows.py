@@ -237,11 +237,7 @@ def test_every_type_has_the_same_value_in_the_log_in_a_snapshot_and_in_the_class
     assert set(nulls.value["after"].values()) == {None, 2, "k"}
     assert (truncated.summary, read.value["op"]) == (("t",), "r")
     assert list(created.key.items()) == list(read.key.items()) == [("a", "k"), ("b", 1)]
-    module.write_text(
-        module.read_text()
-        .replace("ctx.log.info(", "print(change.after, flush=True); dict(")
-        .replace('"row changed", ', "")
-    )
+    module.write_text(module.read_text().replace('ctx.log.info("row changed", row=row)', "print(row, flush=True)"))
     with commands.running(shop.sixfold, "run", str(module), ready="datetime.datetime(1969, 7, 20, 20, 17, 40, 123456)"):
         pass
 

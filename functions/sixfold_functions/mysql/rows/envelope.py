@@ -66,7 +66,23 @@ _OPTIONAL_IN_SOURCE = ("snapshot", "sequence", "ts_us", "ts_ns", "table", "gtid"
 _TRANSACTION = {"id": "string", "total_order": "long", "data_collection_order": "long"}
 """Debezium fills this record only if it publishes a topic of transactions. Here it is always null."""
 _LONG_MAX = 2**63 - 1
-_MODULE = '''{imports}from typing import Literal
+_ROW_MODULE = '''{imports}from sixfold import Context, Event, Tombstone, function
+
+
+class {cls}(Event, topic="{topic}", key={key}, rows=True):
+    """A row of the table."""
+
+{fields}
+
+
+@function(on={cls})
+async def handle_{name}(row: {cls} | Tombstone, ctx: Context) -> None:
+    if isinstance(row, Tombstone):
+        ctx.log.info("row deleted", row_key=ctx.row_key)
+    else:
+        ctx.log.info("row changed", row=row)
+'''
+_ENVELOPE_MODULE = '''{imports}from typing import Literal
 
 import msgspec
 
@@ -88,7 +104,7 @@ class Source(msgspec.Struct, kw_only=True):
 
 
 class Envelope(Event, topic="{topic}", type="{topic}"):
-    """A change: create, update, delete, read by a snapshot, or truncate. Avro needs the names of these classes."""
+    """A change: create, update, delete, read by a snapshot, or truncate."""
 
     before: Value | None = None
     after: Value | None = None
@@ -208,7 +224,10 @@ class Envelope:
         return [name for name in new if old.get(name, new[name]) != new[name]]
 
     def generate_module(self) -> str:
-        """Returns the source code of a Python module with the table's event class and a function that consumes it."""
+        """Returns the source code of a Python module with the table's event class and a function that consumes it.
+
+        The class describes a row. Without a key, rows have no identity, so it describes a change.
+        """
 
         def to_python_name(name: str) -> str:
             name = re.sub("^__+", "_", name)
@@ -217,12 +236,25 @@ class Envelope:
         lines = []
         python = _make_unique({name: to_python_name(name) for name in self._names.values()})
         for column, name in self._names.items():
-            default = "None" if python[name] == name else f'msgspec.field(default=None, name="{name}")'
-            lines.append(f"    {python[name]}: {self._types[column][1]} | None = {default}")
+            hint = self._types[column][1]
+            if column in self._key:
+                suffix = "" if python[name] == name else f' = msgspec.field(name="{name}")'
+            else:
+                default = "None" if python[name] == name else f'msgspec.field(default=None, name="{name}")'
+                suffix = f" | None = {default}"
+            lines.append(f"    {python[name]}: {hint}{suffix}")
         fields = "\n".join(lines)
         topic = self._subscription.topic
-        imports = "import datetime\n" if "datetime." in fields else ""
-        return _MODULE.format(imports=imports, fields=fields, topic=topic, name=_to_avro_name(topic).lower())
+        parts = {"fields": fields, "topic": topic, "name": _to_avro_name(topic).lower()}
+        if not self._key:
+            return _ENVELOPE_MODULE.format(imports="import datetime\n" if "datetime." in fields else "", **parts)
+        imports = "".join(f"import {module}\n\n" for module in ("datetime", "msgspec") if f"{module}." in fields)
+        key = ", ".join(f'"{python[self._names[column]]}"' for column in self._key)
+        words = re.findall("[A-Za-z][A-Za-z0-9]*", self._subscription.table)
+        class_name = "".join(word.capitalize() for word in words) + "Row"
+        return _ROW_MODULE.format(
+            imports=imports, cls=class_name, key=key if len(self._key) == 1 else f"({key})", **parts
+        )
 
     def format_key(self, change: RowChange) -> str:
         """Returns the key of the changed row as JSON; empty if there is no key."""
