@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import difflib
 import enum
+import functools
 import importlib.metadata
+import itertools
 import json
 import os
 import sys
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 import msgspec
 import typer
@@ -24,15 +26,16 @@ from sixfold.cli import base, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.declaration.topology import Topology
 from sixfold.devtools import asyncapi as asyncapi_document
-from sixfold.devtools import event_class, keda, release_controller
+from sixfold.devtools import keda, release_controller, topic_module
 from sixfold.devtools.kafka_acls import PRINCIPAL, Grant, list_required_grants, to_commands, to_strimzi
 from sixfold.errors import UsageError
+from sixfold.process import Process
 from sixfold.schema_registry import NotRegisteredError
+from sixfold.schema_registry.resolver import SchemaResolver
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.search.scan import Budget
 from sixfold.search.topic import Query, TopicSearch
 from sixfold_events import DecodeError
-from sixfold_events.type_registry import TypeRegistry
 
 
 class Format(enum.Enum):
@@ -207,9 +210,13 @@ def write_function(
     """
     if file is not None and file.exists():
         raise UsageError(f"{file} exists already; name a new file")
-    source, problem = base.run(_generate_module(ctx, topic, schema.resolve_registry_settings(os.environ, registry)))
+    source, problem, warnings = base.run(
+        _generate_module(ctx, topic, schema.resolve_registry_settings(os.environ, registry))
+    )
     if file is not None:
         file.write_text(source)
+    for warning in warnings:
+        output.errors.print(f"warning: {warning}", markup=False, highlight=False, soft_wrap=True)
     if problem:
         advice = "write it to a file with --output, and correct it" if file is None else f"correct it in {file}"
         raise UsageError(f"the generated class cannot read {topic}: {problem}; {advice}")
@@ -219,49 +226,36 @@ def write_function(
         output.console.print(f"wrote {escape(str(file))}; run it with `sixfold run {escape(str(file))}`")
 
 
-class _Module(NamedTuple):
-    source: str
-    problem: str
-    """Why its class cannot read the topic; empty if it can."""
+async def _generate_module(ctx: typer.Context, topic: str, settings: RegistrySettings) -> topic_module.Module:
+    registered = await _fetch_schemas(ctx, topic, settings) if settings.urls else {}
+    records = []
+    async with base.process(ctx) as process, contextlib.AsyncExitStack() as stack:
+        if "value" not in registered or await process.require_bus().topics([topic]):
+            records = await _read_samples(process, topic)
+        resolver = SchemaResolver(process, settings)
+        stack.push_async_callback(resolver.close)
+        for record, read in itertools.product(records, (topic_module.read_key, topic_module.read_value)):
+            with contextlib.suppress(DecodeError):  # `generate` reports it
+                await resolver.decode_with_lookup(functools.partial(read, record, process.registry))
+        return topic_module.generate(topic, records, process.registry, registered)
 
 
-def _try_module(source: str, records: list[Record], registry: TypeRegistry) -> _Module:
-    return _Module(source, event_class.find_problem(source, records, registry))
+async def _fetch_schemas(ctx: typer.Context, topic: str, settings: RegistrySettings) -> dict[str, Any]:
+    """Returns the latest schemas of the topic's `key` and `value`, as far as they are registered."""
+    schemas = {}
+    async with schema.opened(ctx, settings) as client:
+        for part in ("key", "value"):
+            with contextlib.suppress(NotRegisteredError):
+                schemas[part] = (await client.version(f"{topic}-{part}")).schema
+    return schemas
 
 
-async def _generate_module(ctx: typer.Context, topic: str, settings: RegistrySettings) -> _Module:
-    if settings.urls:
-        with contextlib.suppress(NotRegisteredError):
-            async with schema.opened(ctx, settings) as client:
-                source = event_class.from_avro((await client.version(f"{topic}-value")).schema, topic)
-                return _try_module(source, [], TypeRegistry())
-    samples: list[tuple[bytes | None, dict[str, Any]]] = []
-    sampled_records = []
-    async with base.process(ctx) as process:
-        event_bus = process.require_bus()
-        advice = "`sixfold topics list` lists all"
-        await topics.list_partitions(event_bus, topic, advice=advice)
-        search = TopicSearch(process, (await event_bus.topics([topic]))[topic], Query(), Budget(process.clock))
-        await search.plan()
-        for record in [binding.verify(record) async for record in search.stream(SAMPLES_MAX)]:
-            if record.value is None:
-                continue
-            await schema.load_record_schema(process, record)
-            with contextlib.suppress(DecodeError):
-                data = process.registry.decode_any(record.value, record.headers)
-                if isinstance(data, dict):
-                    samples.append((record.key, data))
-                    sampled_records.append(record)
-            if (avro_schema := process.registry.get_record_schema(record.value, record.headers)) is not None:
-                source = event_class.from_avro(avro_schema, topic, event_class.find_key_field(samples))
-                return _try_module(source, [record], process.registry)
-    if not samples:
-        raise UsageError(
-            f"{topic} has no record with a JSON object or a known Avro schema; publish one, or name its schema registry "
-            "with --registry"
-        )
-    source = event_class.from_json([data for _, data in samples], topic, event_class.find_key_field(samples))
-    return _try_module(source, sampled_records, process.registry)
+async def _read_samples(process: Process, topic: str) -> list[Record]:
+    event_bus = process.require_bus()
+    await topics.list_partitions(event_bus, topic, advice="`sixfold topics list` lists all")
+    search = TopicSearch(process, (await event_bus.topics([topic]))[topic], Query(), Budget(process.clock))
+    await search.plan()
+    return [binding.verify(record) async for record in search.stream(SAMPLES_MAX)]
 
 
 def _to_yaml(document: Any) -> str:

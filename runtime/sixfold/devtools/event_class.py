@@ -1,23 +1,17 @@
-"""Writes the Python source of an event class for an existing topic, from its Avro schema or from samples of its JSON."""
+"""Writes the Python source of an event class for an existing topic, from an Avro schema."""
 
 from __future__ import annotations
 
-import datetime
 import json
 import keyword
 import re
-import sys
-import types
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
-from sixfold.bus import Record
-from sixfold_events.event import derive_type_name, is_event_class
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import connect
+from sixfold_events.event import derive_type_name
 
 _NO_NAME = re.compile(r"\W+")
-_NO_KEY = re.compile(r'["\\\x00-\x1f]')
-"""msgspec rejects a field whose name has one of these characters. The class omits such a key."""
 _WORD_PATTERN = re.compile(r"[A-Z]+(?=[A-Z][a-z])|[A-Z]?[a-z0-9]+|[A-Z]+|\d+")
 _PRIMITIVES = {
     "string": "str",
@@ -38,9 +32,18 @@ _LOGICAL = {
     "timestamp-nanos": "datetime.datetime",
     "uuid": "uuid.UUID",
 }
+_CONNECT_HINTS = {
+    "Decimal": "Decimal",
+    "UUID": "uuid.UUID",
+    "date": "datetime.date",
+    "datetime": "datetime.datetime",
+    "time": "datetime.time",
+    "timedelta": "datetime.timedelta",
+}
+"""Annotations by the name of a Python type. A column of JSON is `Any`, because it can also hold an array or a number."""
 _USED_NAMES = frozenset(
     {
-        *("Annotated", "Any", "Context", "Decimal", "Event", "Field", "Literal"),
+        *("Annotated", "Any", "Context", "Decimal", "Event", "Field", "Literal", "Tombstone"),
         *("annotations", "datetime", "dict", "function", "list", "msgspec", "uuid"),
         *_PRIMITIVES.values(),
         *keyword.kwlist,
@@ -48,7 +51,15 @@ _USED_NAMES = frozenset(
 )
 """Names that a class of the module must not hide."""
 _NAME_IN_HINT = re.compile(r'(?<![."])\b\w+\b(?![="])')
-_TRIAL_MODULE = "sixfold_generated"
+_ROW_FUNCTION = """
+
+@function(on={name})
+async def {function}(row: {name} | Tombstone, ctx: Context) -> None:
+    if isinstance(row, Tombstone):
+        ctx.log.info("row deleted", row_key=ctx.row_key)
+    else:
+        ctx.log.info("row changed", row=row)
+"""
 _FUNCTION = """
 
 @function(on={name})
@@ -57,99 +68,38 @@ async def {function}(event: {name}, ctx: Context) -> None:
 """
 
 
-def from_avro(schema: Mapping[str, Any], topic: str, key: str = "") -> str:
-    """Generates a Python module with an event class for the Avro `schema`, and a handler for these events on `topic`.
+class Options(NamedTuple):
+    """The options of a generated class."""
 
-    Returns the source code. `key` is the name of the field with the record's key, if there is one.
-    """
-    return _ModuleGenerator(topic, "avro", key).generate(schema)
-
-
-def find_key_field(samples: Sequence[tuple[bytes | None, Mapping[str, Any]]]) -> str:
-    """Returns the name of the field that equals the record's key in all samples, or an empty string."""
-    candidates = [{name for name, value in data.items() if str(value).encode() == key} for key, data in samples if key]
-    common = set.intersection(*candidates) if candidates else set()
-    return next((name for name in samples[0][1] if name in common), "") if common else ""
+    topic: str
+    format: str = "avro"
+    key: tuple[str, ...] = ()
+    """The fields of the key, as the schema names them."""
+    rows: bool = False
+    type: str = ""
+    """The type that the records name; empty if they name none."""
 
 
-def from_json(samples: Sequence[Mapping[str, Any]], topic: str, key: str = "") -> str:
-    """Returns the source of a module with an event class for the JSON `samples`, and a function that reads `topic`.
-
-    `key` names the field with the record's key, if there is one. A field that is missing in a sample gets the default
-    None. Raises ValueError if there are no samples.
-    """
-    if not samples:
-        raise ValueError("expected at least one sample")
-    name = "".join(word.capitalize() for word in _WORD_PATTERN.findall(topic)) or "Record"
-    return _ModuleGenerator(topic, "json", key).generate(_infer_record(samples, name))
+def write_module(schema: Mapping[str, Any], options: Options) -> str:
+    """Returns the source of a module with an event class for the Avro `schema`, and a function that reads it."""
+    return _ModuleGenerator(options).generate(schema)
 
 
-def find_problem(source: str, records: Sequence[Record], registry: TypeRegistry) -> str:
-    """Runs a generated module, and decodes `records` with its class. Returns why that fails; empty if it works.
-
-    `registry` must have the schemas of the records.
-    """
-    module = sys.modules[_TRIAL_MODULE] = types.ModuleType(_TRIAL_MODULE)
-    try:
-        code = compile(source, _TRIAL_MODULE, "exec", dont_inherit=True)
-        exec(code, vars(module))  # noqa: S102 (untrusted text is in it only as names and literals)
-        (cls,) = filter(is_event_class, vars(module).values())
-        TypeRegistry([cls])
-        for record in records:
-            registry.decode_as(cls, record.value, record.headers)
-    except Exception as error:
-        return str(error) or type(error).__name__
-    finally:
-        del sys.modules[_TRIAL_MODULE]
-    return ""
-
-
-# JSON samples are described by an Avro schema, so that one part writes the source of both.
-
-
-def _infer_record(samples: Sequence[Mapping[str, Any]], name: str) -> dict[str, Any]:
-    fields = []
-    for field in dict.fromkeys(key for sample in samples for key in sample if not _NO_KEY.search(key)):
-        values = [sample.get(field) for sample in samples]
-        inner = "".join(word.capitalize() for word in _WORD_PATTERN.findall(field)) or "Item"
-        field_type = _infer_type([value for value in values if value is not None], f"{name}{inner}")
-        fields.append({"name": field, "type": ["null", field_type] if None in values else field_type})
-    return {"type": "record", "name": name, "fields": fields}
-
-
-def _infer_type(values: Sequence[Any], name: str) -> Any:
-    """Infers an Avro type that can hold all JSON `values`. A record type gets `name`."""
-    kinds = {type(value) for value in values}
-    if kinds == {dict}:
-        return _infer_record(values, name)
-    if kinds == {list}:
-        return {"type": "array", "items": _infer_type([element for value in values for element in value], name)}
-    if kinds == {str}:
-        return {"type": "long", "logicalType": "timestamp-micros"} if all(map(_is_time, values)) else "string"
-    if kinds and kinds <= {int, float}:
-        return "double" if float in kinds else "long"
-    return "boolean" if kinds == {bool} else {"type": "any"}
-
-
-def _is_time(text: str) -> bool:
-    try:
-        return "T" in text and datetime.datetime.fromisoformat(text).tzinfo is not None
-    except ValueError:
-        return False
+def to_pascal_case(name: str) -> str:
+    """Converts `order_lines` to `OrderLines`. The result is empty if `name` has no ASCII letter or digit."""
+    return "".join(word.capitalize() for word in _WORD_PATTERN.findall(name))
 
 
 class _ModuleGenerator:
     """Generates a Python module from an Avro schema: the event class, its nested classes, and a sample function."""
 
-    def __init__(self, topic: str, event_format: str, key: str) -> None:
-        self._topic = topic
-        self._key = key
-        self._format = event_format
+    def __init__(self, options: Options) -> None:
+        self._options = options
         self._classes: dict[str, str] = {}
         """Source by class name, inner classes first."""
         self._named_types: dict[str, str] = {}
         """Annotations of named Avro types, which a schema defines once and then refers to."""
-        self._function = f"handle_{_to_field_name(topic)}"
+        self._function = f"handle_{_to_field_name(options.topic)}"
         self._used_names = {*_USED_NAMES, self._function}
         self._open_classes: list[str] = []
         self._is_recursive = False
@@ -157,14 +107,21 @@ class _ModuleGenerator:
     def generate(self, schema: Mapping[str, Any]) -> str:
         self._used_names.update(_iter_field_names(schema))
         name = self._record(schema, outermost=True)
-        code = "\n".join(self._classes.values()) + _FUNCTION.format(name=name, function=self._function)
+        template = _ROW_FUNCTION if self._options.rows else _FUNCTION
+        code = "\n".join(self._classes.values()) + template.format(name=name, function=self._function)
         typing = [symbol for symbol in ("Annotated", "Any", "Literal") if re.search(rf"\b{symbol}\b", code)]
         modules = [module for module in ("datetime", "uuid") if f"{module}." in code]
         imports = [f"import {module}" for module in modules]
         imports += ["from decimal import Decimal"] if "Decimal" in code else []
         imports += [f"from typing import {', '.join(typing)}"] if typing else []
         imports += ["", "import msgspec"] if "msgspec." in code else []
-        sixfold_names = ["Context", "Event", *(["Field"] if "Field(" in code else []), "function"]
+        sixfold_names = [
+            "Context",
+            "Event",
+            *["Field"] * ("Field(" in code),
+            *["Tombstone"] * self._options.rows,
+            "function",
+        ]
         lines = [*imports, *([""] if imports else []), f"from sixfold import {', '.join(sixfold_names)}"]
         if self._is_recursive:
             lines.insert(0, "from __future__ import annotations\n")
@@ -189,26 +146,36 @@ class _ModuleGenerator:
         options = [f'rename="{rename}"'] if rename else []
         if outermost:
             base = "Event"
-            event_type = derive_type_name(record_name)
-            options = [f"type={_quote(event_type)}"] * (event_type != derive_type_name(name)) + options
-            options = [f"topic={json.dumps(self._topic)}"] * (event_type != self._topic) + options
-            options = [f'format="{self._format}"'] * (self._format != "avro") + options
-            options += [f'key="{python[self._key]}"'] if self._key in python else []
+            options = self._format_options(name, record_name, python) + options
         else:
             base = "msgspec.Struct"
             options.append("kw_only=True")
         head = ", ".join([base, *options])
         body = "\n".join(f"    {line}" for line in lines) or "    pass"
         self._classes[name] = f"\nclass {name}({head}):\n{body}\n"
-        if name != record_name and self._format == "avro":
-            self._classes[name] += f"\n\n{name}.__name__ = {_quote(record_name)}  # the name of its Avro record\n"
         return name
+
+    def _format_options(self, name: str, record_name: str, field_names: Mapping[str, str]) -> list[str]:
+        """Returns the options of the event class `name` that differ from their defaults."""
+        options = self._options
+        default_type = options.topic if options.rows else derive_type_name(name)
+        event_type = options.type or (options.topic if options.rows else derive_type_name(record_name))
+        key = ", ".join(_quote(field_names[field]) for field in options.key)
+        is_needed = {
+            f"format={_quote(options.format)}": options.format != "avro",
+            f"topic={_quote(options.topic)}": options.rows or event_type != options.topic,
+            f"type={_quote(event_type)}": event_type != default_type,
+            f"key={key}": len(options.key) == 1,
+            f"key=({key})": len(options.key) > 1,
+            "rows=True": options.rows,
+        }
+        return [option for option in is_needed if is_needed[option]]
 
     def _choose_class_name(self, record_name: str) -> str:
         """Returns a name that no import, field or other class has."""
         name = record_name
         if name in self._used_names or name.startswith("__"):  # within a class, Python changes a name like __x
-            name = _to_class_name("".join(word.capitalize() for word in _WORD_PATTERN.findall(name)))
+            name = _to_class_name(to_pascal_case(name))
         while name in self._used_names:
             name += "Record"
         self._used_names.add(name)
@@ -216,28 +183,35 @@ class _ModuleGenerator:
 
     def _format_field(self, field: Mapping[str, Any], name: str, hint: str, renamed: str) -> str:
         default = "None" if hint == "Any" or hint.rpartition(" ")[2] == "None" else None
-        if (
-            "default" in field
-            and isinstance(field["default"], (str, int, float, bool))
-            and hint in _PRIMITIVES.values()
-        ):
-            default = json.dumps(field["default"]) if hint == "str" else repr(field["default"])
-            default = None if hint == "bytes" else default
+        value_hint = hint.removesuffix(" | None") if self._options.rows else hint
+        if isinstance(field.get("default"), str | int | float) and value_hint in ("str", "int", "float", "bool"):
+            default = _quote(field["default"]) if value_hint == "str" else repr(field["default"])
         if renamed:
             value = f" = msgspec.field({', '.join(filter(None, (f'default={default}' if default else '', renamed)))})"
         else:
             value = f" = {default}" if default else ""
-        return f"{name}: {hint}{value}"
+        unconverted = _find_unconverted_name(field["type"])
+        comment = f"  # in the encoding of {unconverted!a}" if unconverted else ""
+        return f"{name}: {hint}{value}{comment}"
 
     def _format_hint(self, schema: Any) -> str:
         """Returns the Python type annotation for the Avro type `schema`, as source text."""
         if isinstance(schema, list):
-            others = [self._format_hint(branch) for branch in schema if branch != "null"]
+            others = list(dict.fromkeys(self._format_hint(branch) for branch in schema if branch != "null"))
             return " | ".join([*others, "None"] if "null" in schema and others != ["Any"] else others) or "None"
         if isinstance(schema, str):
             hint = _PRIMITIVES.get(schema) or self._named_types.get(_strip_namespace(schema), "Any")
             self._is_recursive |= hint in self._open_classes
             return hint
+        python_type = connect.get_python_type(schema)
+        if python_type is None or "precision" in schema:
+            return self._format_avro_hint(schema)
+        hint = _CONNECT_HINTS.get(python_type.__name__, "Any")
+        if "name" in schema:
+            self._named_types[_strip_namespace(schema["name"])] = hint
+        return hint
+
+    def _format_avro_hint(self, schema: Mapping[str, Any]) -> str:
         kind = schema["type"]
         logical = schema.get("logicalType")
         if kind in ("record", "error"):
@@ -259,6 +233,15 @@ class _ModuleGenerator:
             self._named_types[_strip_namespace(schema["name"])] = hint = f"Annotated[{base_type}, Field({options})]"
             return hint
         return _LOGICAL.get(logical or "") or self._format_hint(kind)
+
+
+def _find_unconverted_name(schema: Any) -> str:
+    """Returns Connect's name for a type that arrives as a plain number, text or bytes; otherwise an empty string."""
+    if isinstance(schema, list):
+        return "".join(map(_find_unconverted_name, schema))
+    if isinstance(schema, str) or "fields" in schema or connect.get_python_type(schema):
+        return ""
+    return str(schema.get("connect.name", "")) or _find_unconverted_name(schema.get("items", ""))
 
 
 def _iter_field_names(schema: Any) -> Iterator[str]:

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import datetime
 import io
 import json
 import subprocess
 import sys
 import types
+import uuid
+from collections.abc import Sequence
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, cast
 
 import fastavro
 import pytest
 from tests.runtime.cli.commands import Sixfold
+from tests.support import debezium
 
-from sixfold.devtools import event_class
+from sixfold import Tombstone, bus
+from sixfold.declaration.functions import Function
+from sixfold.devtools import event_class, topic_module
+from sixfold.worker.decoder import create_decoder
 from sixfold_events import Event, avro, is_event_class, json_format
 from sixfold_events.type_registry import TypeRegistry
 
@@ -46,9 +54,42 @@ def load_event_class(source: str, name: str) -> type[Event]:
     return cast("type[Event]", getattr(module, name))
 
 
+def from_avro(schema: dict[str, Any], topic: str) -> str:
+    return event_class.write_module(schema, event_class.Options(topic))
+
+
+def from_json(samples: list[Any], topic: str) -> str:
+    return generate([bus.NewRecord(topic, json.dumps(sample).encode()) for sample in samples]).source
+
+
+def to_stored(records: Sequence[bus.NewRecord]) -> list[bus.Record]:
+    return [
+        bus.Record(new.topic, 0, offset, offset, new.key, new.value, list(new.headers))
+        for offset, new in enumerate(records)
+    ]
+
+
+def create_registry() -> TypeRegistry:
+    registry = TypeRegistry()
+    debezium.add_schemas(registry)
+    return registry
+
+
+def generate(records: Sequence[bus.NewRecord]) -> topic_module.Module:
+    return topic_module.generate(records[0].topic, to_stored(records), create_registry(), {})
+
+
+def decode_all(module: topic_module.Module, records: Sequence[bus.NewRecord]) -> list[Any]:
+    """What the generated function gets for `records`."""
+    assert module.problem == "", module.source
+    load_event_class(module.source, "Event")
+    (function,) = (value for value in vars(sys.modules["written"]).values() if isinstance(value, Function))
+    return list(map(create_decoder(function, create_registry()).decode, to_stored(records)))
+
+
 def test_the_class_of_json_samples_reads_all_of_them() -> None:
     """Names become Python's. What is missing in a sample is optional."""
-    cls = load_event_class(event_class.from_json([ORDER, LATER], "orders"), "Orders")
+    cls = load_event_class(from_json([ORDER, LATER], "orders"), "Orders")
     assert (cls.__event__.topic, cls.__event__.format) == ("orders", "json")
     for sample in (ORDER, LATER):
         event: Any = json_format.codec(cls).decode_current(json.dumps(sample).encode())
@@ -58,15 +99,15 @@ def test_the_class_of_json_samples_reads_all_of_them() -> None:
 
 def test_unusual_names_give_a_valid_class_and_never_become_code() -> None:
     sample = {"名": 1, "姓": 2, 'a "quoted" key': 3}
-    cls = load_event_class(event_class.from_json([sample], "2024.orders"), "Record2024Orders")
+    cls = load_event_class(from_json([sample], "2024.orders"), "Record2024Orders")
     assert json_format.codec(cls).decode_current(json.dumps(sample).encode()) == cast("Any", cls)(field=1, field_1=2)
-    source = event_class.from_avro({"name": "A", "fields": [{"name": 'a"b', "type": "int"}]}, "a")
+    source = from_avro({"name": "A", "fields": [{"name": 'a"b', "type": "int"}]}, "a")
     assert 'name="a\\"b"' in source
 
 
 def test_the_class_of_an_avro_schema_writes_what_its_owner_reads() -> None:
     """The schema of the class is the owner's, but for names of records."""
-    cls = load_event_class(event_class.from_avro(JAVA, "shop.orders"), "OrderPlaced")
+    cls = load_event_class(from_avro(JAVA, "shop.orders"), "OrderPlaced")
     assert cls.__event__.topic == "shop.orders"
     written = avro.build_schema(cls)["fields"]
     expected: Any = json.loads(json.dumps(JAVA["fields"]))
@@ -100,7 +141,7 @@ def test_a_record_or_field_can_have_any_name(name: str, is_outermost: bool) -> N
     registry = TypeRegistry()
     registry.add_schema(7, schema)
 
-    load_event_class(event_class.from_avro(schema, "orders"), "Event")
+    load_event_class(from_avro(schema, "orders"), "Event")
     (cls,) = filter(is_event_class, vars(sys.modules["written"]).values())
     event: Any = registry.decode_as(cls, avro.build_id_prefix(7).prefix + buffer.getvalue())
     assert event.others[0].zip == "2"
@@ -139,4 +180,93 @@ def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: 
     ],
 )
 def test_the_key_is_the_field_that_equals_it_in_all_records(samples: Any, key: str) -> None:
-    assert event_class.find_key_field(samples) == key
+    assert "".join(topic_module.find_key_field(samples)) == key
+
+
+def is_applicable(record: bus.NewRecord) -> bool:
+    """False for a TRUNCATE, and for a row with a placeholder."""
+    return record.key is not None and b"__debezium_unavailable_value" not in (record.value or b"")
+
+
+@pytest.mark.parametrize("case", sorted(debezium.CASES.keys() - {"apicurio-default"}))
+def test_the_class_for_the_first_row_reads_later_deletes_and_nulls(case: str) -> None:
+    records = list(filter(is_applicable, debezium.load_records(case)))
+    for samples in (records[:1], records):
+        module = generate(samples)
+        events = decode_all(module, records)
+        assert all(event.__event__.rows for event in events)
+        assert all(
+            isinstance(event, Tombstone) for event, record in zip(events, records, strict=True) if not record.value
+        )
+
+
+@pytest.mark.parametrize(("case", "cure"), [("customers-avro", "REPLICA IDENTITY FULL"), ("lines-json", "TRUNCATE")])
+def test_a_sample_that_would_stop_the_function_is_reported(case: str, cure: str) -> None:
+    assert cure in generate(debezium.load_records(case)).problem
+
+
+@pytest.mark.parametrize("case", ["kinds-avro", "kinds-schemas"])
+def test_columns_get_the_types_that_their_schema_names(case: str) -> None:
+    records = debezium.load_records(case)[:1]
+    module = generate(records)
+    [row] = decode_all(module, records)
+    assert module.warnings == []
+    assert isinstance(row.id, uuid.UUID)
+    assert (row.price, row.ratio, row.doc) == (Decimal("19.99"), Decimal("3.14159"), {"a": [1, 2]})
+    assert (row.day, row.at.microsecond, row.atz.hour) == (datetime.date(2026, 3, 1), 123456, 11)
+
+
+def test_the_key_has_the_order_of_the_primary_key() -> None:
+    assert 'key=("order_id", "line"), rows=True' in generate(debezium.load_records("lines-json")[:1]).source
+
+
+def test_registered_schemas_are_enough_for_a_row_class() -> None:
+    registry = create_registry()
+    registered = {"key": registry.find_schema(11), "value": registry.find_schema(12)}
+    records = debezium.load_records("orders-avro")
+    module = topic_module.generate(records[0].topic, [], registry, registered)
+    assert decode_all(module, records)[0].amount == Decimal("19.99")
+
+
+@pytest.mark.parametrize("case", ["orders-json", "orders-avro", "orders-schemas", "kinds-avro"])
+def test_a_table_without_a_key_gets_a_class_for_its_changes(case: str) -> None:
+    records = [bus.NewRecord(record.topic, record.value) for record in debezium.load_records(case)]
+    deletes = [record for record in records if b'"op":"d"' in (record.value or b"")]
+    first, *later = decode_all(generate(records[:1]), [records[0], *deletes])
+    assert all(type(change.before) is type(first.after) and change.after is None for change in later)
+
+
+@pytest.mark.parametrize("value", [1, "a", None, ("card", {"number": "1"}), ("account", {"number": "2"})])
+def test_a_union_keeps_its_branch(value: Any) -> None:
+    branches = [
+        {"type": "record", "name": name, "fields": [{"name": "number", "type": "string"}]}
+        for name in ("card", "account")
+    ]
+    fields = [{"name": "account", "type": ["null", "int", "long", "string", *branches]}]
+    schema = {"type": "record", "name": "Paid", "fields": fields}
+    buffer = io.BytesIO()
+    fastavro.schemaless_writer(buffer, schema, {"account": value})
+    registry = TypeRegistry()
+    registry.add_schema(7, schema)
+    cls = load_event_class(from_avro(schema, "payments"), "Paid")
+    event: Any = registry.decode_as(cls, avro.build_id_prefix(7).prefix + buffer.getvalue())
+    if isinstance(value, tuple):
+        assert type(event.account).__name__.lower() == value[0]
+    else:
+        assert event.account == value
+
+
+def test_json_without_schemas_names_the_settings_for_real_types(sixfold: Sixfold) -> None:
+    records = debezium.load_records("orders-json")
+    sixfold.create_topics(bus.TopicSpec(name=records[0].topic, partitions=3), records=records)
+    result = sixfold.run("generate", "function", records[0].topic)
+    assert result.returncode == 0, result.stderr
+    for text in (result.stdout, result.stderr):
+        assert "decimal.handling.mode=string" in text
+        assert "base64: 'amount'" in text
+
+
+def test_a_schema_id_in_the_header_of_apicurio_names_the_settings(sixfold: Sixfold) -> None:
+    records = debezium.load_records("apicurio-default")
+    sixfold.create_topics(bus.TopicSpec(name=records[0].topic, partitions=3), records=records)
+    assert "as-confluent" in sixfold.run_failing("generate", "function", records[0].topic, code=2)
