@@ -24,7 +24,7 @@ from sixfold.capability import (
 )
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction, Function, FunctionGroup
-from sixfold.errors import UnknownNameError, unknown_name_error
+from sixfold.errors import UnknownNameError, ambiguous_type_error, unknown_name_error
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.services import Service
 from sixfold.topics import checks as topic_checks
@@ -173,6 +173,11 @@ class Catalog:
         return self.registry.classes
 
     @functools.cached_property
+    def event_classes(self) -> list[type[Event]]:
+        """The newest class of each type on each topic."""
+        return [cls for name in self.events for cls in self.registry.list_classes(name)]
+
+    @functools.cached_property
     def events_only(self) -> Catalog:
         """A copy of this catalog that has the events of Sixfold's services but not their functions.
 
@@ -272,12 +277,15 @@ class Catalog:
     def event(self, name: str) -> type[Event]:
         """The newest class of the event type `name`, or of the only event type on the topic `name`.
 
-        Raises UnknownNameError.
+        Raises UnknownNameError, and UsageError if the type has several topics.
         """
-        for events in (self.events_only.events, self.events):
-            if name in events:
-                return events[name]
-            on_topic = [cls for cls in events.values() if cls.__event__.topic == name]
+        for catalog in (self.events_only, self):
+            of_type = {cls.__event__.topic: cls for cls in catalog.registry.list_classes(name)}
+            if len(of_type) > 1 and name not in of_type:
+                raise ambiguous_type_error(name, of_type, accepts_topic=True)
+            if of_type:
+                return of_type.get(name, catalog.events[name])
+            on_topic = catalog.registry.list_topic_classes(name)
             if len(on_topic) == 1:
                 return on_topic[0]
             if on_topic:

@@ -94,6 +94,19 @@ class UnknownNameError(UsageError):
     """No installed object has this name. The message suggests similar names."""
 
 
+class AmbiguousTypeError(UsageError):
+    """Classes of several topics have this event type."""
+
+
+def ambiguous_type_error(event_type: str, topics: Iterable[str], *, accepts_topic: bool = False) -> AmbiguousTypeError:
+    """Creates the error for a type whose classes have several `topics`, where its name must select one class."""
+    advice = "name the topic instead, or give" if accepts_topic else "give"
+    return AmbiguousTypeError(
+        f"expected one class of the event type {event_type}, found classes for the topics {', '.join(sorted(topics))}; "
+        f"{advice} each class its own type="
+    )
+
+
 def unknown_name_error(kind: str, name: str, valid_names: Iterable[str], advice: str) -> UnknownNameError:
     """Creates the error "there is no <kind> <name>". It suggests similar `valid_names`, and ends with `advice`."""
     import difflib  # slow, and only an error needs it

@@ -53,7 +53,7 @@ async def invoke(
         ),
     ] = None,
     event_type: Annotated[
-        str | None, typer.Option("--type", help="Type of the event, if the function consumes several.")
+        str | None, typer.Option("--type", help="Type or topic of the event, if the function consumes several.")
     ] = None,
     emit: Annotated[bool, typer.Option("--emit", help="Publish the emitted events.")] = False,
 ) -> Result:

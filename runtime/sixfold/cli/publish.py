@@ -215,7 +215,7 @@ async def _find_class(ctx: typer.Context, name: str) -> type[Event]:
     try:
         return catalog.event(name)
     except UnknownNameError:
-        if any(cls.__event__.topic == name for cls in catalog.events.values()):
+        if catalog.registry.list_topic_classes(name):
             raise
     applications = await base.list_released(ctx)
     names = released.list_type_names(applications)
@@ -418,7 +418,7 @@ async def list_types(ctx: typer.Context) -> Result:
     own_classes = set(catalog.user_events)
     rows = [
         _build_row(cls)
-        for _, cls in sorted(catalog.events.items(), key=lambda item: (item[1] not in own_classes, item[0]))
+        for cls in sorted(catalog.event_classes, key=lambda cls: (cls not in own_classes, cls.__event__.type))
     ]
     applications = await base.list_released(ctx)
     names = [name for name in released.list_type_names(applications) if name not in catalog.events]

@@ -61,11 +61,19 @@ def select_classes(ctx: typer.Context, directory: Path | None) -> tuple[Path, li
     """
     base.select_functions(ctx)  # without the services, Sixfold's own frozen schemas have no classes
     catalog = base.get_catalog(ctx)
-    classes = [cls for cls in catalog.events.values() if _is_described(cls)]
+    classes = [cls for cls in catalog.event_classes if _is_described(cls)]
     if catalog.user_functions or catalog.client_events:
         installed = set(load_catalog().events.values())
         classes = [cls for cls in classes if cls not in installed]
+    for name in sorted({cls.__event__.type for cls in classes}):
+        _check_one_schema(name, [cls for cls in classes if cls.__event__.type == name])
     return directory or _get_default_directory(ctx), classes
+
+
+def _check_one_schema(event_type: str, classes: list[type[Event]]) -> None:
+    """Raises UsageError if the classes of a type differ. They would share one directory of frozen schemas."""
+    if any(avro.build_schema(cls) != avro.build_schema(classes[0]) for cls in classes[1:]):
+        raise errors.ambiguous_type_error(event_type, [cls.__event__.topic for cls in classes])
 
 
 def _get_default_directory(ctx: typer.Context) -> Path:
@@ -362,13 +370,15 @@ async def _register(
 ) -> list[RegistrationStep]:
     schemas_dir, classes = select_classes(ctx, directory)
     classes = [cls for cls in classes if cls.__event__.format == "avro"]  # the schema of JSON is no Avro schema
-    classes_by_type = {cls.__event__.type: cls for cls in classes}
+    known_types = {cls.__event__.type for cls in classes}
     for name in types:
-        if name not in classes_by_type:
+        if name not in known_types:
             raise errors.unknown_name_error(
-                "event type", name, classes_by_type, base.get_catalog(ctx).advise_app("`sixfold events list` lists all")
+                "event type", name, known_types, base.get_catalog(ctx).advise_app("`sixfold events list` lists all")
             )
-    schemas = registration.read_frozen(schemas_dir, [classes_by_type[name] for name in types] if types else classes)
+    schemas = registration.read_frozen(
+        schemas_dir, [cls for cls in classes if not types or cls.__event__.type in types]
+    )
     if not schemas:
         raise errors.UsageError("no frozen schemas to register; run `sixfold schemas freeze` first")
     async with opened(ctx, settings) as client:

@@ -509,7 +509,7 @@ def _print_gaps(gaps: Sequence[Gap]) -> None:
 async def _resolve_topic(process: Process, catalog: Catalog, name: str, existing: Mapping[str, bus.TopicSpec]) -> str:
     """Returns the topic of the event type `name`, or `name` if it is a declared topic. Raises UnknownNameError."""
     if name in catalog.events:
-        return catalog.events[name].__event__.topic
+        return catalog.event(name).__event__.topic
     if catalog.topic(name) is not None:
         return name
     applications = await released.list_applications(process, catalog)

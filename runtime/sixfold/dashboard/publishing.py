@@ -22,7 +22,8 @@ async def build_actions(view: View, topic: str) -> list[Action]:
     """Returns a button for each event class of `topic` that the gateway knows; none if it does not accept events."""
     if not view.has_route(events_api.PATH):
         return []
-    classes = view.process.registry.classes
+    registry = view.process.registry
+    classes = registry.classes | {cls.__event__.type: cls for cls in registry.list_topic_classes(topic)}
     applications = await released.list_applications(view.process, view.context.catalog)
     for name in set(released.list_type_names(applications, topic)) - classes.keys():
         with contextlib.suppress(released.StoredTypeError):

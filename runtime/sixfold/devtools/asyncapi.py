@@ -50,7 +50,10 @@ def build_document(
     channels: dict[str, dict[type[Event], None]] = {}
     for _, _, topic, types in flows:
         channels.setdefault(topic, {}).update(dict.fromkeys(types))
-    classes = sorted({cls for types in channels.values() for cls in types}, key=lambda cls: cls.__event__.type)
+    classes = sorted(
+        {cls for types in channels.values() for cls in types}, key=lambda cls: (cls.__event__.type, cls.__event__.topic)
+    )
+    message_keys = {cls: _choose_message_key(cls, classes) for cls in classes}
     as_json = [cls for cls in classes if cls.__event__.format != "avro"]
     references, json_schemas = models.build_json_schemas(as_json, "#/components/schemas/")
     asyncapi: Document = {
@@ -58,15 +61,19 @@ def build_document(
         "info": {"title": title, "version": version},
         "defaultContentType": CONTENT_TYPE,
         "channels": {
-            _to_key(name): _build_channel(specs.get(name, TopicSpec(name=name)), channels[name])
+            _to_key(name): _build_channel(
+                specs.get(name, TopicSpec(name=name)), [message_keys[cls] for cls in channels[name]]
+            )
             for name in sorted(channels)
         },
         "operations": {
-            f"{_to_key(function.name)}.{action}.{_to_key(topic)}": _build_operation(function, action, topic, types)
+            f"{_to_key(function.name)}.{action}.{_to_key(topic)}": _build_operation(
+                function, action, topic, [message_keys[cls] for cls in types]
+            )
             for function, action, topic, types in flows
         },
         "components": {
-            "messages": {_to_key(cls.__event__.type): _build_message(cls, registry, references) for cls in classes},
+            "messages": {message_keys[cls]: _build_message(cls, registry, references) for cls in classes},
             "schemas": {_HEADERS: _build_headers(registry), **json_schemas},
         },
     }
@@ -75,6 +82,13 @@ def build_document(
             f"broker-{number}": _build_server(host, registry) for number, host in enumerate(brokers, 1)
         }
     return asyncapi
+
+
+def _choose_message_key(cls: type[Event], classes: Iterable[type[Event]]) -> str:
+    """Returns the type of `cls`, after its topic if one of `classes` has that type on another topic."""
+    declared = cls.__event__
+    topics = {other.__event__.topic for other in classes if other.__event__.type == declared.type}
+    return _to_key(declared.type if len(topics) == 1 else f"{declared.topic}.{declared.type}")
 
 
 def _to_key(name: str) -> str:
@@ -99,7 +113,7 @@ def _build_server(host: str, registry: RegistrySettings) -> Document:
     return server
 
 
-def _build_channel(spec: TopicSpec, classes: Iterable[type[Event]]) -> Document:
+def _build_channel(spec: TopicSpec, message_keys: Sequence[str]) -> Document:
     binding: Document = {
         "topic": spec.name,
         "partitions": spec.partitions,
@@ -113,10 +127,9 @@ def _build_channel(spec: TopicSpec, classes: Iterable[type[Event]]) -> Document:
     }
     if spec.replication is not None:
         binding["replicas"] = spec.replication
-    types = sorted(_to_key(cls.__event__.type) for cls in classes)
     return {
         "address": spec.name,
-        "messages": {name: _build_reference("components", "messages", name) for name in types},
+        "messages": {name: _build_reference("components", "messages", name) for name in sorted(message_keys)},
         "bindings": {"kafka": binding},
     }
 
@@ -140,14 +153,14 @@ def _list_flows(function: AnyFunction, names: Collection[str]) -> Iterable[tuple
         yield "receive", topic, []
 
 
-def _build_operation(function: AnyFunction, action: str, topic: str, classes: Iterable[type[Event]]) -> Document:
+def _build_operation(function: AnyFunction, action: str, topic: str, message_keys: Sequence[str]) -> Document:
     channel = "channels", _to_key(topic)
     operation: Document = {
         "action": action,
         "channel": _build_reference(*channel),
     }
-    if classes:  # without this field, it refers to all messages of the channel
-        operation["messages"] = [_build_reference(*channel, "messages", _to_key(cls.__event__.type)) for cls in classes]
+    if message_keys:  # without this field, it refers to all messages of the channel
+        operation["messages"] = [_build_reference(*channel, "messages", key) for key in message_keys]
     if function.summary:
         operation["summary"] = function.summary
     if action == "receive":

@@ -197,7 +197,8 @@ def read_event(
     now_ms = clocks.now_ms(process.clock)
     if is_event(event):
         name = event.__event__.type
-        _select_class(function, name)
+        if type(event) not in function.on:
+            _select_class(function, name)
         return event, cloudevents.Attributes(id=uuid.uuid4().hex, type=name, source="/invoke", time_ms=now_ms)
     if isinstance(event, Mapping):
         raw: Any = event
@@ -235,11 +236,19 @@ def to_failure(error: BaseException) -> Failure:
 
 
 def _select_class(function: AnyFunction, event_type: str | None) -> type[Event]:
-    names = {cls.__event__.type: cls for cls in function.on}
-    if event_type is None and len(names) == 1:
+    """Returns the class with this type, or else the only class of the topic with this name."""
+    names = dict.fromkeys(cls.__event__.type for cls in function.on)
+    topics = {cls.__event__.topic for cls in function.on}
+    if event_type is None and len(names) == len(topics) == 1:
         return function.on[0]
-    if event_type in names:
-        return names[event_type]
+    of_type = {cls.__event__.topic: cls for cls in function.on if cls.__event__.type == event_type}
+    on_topic = [cls for cls in function.on if cls.__event__.topic == event_type]
+    if len(of_type) == 1:
+        return next(iter(of_type.values()))
+    if len(on_topic) == 1:
+        return on_topic[0]
+    if event_type and of_type:
+        raise errors.ambiguous_type_error(event_type, of_type, accepts_topic=True)
     consumed = ", ".join(names)
     if event_type is None:
         raise errors.UsageError(f"{function.name} consumes several event types; select one: {consumed}")

@@ -23,7 +23,7 @@ from starlette.responses import Response
 from sixfold import bus, encryption, publisher, released
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog
-from sixfold.errors import UnknownNameError, unknown_name_error
+from sixfold.errors import AmbiguousTypeError, UnknownNameError, ambiguous_type_error, unknown_name_error
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route
@@ -100,7 +100,7 @@ class EventsApi:
             cls, spec = types[attributes.type]
             decode = functools.partial(decode_data, cloud_event, cls, self._process.registry)
             return await self._encode(await resolver.decode_with_lookup(self._process, decode), attributes, spec)
-        except (UnknownNameError, released.StoredTypeError) as error:
+        except (AmbiguousTypeError, UnknownNameError, released.StoredTypeError) as error:
             raise _field_error(422, str(error), "type", index) from error
         except publisher.EventTooLargeError as error:
             raise _field_error(413, error.reason, error.field, index) from error
@@ -112,6 +112,9 @@ class EventsApi:
     async def _find_type(self, name: str) -> tuple[type[Event], bus.TopicSpec | None]:
         """Returns the class and the topic of an event type of the catalog, or else of a released application."""
         registry = self._process.registry
+        topics = [cls.__event__.topic for cls in registry.list_classes(name)]
+        if len(topics) > 1:
+            raise ambiguous_type_error(name, topics)
         if cls := registry.get_class(name):
             return cls, self._catalog.topic(cls.__event__.topic)
         applications = await released.list_applications(self._process, self._catalog)

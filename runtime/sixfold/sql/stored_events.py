@@ -26,6 +26,8 @@ class StoredEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     """In place of `data`, for values that JSON cannot hold, such as NaN."""
     schema: Any = None
     """Of `avro`."""
+    topic: str = ""
+    """Empty if an earlier version of Sixfold has stored the event."""
 
 
 def store(event: Any) -> StoredEvent:
@@ -34,7 +36,9 @@ def store(event: Any) -> StoredEvent:
     Raises DeclarationError for an event with an encrypted field: a transaction cannot wait for keys.
     """
     if isinstance(event, Tombstone):
-        return StoredEvent(event.__event__.type, event.__event__.version, deleted_key=event.key)
+        return StoredEvent(
+            event.__event__.type, event.__event__.version, deleted_key=event.key, topic=event.__event__.topic
+        )
     cls: type[Event] = type(require_event(event))
     declaration = cls.__event__
     if encrypted := get_encrypted_fields(cls):
@@ -45,7 +49,9 @@ def store(event: Any) -> StoredEvent:
     expected = _encode(event)
     with contextlib.suppress(ValueError, TypeError):
         encoded = msgspec.json.encode(models.to_json_data(event))
-        stored = StoredEvent(declaration.type, declaration.version, msgspec.json.decode(encoded))
+        stored = StoredEvent(
+            declaration.type, declaration.version, msgspec.json.decode(encoded), topic=declaration.topic
+        )
         loaded = load(stored, [cls])
         if loaded == event or _encode(loaded) == expected:  # a time in a repeated hour equals no other
             return stored
@@ -54,15 +60,30 @@ def store(event: Any) -> StoredEvent:
             f"expected a {declaration.type} that JSON keeps unchanged, found a value of the wrong type, or one like NaN"
         )
     codec = avro.codec(cls)
-    return StoredEvent(declaration.type, declaration.version, avro=codec.encode(event), schema=codec.schema)
+    return StoredEvent(
+        declaration.type, declaration.version, avro=codec.encode(event), schema=codec.schema, topic=declaration.topic
+    )
 
 
 def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombstone:
-    """Raises DecodeError unless one of `classes` has the event's type, its version and all its fields."""
+    """Raises DecodeError unless one of `classes` has the event's type, its topic, its version and all its fields."""
+    name = f"version {stored.version} of {stored.type}"
+    by_topic: dict[str, type[Event]] = {}
     for cls in classes:
         if (cls.__event__.type, cls.__event__.version) == (stored.type, stored.version):
-            return _convert(stored, cls)
-    raise EventDataError(f"version {stored.version} of {stored.type} is not declared here; add its class")
+            by_topic.setdefault(cls.__event__.topic, cls)
+    if not by_topic:
+        raise EventDataError(f"{name} is not declared here; add its class")
+    topics = ", ".join(sorted(by_topic))
+    if not stored.topic and len(by_topic) > 1:
+        raise EventDataError(f'{name} has classes for the topics {topics}; add one as "topic" to the stored JSON')
+    topic = stored.topic or next(iter(by_topic))
+    if topic not in by_topic:
+        raise EventDataError(
+            f"expected a class of {name} for the topic {topic}, found one for {topics}; add that class, or change "
+            '"topic" in the stored JSON'
+        )
+    return _convert(stored, by_topic[topic])
 
 
 def _encode(event: Any) -> object:

@@ -298,6 +298,11 @@ def _select_id_fields(name: str, classes: Sequence[type[Event]], by: object) -> 
             raise FunctionDefinitionError(f"{name}: by= contains {cls!r}, expected a type of on= or signals=")
     id_fields = {}
     for cls in classes:
+        if cls.__event__.rows:
+            raise FunctionDefinitionError(
+                f"{name}: expected events that start or signal a run, found {cls.__name__} with rows=True, whose rows "
+                "change and are deleted; let a function read the rows and emit an event for the workflow"
+            )
         id_field = chosen.get(cls, cls.__event__.key)
         names = models.list_field_names(cls)
         if id_field is None:
@@ -361,7 +366,8 @@ def _find_list_problem(declared: AnyWorkflow) -> str:
     for option, names in names_by_option.items():
         for name in names:
             if names.count(name) > 1:
-                return f"{option}= has the name {name!r} a second time, but a history knows only names; rename one"
+                advice = "rename one with type=" if option == "signals" else "rename one"
+                return f"{option}= has the name {name!r} a second time, but a history knows only names; {advice}"
     return ""
 
 

@@ -21,6 +21,10 @@ class Paid(Event, type="declaration.paid"):
     card: Annotated[str, Field(encrypted=True, key="alias/cards")] = ""
 
 
+class Customer(Event, topic="customers", key="id", rows=True):
+    id: str
+
+
 class Shipped(Event, type="declaration.shipped"):
     parcel: int
 
@@ -57,6 +61,7 @@ async def generates() -> AsyncIterator[int]:
         ({"signals": [Order]}, "Order is in on= and in signals="),
         ({"by": "id"}, "by= has 'id' for Order, expected .* one of: order_id, cents"),
         ({"signals": [Shipped]}, "Shipped has no key=, and by= names no field"),
+        ({"signals": [Customer]}, "found Customer with rows=True"),
         ({"by": {Shipped: "parcel"}}, "expected a type of on= or signals="),
         ({"signals": [Paid], "by": {Paid: "reference"}}, "encrypted field Paid.card as plaintext"),
         ({"steps": [charge, step(name="charge")(charge)]}, "two steps are named 'charge'"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -12,6 +13,7 @@ from sixfold import topics
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, Bus
 from sixfold.declaration.functions import AnyFunction
+from sixfold.errors import ambiguous_type_error
 from sixfold.process import Process
 from sixfold.release.checks.positions import add_position, locate
 from sixfold.release.checks.protocol import EventSchema, Request
@@ -71,8 +73,23 @@ def describe_types(
     return tuple(stored_types.describe(cls) for cls in classes if cls.__module__.partition(".")[0] != "sixfold_events")
 
 
+def find_ambiguous_types(usages: Sequence[Usage]) -> list[str]:
+    """Returns a problem for each type whose topics have different fields. Manifests and announcements have no topics."""
+    problems = []
+    for first, second in itertools.combinations(usages, 2):
+        declared = first.cls.__event__
+        other = second.cls.__event__
+        shares_name = (declared.type, declared.version) == (other.type, other.version) and declared.topic != other.topic
+        if shares_name and first.event.schema["fields"] != second.event.schema["fields"]:
+            error = ambiguous_type_error(declared.type, [declared.topic, other.topic])
+            problems.append(add_position(str(error), locate(second.cls)))
+    return problems
+
+
 async def find_problems(process: Process, usages: Sequence[Usage], request: Request) -> list[str]:
     """Returns why the new code could not read existing events, or others could not read its events."""
+    if ambiguous := find_ambiguous_types(usages):
+        return ambiguous
     released = [_Peer("the live version", event) for event in request.live.events]
     released += [_Peer(f"the application {name}", event) for name, other in request.others for event in other.events]
     settings = from_environment(os.environ)
