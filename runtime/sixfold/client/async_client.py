@@ -304,6 +304,11 @@ class Client:
         self._pending.resolve(cloudevents.parse_attributes(record.headers).causation_id, record)
 
     async def _decode(self, record: Record) -> Event:
+        event_type = cloudevents.parse_attributes(record.headers).type
+        classes = self._registry.list_classes(event_type)
+        if len(classes) > 1:  # a reply does not come from the topic of its class
+            raise errors.ambiguous_type_error(event_type, [cls.__event__.topic for cls in classes])
+
         def decode() -> Event:
             return self._registry.decode(record.value, record.headers)
 

@@ -15,6 +15,7 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
 from sixfold_events import Event, avro, cloudevents, models
+from sixfold_events.event import list_paths
 
 VERSION = "3.0.0"
 BINDING_VERSION = "0.5.0"
@@ -174,7 +175,12 @@ def _build_message(cls: type[Event], registry: RegistrySettings, references: dic
     binding: Document = {"bindingVersion": BINDING_VERSION}
     if spec.format == "avro":
         binding |= _build_schema_binding(registry)
-    if spec.key is not None:
+    if spec.has_record_key:
+        binding["key"] = {
+            "type": "object",
+            "description": f"A record with the fields {', '.join(list_paths(spec.key))}.",
+        }
+    elif spec.key is not None:
         binding["key"] = {"type": "string", "description": f"The field `{spec.key}` as text."}
     message: Document = {
         "name": spec.type,

@@ -153,7 +153,9 @@ def extract_comparable_fields(record: NewRecord | recording.OutputLine, registry
     kind = cloudevents.parse_attributes(record.headers).type
     key = {} if record.key is None else {"partitionkey": record.key.decode(errors="replace")}
     try:
-        data = {"data": models.to_json_data(encryption.redact(registry.decode(record.value, record.headers)))}
+        data = {
+            "data": models.to_json_data(encryption.redact(registry.decode(record.value, record.headers, record.topic)))
+        }
     except DecodeError:
         data = {"data_base64": msgspec.to_builtins(record.value)}
     return {"topic": record.topic, "type": kind, **key, **data}

@@ -14,7 +14,8 @@ from tests.support.records import read_all
 
 from sixfold import bus, errors
 from sixfold.catalog import SAMPLES
-from sixfold_events import avro
+from sixfold_events import Event, avro
+from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -187,3 +188,13 @@ async def test_an_error_that_the_response_hides_is_logged(gateway: RunningGatewa
     with failing, structlog.testing.capture_logs() as logged:
         assert (await gateway.operator.post("/events", json=SAMPLE, headers=BINARY)).status_code == 500
     assert "the reason" in str(logged)
+
+
+async def test_a_type_with_several_topics_is_rejected(gateway: RunningGateway) -> None:
+    class Other(Event, type="git.pushed", topic="other"):
+        pass
+
+    with mock.patch.object(TypeRegistry, "list_classes", TypeRegistry([GitPushed, Other]).list_classes):
+        response = await post(gateway, event(), STRUCTURED)
+    assert response.status_code == 422
+    assert "type=" in response.json()["detail"]
