@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from sixfold_events import connect
+from sixfold_events import canonical, connect
 from sixfold_events.event import derive_type_name
 
 _NO_NAME = re.compile(r"\W+")
@@ -23,22 +23,12 @@ _PRIMITIVES = {
     "bytes": "bytes",
     "null": "None",
 }
-_LOGICAL = {
-    "date": "datetime.date",
-    "time-millis": "datetime.time",
-    "time-micros": "datetime.time",
-    "timestamp-millis": "datetime.datetime",
-    "timestamp-micros": "datetime.datetime",
-    "timestamp-nanos": "datetime.datetime",
-    "uuid": "uuid.UUID",
-}
-_CONNECT_HINTS = {
+_LOGICAL_HINTS = {
     "Decimal": "Decimal",
     "UUID": "uuid.UUID",
     "date": "datetime.date",
     "datetime": "datetime.datetime",
     "time": "datetime.time",
-    "timedelta": "datetime.timedelta",
 }
 """Annotations by the name of a Python type. A column of JSON is `Any`, because it can also hold an array or a number."""
 _USED_NAMES = frozenset(
@@ -82,7 +72,7 @@ class Options(NamedTuple):
 
 def write_module(schema: Mapping[str, Any], options: Options) -> str:
     """Returns the source of a module with an event class for the Avro `schema`, and a function that reads it."""
-    return _ModuleGenerator(options).generate(schema)
+    return _ModuleGenerator(options).generate(canonical.expand_names({"type": "record", **schema}))
 
 
 def to_pascal_case(name: str) -> str:
@@ -99,6 +89,8 @@ class _ModuleGenerator:
         """Source by class name, inner classes first."""
         self._named_types: dict[str, str] = {}
         """Annotations of named Avro types, which a schema defines once and then refers to."""
+        self._defined_records: dict[str, str] = {}
+        """Class names by the JSON of their records. Connect's JSON defines a record again wherever it is used."""
         self._function = f"handle_{_to_field_name(options.topic)}"
         self._used_names = {*_USED_NAMES, self._function}
         self._open_classes: list[str] = []
@@ -130,7 +122,7 @@ class _ModuleGenerator:
     def _record(self, schema: Mapping[str, Any], *, outermost: bool = False) -> str:
         record_name = _to_class_name(schema["name"])
         name = self._choose_class_name(record_name)
-        self._named_types[_strip_namespace(schema["name"])] = name
+        self._named_types[schema["name"]] = name
         fields = schema["fields"]
         self._open_classes.append(name)
         hints = {field["name"]: self._format_hint(field["type"]) for field in fields}
@@ -177,7 +169,7 @@ class _ModuleGenerator:
         if name in self._used_names or name.startswith("__"):  # within a class, Python changes a name like __x
             name = _to_class_name(to_pascal_case(name))
         while name in self._used_names:
-            name += "Record"
+            name += "_"  # a union finds the class of a record by its letters
         self._used_names.add(name)
         return name
 
@@ -190,7 +182,7 @@ class _ModuleGenerator:
             value = f" = msgspec.field({', '.join(filter(None, (f'default={default}' if default else '', renamed)))})"
         else:
             value = f" = {default}" if default else ""
-        unconverted = _find_unconverted_name(field["type"])
+        unconverted = self._find_unconverted_name(field["type"])
         comment = f"  # in the encoding of {unconverted!a}" if unconverted else ""
         return f"{name}: {hint}{value}{comment}"
 
@@ -200,22 +192,25 @@ class _ModuleGenerator:
             others = list(dict.fromkeys(self._format_hint(branch) for branch in schema if branch != "null"))
             return " | ".join([*others, "None"] if "null" in schema and others != ["Any"] else others) or "None"
         if isinstance(schema, str):
-            hint = _PRIMITIVES.get(schema) or self._named_types.get(_strip_namespace(schema), "Any")
+            hint = _PRIMITIVES.get(schema) or self._named_types.get(schema, "Any")
             self._is_recursive |= hint in self._open_classes
             return hint
-        python_type = connect.get_python_type(schema)
-        if python_type is None or "precision" in schema:
+        python_type = self._find_python_type(schema)
+        if python_type is None or schema["type"] == "fixed" or schema.get("logicalType") == "decimal":
             return self._format_avro_hint(schema)
-        hint = _CONNECT_HINTS.get(python_type.__name__, "Any")
+        hint = _LOGICAL_HINTS.get(python_type.__name__, "Any")
         if "name" in schema:
-            self._named_types[_strip_namespace(schema["name"])] = hint
+            self._named_types[schema["name"]] = hint
         return hint
 
     def _format_avro_hint(self, schema: Mapping[str, Any]) -> str:
         kind = schema["type"]
         logical = schema.get("logicalType")
         if kind in ("record", "error"):
-            return self._record(schema)
+            definition = json.dumps(schema)
+            if definition not in self._defined_records:
+                self._defined_records[definition] = self._record(schema)
+            return self._defined_records[definition]
         if kind == "array":
             return f"list[{self._format_hint(schema['items'])}]"
         if kind == "map":
@@ -230,18 +225,24 @@ class _ModuleGenerator:
                 f", size={int(schema['size'])}" if kind == "fixed" else ""
             )
             base_type = "bytes" if kind == "fixed" else f"Literal[{symbols}]"
-            self._named_types[_strip_namespace(schema["name"])] = hint = f"Annotated[{base_type}, Field({options})]"
+            self._named_types[schema["name"]] = hint = f"Annotated[{base_type}, Field({options})]"
             return hint
-        return _LOGICAL.get(logical or "") or self._format_hint(kind)
+        return self._format_hint(kind)
 
+    def _find_python_type(self, schema: Mapping[str, Any]) -> type | None:
+        """Returns the class for a logical type, if the generated class can have a field of it."""
+        has_only_avro_types = self._options.format == "avro" and not self._options.rows
+        if has_only_avro_types and schema.get(connect.NAME) in (connect.VARIABLE_DECIMAL, connect.JSON):
+            return None
+        return connect.get_python_type(schema)
 
-def _find_unconverted_name(schema: Any) -> str:
-    """Returns Connect's name for a type that arrives as a plain number, text or bytes; otherwise an empty string."""
-    if isinstance(schema, list):
-        return "".join(map(_find_unconverted_name, schema))
-    if isinstance(schema, str) or "fields" in schema or connect.get_python_type(schema):
-        return ""
-    return str(schema.get("connect.name", "")) or _find_unconverted_name(schema.get("items", ""))
+    def _find_unconverted_name(self, schema: Any) -> str:
+        """Returns Connect's name for a type that arrives as a plain number, text or bytes; else an empty string."""
+        if isinstance(schema, list):
+            return "".join(map(self._find_unconverted_name, schema))
+        if isinstance(schema, str) or "fields" in schema or self._find_python_type(schema):
+            return ""
+        return str(schema.get(connect.NAME, "")) or self._find_unconverted_name(schema.get("items", ""))
 
 
 def _iter_field_names(schema: Any) -> Iterator[str]:

@@ -16,9 +16,9 @@ from sixfold.devtools import event_class, inferred_schema
 from sixfold.errors import UsageError
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError, cloudevents, connect, debezium, keys
+from sixfold_events import DecodeError, avro, canonical, cloudevents, connect, debezium
 from sixfold_events.avro import Schema
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 
 _TRIAL_MODULE = "sixfold_generated"
 _PADDED_BASE64 = re.compile(r"([A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=")
@@ -80,6 +80,8 @@ def read_value(record: Record, registry: TypeRegistry) -> Content:
 def _read(encoded: bytes | None, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> Content:
     if encoded is None:
         return Content(None)
+    if any(name.startswith("apicurio.value.") for name, _ in headers):
+        avro.read_schema_id(encoded, headers)  # its error names the settings, and the value could pass for text
     untyped_headers = [(name, value) for name, value in headers if name != "ce_type"]
     data = registry.decode_any(encoded, untyped_headers)
     if schema := registry.get_record_schema(encoded, headers):
@@ -94,6 +96,9 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
 
     `registry` has the schemas of `records`. `registered` has the latest schemas of the `key` and the `value`, if any.
     """
+    for part in ("key", "value"):
+        names = [avro.get_record_name(registered[part])] if part in registered else []
+        registry.set_record_names(f"{topic}-{part}", names)
     all_samples, reason = _read_samples(records, registry)
     samples = [sample for sample in all_samples if sample.name == all_samples[-1].name]
     newest = samples[-1].value if samples else Content(None, "avro")
@@ -120,9 +125,8 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
     source = "".join(comments) + event_class.write_module(schema, options)
 
     tried = records if has_rows or not samples else [sample.record for sample in samples]
-    if other_count := sum(record.value is not None for record in records) - sum(
-        record.value is not None for record in tried
-    ):
+    other_count = sum(record.value is not None for record in records) - len(samples)
+    if other_count and samples and not has_rows:
         warnings.append(f"{other_count} of {len(records)} records have another type or format, and need another class.")
     return Module(source, _find_problem(source, tried, registry), warnings)
 
@@ -135,7 +139,8 @@ def _read_samples(records: Sequence[Record], registry: TypeRegistry) -> tuple[li
         try:
             value = read_value(record, registry)
         except DecodeError as error:
-            reason = f"{error}; --registry names a schema registry"
+            advice = "; name its schema registry with --registry" if isinstance(error, UnknownSchemaError) else ""
+            reason = f"{error}{advice}"
             continue
         key = None
         with contextlib.suppress(DecodeError):
@@ -170,10 +175,11 @@ def _describe_row(topic: str, schema: Schema | None, samples: Sequence[_Sample],
     name = event_class.to_pascal_case(topic.rpartition(".")[2]) or "Row"
     if schema is None:
         return inferred_schema.infer_record([sample.row for sample in samples], name, is_nullable=True)
+    row_schema = canonical.expand_names(schema)
     if is_envelope:
-        fields = _index_fields(schema)
-        schema = _find_record(fields.get("before")) or _find_record(fields.get("after")) or {"fields": []}
-    return {"type": "record", "name": name, "fields": schema["fields"]}
+        fields = _index_fields(row_schema)
+        row_schema = _find_record(fields.get("before")) or _find_record(fields.get("after")) or {"fields": []}
+    return {"type": "record", "name": name, "fields": row_schema["fields"]}
 
 
 def _find_record_key(samples: Sequence[_Sample]) -> tuple[str, ...]:
@@ -245,10 +251,8 @@ def _find_problem(source: str, records: Sequence[Record], registry: TypeRegistry
         decoder = create_decoder(function, registry)
         for record in records:
             event = decoder.decode(record)
-            if isinstance(event, SkipReason) and record.value is not None:
+            if event is SkipReason.OTHER_TYPE or event is SkipReason.UNKNOWN_TYPE:
                 return f"it skips the record {record.partition}:{record.offset} ({event.value})"
-            if cls.__event__.rows and record.key is not None:
-                keys.decode_key(cls, record.key, registry)
     except Exception as error:
         return str(error) or type(error).__name__
     finally:

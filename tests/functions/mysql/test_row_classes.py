@@ -68,7 +68,7 @@ def test_the_generated_function_reads_an_insert_and_a_delete(
     inserted, *deleted = (
         decoder.decode(Record(new.topic, 0, 0, 0, new.key, new.value, list(new.headers))) for new in records
     )
-    if key:
+    if key and not (kind is ColumnKind.SET and "from" in key):
         assert inserted.from_ == VALUES[kind]
         assert list(map(get_key, deleted)) == [get_key(inserted)] * 2
     else:
@@ -92,7 +92,7 @@ async def count(order: Order | Tombstone, ctx: Context) -> None:
         orders.delete(f"{ctx.key}/{ctx.row_key}")
     else:
         orders.put(f"{ctx.key}/{ctx.row_key}", 1)
-    ctx.emit(Counted(customer=str(ctx.key), orders=len(list(orders.scan(f"{ctx.key}/")))))
+    ctx.emit(Counted(customer=str(ctx.key), orders=len(await orders.scan(f"{ctx.key}/"))))
 
 
 async def test_a_group_follows_moves_deletes_and_changed_keys() -> None:

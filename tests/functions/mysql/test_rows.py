@@ -242,6 +242,14 @@ def test_every_type_has_the_same_value_in_the_log_in_a_snapshot_and_in_the_class
         pass
 
 
+def test_generate_function_finds_the_key_and_the_columns_in_the_registry(shop: Database) -> None:
+    subscribe(shop, "sampled", "(id INT PRIMARY KEY, day DATE)")
+    shop.run("INSERT INTO sampled VALUES (100000, '2026-03-01')", "DELETE FROM sampled")
+    assert len(events(shop, "sampled")) == 3
+    result = shop.sixfold.spawn("generate", "function", "shop.sampled", "--registry", "embedded:")
+    assert 'key="id", rows=True):\n    id: int\n    day: datetime.date | None' in result.stdout, result.stderr
+
+
 def test_collations_have_the_character_sets_that_mariadb_names(shop: Database) -> None:
     rows = shop.run("SELECT id, character_set_name FROM information_schema.collation_character_set_applicability")
     charsets = {collation: name for collation, name in rows if name in columns.CHARSETS}

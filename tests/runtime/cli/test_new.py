@@ -256,6 +256,13 @@ def test_a_union_keeps_its_branch(value: Any) -> None:
         assert event.account == value
 
 
+def test_records_of_one_name_in_two_namespaces_stay_apart() -> None:
+    user = {"type": "record", "name": "users.Id", "fields": [{"name": "name", "type": "string"}]}
+    order = {"type": "record", "name": "orders.Id", "fields": [{"name": "number", "type": "long"}]}
+    fields = [{"name": "buyer", "type": user}, {"name": "order", "type": order}, {"name": "seller", "type": "users.Id"}]
+    assert "buyer: Id\n    order: Id_\n    seller: Id\n" in from_avro({"name": "Sold", "fields": fields}, "sales")
+
+
 def test_json_without_schemas_names_the_settings_for_real_types(sixfold: Sixfold) -> None:
     records = debezium.load_records("orders-json")
     sixfold.create_topics(bus.TopicSpec(name=records[0].topic, partitions=3), records=records)

@@ -246,7 +246,8 @@ class Envelope:
         fields = "\n".join(lines)
         topic = self._subscription.topic
         parts = {"fields": fields, "topic": topic, "name": _to_avro_name(topic).lower()}
-        if not self._key:
+        has_set_in_key = any(self._types[column] == _TYPES[ColumnKind.SET] for column in self._key)
+        if not self._key or has_set_in_key:  # key= takes no list
             return _ENVELOPE_MODULE.format(imports="import datetime\n" if "datetime." in fields else "", **parts)
         imports = "".join(f"import {module}\n\n" for module in ("datetime", "msgspec") if f"{module}." in fields)
         key = ", ".join(f'"{python[self._names[column]]}"' for column in self._key)
