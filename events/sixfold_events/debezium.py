@@ -35,20 +35,24 @@ _PLACEHOLDERS = (
 _NEW_SNAPSHOT = "take a new snapshot into another topic, and read that under a new name= into an empty sink"
 
 
-class TruncateError(DecodeError):
-    """All rows of a table were deleted. The record has no key, so it has no order with the rows of other partitions."""
-
-    def __init__(self, *, is_empty_snapshot: bool) -> None:
-        super().__init__(
-            f"expected the change of one row, found a TRUNCATE, which names no rows; {_NEW_SNAPSHOT}. Use DELETE for "
-            "this table from now on"
-        )
-        self.is_empty_snapshot = is_empty_snapshot
-
-
 def is_envelope(field_names: Collection[str]) -> bool:
     """Whether these are the fields of Debezium's envelope."""
     return all(name in field_names for name in ("before", "after", "op"))
+
+
+def _get_snapshot_position(datum: Any) -> object:
+    source = datum.get("source") if isinstance(datum, dict) and is_envelope(datum) else None
+    return source.get("snapshot") if isinstance(source, dict) else None
+
+
+def is_snapshot_start(datum: Any) -> bool:
+    """Whether an envelope has the first of several rows in the snapshot of its table."""
+    return _get_snapshot_position(datum) in ("first", "first_in_data_collection")
+
+
+def is_empty_snapshot(datum: Any) -> bool:
+    """Whether an envelope is the TRUNCATE with which Sixfold's row events say that a snapshot has no rows."""
+    return _get_snapshot_position(datum) == "last" and datum["op"] == "t"
 
 
 def read_row(cls: type[Event], datum: Any, converter: conversion.Converter) -> Event | None:
@@ -60,8 +64,10 @@ def read_row(cls: type[Event], datum: Any, converter: conversion.Converter) -> E
         if row["op"] == "d":
             return None
         if row["op"] == "t":
-            source = row["source"]
-            raise TruncateError(is_empty_snapshot=isinstance(source, dict) and source.get("snapshot") == "last")
+            raise DecodeError(
+                f"expected the change of one row, found a TRUNCATE, which names no rows; {_NEW_SNAPSHOT}. Use DELETE for "
+                "this table from now on"
+            )
         field_types = {field["name"]: field["type"] for field in schema.get("fields", ())}
         schema = field_types.get("after", conversion.NO_SCHEMA)
         row = row["after"]

@@ -241,13 +241,19 @@ class TypeRegistry:
 
         Raises DecodeError, and UnknownSchemaError.
         """
+        return debezium.read_row(cls, *self.parse(cls, value, headers))
+
+    def parse(
+        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]
+    ) -> tuple[Any, conversion.Converter]:
+        """Returns the datum in a value of JSON or Avro, and the converter of its schema. Raises as `decode_row` does."""
         headers = tuple(headers)
         text = value if value == b"null" else _extract_json(cls, value, headers)
         if text is not None:
-            return debezium.read_row(cls, *connect_json.parse(bytes(text)))
+            return connect_json.parse(bytes(text))
         identifier, start = avro.read_schema_id(value, headers)
         converter = self.get_converter(cls, identifier)
-        return debezium.read_row(cls, converter.parse_avro(value[start:]), converter)
+        return converter.parse_avro(value[start:]), converter
 
     def get_converter(self, cls: type[Event], identifier: avro.Identifier) -> conversion.Converter:
         """Returns the converter for a schema of the values or keys of `cls`. Raises UnknownSchemaError."""

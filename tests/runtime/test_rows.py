@@ -15,6 +15,7 @@ import fastavro
 import msgspec
 import pydantic
 import pytest
+import structlog.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support import debezium
@@ -332,3 +333,11 @@ async def test_a_function_with_state_cannot_begin_to_read_its_events_as_rows(tmp
     with pytest.raises(DeclarationError, match="new name="):
         async with Harness(declare_keeper(row, key_by={row: "group"}), data_dir=tmp_path) as harness:
             await harness.until_idle()
+
+
+@pytest.mark.parametrize("snapshots", [1, 2])
+def test_a_second_snapshot_is_reported(snapshots: int) -> None:
+    records = debezium.load_records("orders-json")[:2] * snapshots
+    with structlog.testing.capture_logs() as lines:
+        apply_records(declare_keeper(declare_row("orders-json", id=int)), records)
+    assert [line.get("action") for line in lines].count("rows.snapshot_repeated") == snapshots - 1

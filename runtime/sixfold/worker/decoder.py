@@ -28,6 +28,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
+import structlog
 
 from sixfold import errors
 from sixfold.bus import binding, own_events
@@ -212,12 +213,18 @@ class EventDecoder:
             return None
         if not cls.__event__.rows:
             return self._decode_or_skip(cls, record, record.value)
-        try:
-            return self._registry.decode_row(cls, record.value, record.headers)
-        except debezium.TruncateError as error:
-            if error.is_empty_snapshot and record.offset == 0:
-                return SkipReason.FILTER
-            raise
+        datum, converter = self._registry.parse(cls, record.value, record.headers)
+        if record.offset == 0 and debezium.is_empty_snapshot(datum):
+            return SkipReason.FILTER
+        if record.offset > 0 and debezium.is_snapshot_start(datum) and not record.topic.endswith(BY_KEY_SUFFIX):
+            structlog.get_logger().warning(
+                "the source has begun a second snapshot; rows that were deleted while it did not follow the table get no "
+                "Tombstone. If there are any, read a new topic under a new name=",
+                action="rows.snapshot_repeated",
+                function=self._function.name,
+                record=f"{record.topic}:{record.partition}:{record.offset}",
+            )
+        return debezium.read_row(cls, datum, converter)
 
     def _decode_key(self, cls: type[Event], record: Record, event: Event | None) -> bytes | None:
         """Returns the text of the record's key. It must be that of `event`, or its tombstone would delete another key."""
