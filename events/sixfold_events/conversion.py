@@ -220,7 +220,7 @@ class Converter:
             exact = [member for member in members if _has_name(schema, member)]
         else:
             exact = [member for member in members if (typing.get_origin(member) or member) is stored_type]
-        if exact:
+        if len(exact) == 1:
             return self.read(datum, exact[0], schema, path)
         values = []
         for member in members:
