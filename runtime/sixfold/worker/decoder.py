@@ -90,6 +90,7 @@ class EventDecoder:
                 if cls in function.on or not (has_rows or cls.__event__.rows)
             ]
         self._filter = filters.Filter(function.filter) if function.filter else None
+        self._classes_by_prefix: dict[tuple[str, bytes], type[Event]] = {}
         self._filtered_classes = function.filtered_classes
         self._deletable_classes = set(function.filtered_classes if function.tombstones else function.row_classes)
         self._envelopes = {cls for cls in function.on if debezium.is_envelope(models.list_field_names(cls))}
@@ -106,8 +107,12 @@ class EventDecoder:
         value = record.value
         if value is None and not self._deletable_classes:
             return SkipReason.TOMBSTONE
-        name = get_event_type(record) if record.headers else b""
-        cls = self._consumed.get(record.topic, self._classes).get(name) or self._select_class(record, name)
+        if record.headers or value is None:
+            name = get_event_type(record)
+            cls = self._consumed.get(record.topic, self._classes).get(name) or self._select_class(record, name)
+        else:
+            prefix = b"{" if value.startswith(b"{") else value[: avro.PREFIX_BYTES]
+            cls = self._classes_by_prefix.get((record.topic, prefix)) or self._select_by_prefix(record, prefix)
         if not isinstance(cls, type):
             return cls
         if cls in self._deletable_classes:
@@ -118,6 +123,13 @@ class EventDecoder:
         if codec is not None and value.startswith(codec.prefix) and value.find(_STRUCTURED_MARK) < 0:
             return codec.decode_current(value)  # same result as `decode_as`, but faster
         return self._decode_or_skip(cls, record, value)
+
+    def _select_by_prefix(self, record: Record, prefix: bytes) -> type[Event] | SkipReason:
+        """Selects the class of a record without headers. Remembers it if `prefix`, a brace or a schema id, decides."""
+        cls = self._select_class(record, b"")
+        if isinstance(cls, type) and (prefix == b"{" or (prefix[:1] == b"\0" and cls.__event__.format == "avro")):
+            self._classes_by_prefix[record.topic, prefix] = cls
+        return cls
 
     def _select_class(self, record: Record, name: bytes) -> type[Event] | SkipReason:
         """Selects the class of a record whose header `ce_type`, `name`, names no consumed class of its topic."""
