@@ -206,7 +206,10 @@ _NO_OPTIONS = Field()
 
 def _build_type(hint: Any, path: str, namespace: str, named_types: _NamedTypes) -> Any:
     options = get_options(hint)
+    is_naive = models.find_constraint(hint, "tz") is False or getattr(hint, "__name__", "") == "NaiveDatetime"
     hint = _unwrap(hint)
+    if named_types.has_connect_types and is_naive and hint is not datetime.time:
+        return connect.NAIVE_DATETIME
     cls = typing.get_origin(hint) or hint
     if cls in (typing.Union, types.UnionType):
         return _build_union(hint, options, path, namespace, named_types)
@@ -217,11 +220,13 @@ def _build_type(hint: Any, path: str, namespace: str, named_types: _NamedTypes) 
         if name in named_types:
             return name
         named_types[name] = name
-    return avro_type
+    return ["null", avro_type] if cls is Any else avro_type  # None is NULL, not the text `null`
 
 
 def _build_union(hint: Any, options: Field, path: str, namespace: str, named_types: _NamedTypes) -> list[Any]:
     members = typing.get_args(hint)
+    if Any in members:
+        return list(_build_type(Any, path, namespace, named_types))
     branches: list[Any] = ["null"] if types.NoneType in members else []
     for member in members:
         if member is not types.NoneType:

@@ -55,7 +55,10 @@ def _define_timestamp(epoch: datetime.datetime, unit_ns: int) -> LogicalType:
         return _count_units(value - epoch, unit_ns)
 
     def decode(count: int, _schema: Any) -> datetime.datetime:
-        return epoch + datetime.timedelta(microseconds=count * unit_ns // _MICROSECOND_NS)
+        try:
+            return epoch + datetime.timedelta(microseconds=count * unit_ns // _MICROSECOND_NS)
+        except OverflowError:
+            raise ValueError("expected a year from 1 to 9999, found another or infinity; declare it as int") from None
 
     return LogicalType(datetime.datetime, decode, encode)
 
@@ -78,7 +81,10 @@ def _define_time(unit_ns: int) -> LogicalType:
 def _define_text(python_type: type, suffix: str = "") -> LogicalType:
     def encode(value: Any, _schema: Any) -> str:
         if isinstance(value, datetime.datetime | datetime.time) and not suffix and value.utcoffset() is None:
-            raise ValueError(models.NO_TIME_ZONE)
+            raise ValueError(
+                "has no time zone; add one. For a column without one, declare Annotated[datetime, msgspec.Meta(tz=False)], "
+                "or pydantic's NaiveDatetime"
+            )
         return f"{msgspec.to_builtins(value)}{suffix}"
 
     return LogicalType(python_type, lambda text, _: msgspec.convert(text.removesuffix(suffix), python_type), encode)
@@ -161,6 +167,7 @@ WRITTEN_TYPES: dict[Any, dict[str, Any]] = {
 }
 """The Avro types of which Debezium's JDBC sink 3.6 makes the right columns. It takes Avro's own for plain numbers and
 text, except for a date and for a decimal with a precision."""
+NAIVE_DATETIME = {"type": "long", NAME: "io.debezium.time.MicroTimestamp"}
 
 _AVRO_KINDS = {"int8": "int", "int16": "int", "int32": "int", "int64": "long"}
 _CONNECT_KINDS = {"int": "int32", "long": "int64", "enum": "string", "fixed": "bytes", "record": "struct"}

@@ -26,6 +26,7 @@ import msgspec
 from sixfold_events import avro, connect_json, conversion, models
 from sixfold_events.errors import DecodeError, EventDataError
 from sixfold_events.event import (
+    NULL_KEY_NAME,
     Event,
     EventDefinitionError,
     Key,
@@ -181,7 +182,10 @@ class KeyCodec:
     def _parse_text(self, text: bytes) -> list[Any]:
         parts = split_key(text) if len(self._fields) > 1 else [text]
         if len(parts) != len(self._fields):
-            raise EventDataError(f"expected the key {'/'.join(self._names)}, found {len(parts)} parts")
+            raise EventDataError(
+                f"expected the key {'/'.join(self._names)}, found {len(parts)} parts; write each part as "
+                'urllib.parse.quote(part, safe="")'
+            )
         return list(map(_parse_part, parts, self._fields))
 
 
@@ -199,7 +203,9 @@ def _parse_part(part: bytes | None, field: models.FieldInfo) -> Any:
         return msgspec.convert(part.decode(), member, strict=False)
     except (msgspec.ValidationError, UnicodeDecodeError):
         name = getattr(member, "__name__", member)
-        raise EventDataError(f"expected a key of type {name}", field=field.name) from None
+        is_null = part == NULL_KEY_NAME.encode()
+        advice = f", found NULL; emit nothing if ctx.key is {NULL_KEY_NAME!r}" if is_null else ""
+        raise EventDataError(f"expected a key of type {name}{advice}", field=field.name) from None
 
 
 @functools.cache

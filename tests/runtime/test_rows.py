@@ -341,3 +341,25 @@ def test_a_second_snapshot_is_reported(snapshots: int) -> None:
     with structlog.testing.capture_logs() as lines:
         apply_records(declare_keeper(declare_row("orders-json", id=int)), records)
     assert [line.get("action") for line in lines].count("rows.snapshot_repeated") == snapshots - 1
+
+
+def test_null_and_a_time_without_a_zone_are_written_as_such_columns() -> None:
+    fields = {"at": Annotated[datetime.datetime, msgspec.Meta(tz=False)], "doc": Any, "other": Any | None}
+    cls = declare(fields, key="at", format="connect-json")
+    row = cls(at=datetime.datetime.fromisoformat("1970-01-01T00:00:01"), doc=None, other=[1])
+    message = cloudevents.encode(row, ATTRIBUTES)
+    assert json.loads(message.value or b"")["payload"] == {"at": 1_000_000, "doc": None, "other": "[1]"}
+    assert keys.encode_key(Tombstone(cls, str(row.at))) == message.key
+
+
+@pytest.mark.parametrize("group", ["my%20file", "a/b"])
+def test_a_tombstone_whose_parts_are_not_quoted_deletes_no_other_key(group: str) -> None:
+    item = declare({"group": str, "id": int}, topic="items", key="id", rows=True)
+    output = declare({"group": str, "id": int}, topic="enriched", key=("group", "id"), rows=True)
+
+    @function(on=item, key_by={item: "group"}, emits=output, tables="rows")
+    async def delete(change: Any, ctx: Context) -> None:
+        ctx.emit(Tombstone(output, f"{ctx.key}/{ctx.row_key}"))
+
+    with pytest.raises(DeclarationError, match=r"urllib\.parse\.quote"):
+        apply_records(delete, [NewRecord("items", json.dumps({"group": group, "id": 1}).encode(), b"1")])

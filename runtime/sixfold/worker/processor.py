@@ -426,7 +426,9 @@ class Processor(abc.ABC):
             stop_error = errors.DeclarationError(
                 f"{self._function.name} stops at {original.topic}:{original.partition}:{original.offset}: {reason}. The "
                 "record is the change of a row, and the redrive of a dead letter would undo later changes. Fix the "
-                "cause and start the function again, or skip the record with `sixfold rewind`"
+                f"cause and start the function again. To lose this change instead: sixfold --app APP rewind "
+                f"{self._function.name} --topic {record.topic} --partition {record.partition} --to {record.offset + 1}"
+                + (" --tables keep" if self._function.tables else "")
             )
             self._counters.halted = retry.describe(stop_error)
             raise stop_error from error
