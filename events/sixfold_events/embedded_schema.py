@@ -50,7 +50,8 @@ def decode(cls: type[Event], value: bytes, headers: Iterable[tuple[str, bytes | 
     identifier, start = avro.read_schema_id(value, headers)
     try:
         foreign = _resolve(cls, identifier, bytes(header))
-        fastavro.schemaless_reader(io.BytesIO(value[start:]), foreign.writer, None)  # checks the unknown fields too
+        if isinstance(foreign, avro.ForeignSchema):  # which would skip the unknown fields without a check
+            fastavro.schemaless_reader(io.BytesIO(value[start:]), foreign.writer, None)
     except Exception as error:  # fastavro raises many types for an invalid schema or value
         reason = avro.describe_read_error(error)
         raise DecodeError(f"{cls.__event__.type}: cannot read the record with its {HEADER}: {reason}") from error

@@ -20,7 +20,7 @@ def list_public_members(cls: type) -> set[str]:
 
 
 def test_a_context_shows_only_what_a_handler_needs() -> None:
-    descriptions = {"attributes", "data_dir", "event_id", "is_last_attempt", "record"}
+    descriptions = {"attributes", "data_dir", "event_id", "is_last_attempt", "key", "record", "row_key"}
     actions = {"emit", "reply", "schedule", "table", "unschedule", "window"}
     assert list_public_members(Context) == COMMON_MEMBERS | descriptions | actions
 

@@ -93,10 +93,12 @@ async def test_a_client_finds_each_row_with_its_type_while_the_function_is_stopp
 
 async def test_a_row_of_an_event_without_a_key_is_found_in_any_partition() -> None:
     async with Harness(store_without_key) as harness:
-        await harness.publish(*(Written(owner=None, row=f"none/{number}", cents=100 * number) for number in range(12)))
+        await harness.publish(
+            *(Written(owner=None, row=f"(no key)/{number}", cents=100 * number) for number in range(12))
+        )
         await harness.until_idle()
         table = create_client(harness).table(store_without_key, "totals")
-        assert [await table.get(f"none/{number}") for number in range(12)] == list(range(12))
+        assert [await table.get(f"(no key)/{number}") for number in range(12)] == list(range(12))
 
 
 async def test_a_row_is_found_by_the_key_of_key_by() -> None:

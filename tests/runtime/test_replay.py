@@ -239,7 +239,7 @@ async def test_a_recording_with_its_schemas_can_be_written_and_read(tmp_path: Pa
     assert tuple(again.records[1].headers[-1]) == ("empty", None)
     assert (await compare_replay(again, summing()))[0] == []
     again.schemas = ()
-    assert "unknown schema id" in str((await replay.replay(again, summing(), REGISTRY)).outcomes)
+    assert "unknown schema id" in str((await replay.replay(again, summing(), TypeRegistry([Paid]))).outcomes)
     with pytest.raises(recording.CaptureError, match="never overwritten"):
         recording.write(recorded, path)
     lines = path.read_bytes().splitlines(keepends=True)

@@ -425,26 +425,25 @@ async def _build_range(
 
 async def _collect_schemas(process: Process, records: Iterable[base.Record]) -> list[SchemaLine]:
     """Returns the Avro schemas that `records` were written with. Schemas that cannot be found are omitted."""
-    schemas: dict[avro.Identifier, SchemaLine] = {}
+    registry = process.registry
+    schemas: dict[avro.Identifier, avro.Schema | None] = {}
     for record in records:
-        if record.value is None:
-            continue
-        try:
-            identifier, _ = avro.read_schema_id(record.value, record.headers)
-        except DecodeError:
-            continue  # not Avro, so no schema is needed
-        if identifier in schemas:
-            continue
-        try:
-            await resolver.decode_with_lookup(
-                process, functools.partial(process.registry.decode, record.value, record.headers)
-            )
-        except Exception:  # noqa: S112 (a broken record is captured as it is)
-            continue
-        schema = process.registry.find_schema(identifier)
-        if schema is not None:
-            schemas[identifier] = SchemaLine(identifier if isinstance(identifier, int) else str(identifier), schema)
-    return list(schemas.values())
+        is_record_key = any(cls.__event__.has_record_key for cls in registry.list_topic_classes(record.topic))
+        for data, headers in ((record.value, record.headers), (record.key if is_record_key else None, ())):
+            try:
+                identifier, _ = avro.read_schema_id(data or b"", headers)
+            except DecodeError:
+                continue  # not Avro, so no schema is needed
+            if data and identifier not in schemas:
+                with contextlib.suppress(Exception):  # a broken record is captured as it is
+                    decode = functools.partial(registry.decode_any, data, headers, record.topic)
+                    await resolver.decode_with_lookup(process, decode)
+                schemas[identifier] = registry.find_schema(identifier)
+    return [
+        SchemaLine(identifier if isinstance(identifier, int) else str(identifier), schema)
+        for identifier, schema in schemas.items()
+        if schema is not None
+    ]
 
 
 def _to_line(kind: type[LineT], record: base.Record) -> LineT:

@@ -388,10 +388,10 @@ async def test_events_without_a_value_for_key_by_meet_in_one_partition() -> None
     @function(on=Visit, key_by={Visit: "user"}, tables="counts")
     async def count(visit: Visit, ctx: Context) -> None:
         counts = ctx.table("counts", int)
-        user = visit.user or "guest"
+        user = visit.user or "(no key)"
         counts.put(user, await counts.get(user, 0) + 1)
 
     async with Harness(count) as harness:
         await harness.publish(*(Visit(page=str(number)) for number in range(12)))
         await harness.until_idle()
-        assert await harness.table(count, "counts") == {"guest": 12}
+        assert await harness.table(count, "counts") == {"(no key)": 12}

@@ -27,8 +27,10 @@ async def remind(event: Order | Payment, ctx: Context) -> None:
     """The text of an order is the name of its timer."""
     if isinstance(event, Payment):
         ctx.unschedule(f"{event.number}/later")
+    elif event.text:
+        ctx.schedule(HOUR, Bill(number=event.number), name=f"{event.number}/{event.text}")
     else:
-        ctx.schedule(HOUR, Bill(number=event.number), name=f"{event.number}/{event.text}" if event.text else None)
+        ctx.schedule(HOUR, Bill(number=event.number))
 
 
 async def test_a_timer_fires_once_at_its_time_or_after_a_stop() -> None:
