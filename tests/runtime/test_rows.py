@@ -15,7 +15,6 @@ import fastavro
 import msgspec
 import pydantic
 import pytest
-import structlog.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support import debezium
@@ -298,6 +297,7 @@ def test_declarations_that_would_lose_changes_are_rejected() -> None:
         "in its order": {"on": row, "ordering": "none"},
         "rows=True": {"on": fact, "key_by": {fact: "group"}, "tombstones": True},
         "its own with type=": {"on": [row, fact]},
+        "one class of rows": {"on": [row, declare({"id": int}, topic="row", type="other", key="id", rows=True)]},
         "name them": {"on": Paid, "key_by": {Paid: "card"}},
     }
     for cure, options in cures.items():
@@ -335,12 +335,34 @@ async def test_a_function_with_state_cannot_begin_to_read_its_events_as_rows(tmp
             await harness.until_idle()
 
 
-@pytest.mark.parametrize("snapshots", [1, 2])
-def test_a_second_snapshot_is_reported(snapshots: int) -> None:
-    records = debezium.load_records("orders-json")[:2] * snapshots
-    with structlog.testing.capture_logs() as lines:
-        apply_records(declare_keeper(declare_row("orders-json", id=int)), records)
-    assert [line.get("action") for line in lines].count("rows.snapshot_repeated") == snapshots - 1
+def test_a_second_snapshot_stops_the_function() -> None:
+    snapshot = debezium.load_records("orders-json")[:2]
+    with pytest.raises(DeclarationError, match="found the start of another snapshot"):
+        apply_records(declare_keeper(declare_row("orders-json", id=int)), snapshot * 2)
+
+
+def test_a_new_schema_is_noticed_in_a_key_with_the_size_of_a_long() -> None:
+    cls = declare({"id": int}, topic="a.public.orders", key="id", rows=True)
+    own_key = keys.encode_key(cls(id=10_000)) or b""
+    recorded_key = avro.build_id_prefix(11).prefix + own_key[avro.PREFIX_BYTES :]
+    assert len(own_key) == 8
+    records = [NewRecord("a.public.orders", b'{"id":10000}', key, partition=0) for key in (recorded_key, own_key)]
+    with pytest.raises(DeclarationError, match="has changed the schema of its keys"):
+        apply_records(declare_keeper(cls), records)
+
+
+async def test_the_first_row_in_an_added_partition_stops_the_function() -> None:
+    cls = declare({"id": int, "group": int}, topic="items", key="id", rows=True)
+    async with Harness(declare_keeper(cls, key_by={cls: "group"})) as harness:
+        await harness.publish(cls(id=1, group=1))
+        await harness.until_idle()
+        await harness.stop()
+        spec = (await harness.bus.topics(["items"]))["items"]
+        await harness.bus.alter_topic(msgspec.structs.replace(spec, partitions=spec.partitions + 1))
+        await harness.publish_records(NewRecord("items", b'{"id":1,"group":2}', b"1", partition=spec.partitions))
+        harness.start()
+        with pytest.raises(DeclarationError, match="has changed its number of partitions"):
+            await harness.until_idle()
 
 
 def test_null_and_a_time_without_a_zone_are_written_as_such_columns() -> None:
@@ -352,9 +374,9 @@ def test_null_and_a_time_without_a_zone_are_written_as_such_columns() -> None:
     assert keys.encode_key(Tombstone(cls, str(row.at))) == message.key
 
 
-@pytest.mark.parametrize("group", ["my%20file", "a/b"])
-def test_a_tombstone_whose_parts_are_not_quoted_deletes_no_other_key(group: str) -> None:
-    item = declare({"group": str, "id": int}, topic="items", key="id", rows=True)
+@pytest.mark.parametrize(("group", "rows"), [("my%20file", False), ("my%20file", True), ("a/b", True)])
+def test_a_tombstone_whose_parts_are_not_quoted_deletes_no_other_key(group: str, rows: bool) -> None:
+    item = declare({"group": str, "id": int}, topic="items", key="id", rows=rows)
     output = declare({"group": str, "id": int}, topic="enriched", key=("group", "id"), rows=True)
 
     @function(on=item, key_by={item: "group"}, emits=output, tables="rows")

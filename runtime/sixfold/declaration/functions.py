@@ -860,6 +860,10 @@ _RULES = (
         "key_by= cannot be combined with topics=; read the matching topics in another function, and emit their events",
     ),
     _Rule(
+        lambda f: len({cls.__event__.topic for cls in f.row_classes}) < len(f.row_classes),
+        "expected one class of rows for each topic, found several; a deletion does not name its class, so merge them",
+    ),
+    _Rule(
         lambda f: bool(f.row_classes and f.filter),
         "filter= would keep the old version of a row that no longer matches; let the handler treat such a row as deleted",
     ),

@@ -267,8 +267,6 @@ class Effects(msgspec.Struct, eq=False):
         group = self.function.key_by.get(cls)
         if cls not in self.function.row_classes or not isinstance(group, str | tuple):
             return
-        texts = ((self.record.key, group), (get_key(change), cls.__event__.key))
-        self._check_quoted([text for text, key in texts if text and b"%" in text and len(list_paths(key)) == 1])
         if set(list_paths(group)) <= set(list_paths(cls.__event__.key)):
             return  # with another group, it is another row
         for output in (emitted.event for emitted in self.emitted):
@@ -280,15 +278,14 @@ class Effects(msgspec.Struct, eq=False):
                     'the key= of the output with the group, and delete it with the key f"{ctx.key}/{ctx.row_key}"'
                 )
 
-    def _check_quoted(self, texts: Sequence[bytes]) -> None:
+    def _check_quoted(self, tombstone: Tombstone) -> None:
         """The text of one field has no escapes. As a part of a longer key, its `%` would be read as one."""
-        for output in (emitted.event for emitted in self.emitted):
-            has_parts = isinstance(output, Tombstone) and len(list_paths(output.__event__.key)) > 1
-            if has_parts and set(texts).intersection((get_key(output) or b"").split(b"/")):
-                raise errors.DeclarationError(
-                    f"{self.function.name}: a tombstone of {output.__event__.type} has a part with %, so it would delete "
-                    'another key; write each part as urllib.parse.quote(part, safe="")'
-                )
+        input_keys = (self.record.key, self.owner and get_key(self.owner.event))
+        if any(b"%" in part and part in input_keys for part in (get_key(tombstone) or b"").split(b"/")):
+            raise errors.DeclarationError(
+                f"{self.function.name}: a tombstone of {tombstone.__event__.type} has a part with %, so it would delete "
+                'another key; write each part as urllib.parse.quote(part, safe="")'
+            )
 
     def _check_broadcast(self, event: Event | Tombstone) -> None:
         cls = event.type if isinstance(event, Tombstone) else type(event)
@@ -349,6 +346,8 @@ class Effects(msgspec.Struct, eq=False):
         )
 
     def _encode(self, event: Event | Tombstone, index: int, time_us: int) -> NewRecord:
+        if isinstance(event, Tombstone) and len(list_paths(event.__event__.key)) > 1:
+            self._check_quoted(event)
         attributes = self.attributes
         process = self.process
         event_id = self.event_id

@@ -28,7 +28,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-import structlog
 
 from sixfold import errors
 from sixfold.bus import binding, own_events
@@ -229,12 +228,9 @@ class EventDecoder:
         if record.offset == 0 and debezium.is_empty_snapshot(datum):
             return SkipReason.FILTER
         if record.offset > 0 and debezium.is_snapshot_start(datum) and not record.topic.endswith(BY_KEY_SUFFIX):
-            structlog.get_logger().warning(
-                "the source has begun a second snapshot; rows that were deleted while it did not follow the table get no "
-                "Tombstone. If there are any, read a new topic under a new name=",
-                action="rows.snapshot_repeated",
-                function=self._function.name,
-                record=f"{record.topic}:{record.partition}:{record.offset}",
+            raise DecodeError(
+                "expected a change, found the start of another snapshot. Rows that were deleted before it have no record, "
+                "so they would stay. Publish a snapshot to a new topic, and read that under a new name="
             )
         return debezium.read_row(cls, datum, converter)
 

@@ -8,10 +8,11 @@ from typing import Any
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import BusError, Record
+from sixfold.bus.base import BusError, BusUnavailableError, Record
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import GROUPS_TABLE
 from sixfold.invocation.effects import Effects
+from sixfold.state.queries import CommittedRows
 from sixfold.state.table import Table
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.executor import WorkerSlot
@@ -45,7 +46,7 @@ class KeyByProcessor(RecordProcessor):
         effects.copies = key_by.copy_record(target, record, event, partitions=partitions, now_ms=now_ms)
         if event.__event__.rows:
             table = effects.open_table(GROUPS_TABLE)
-            await self._check_partitioning(table, record)
+            await self._check_partitioning(table, record, event)
             cls = event.type if isinstance(event, Tombstone) else type(event)
             if target.is_regrouped(cls):
                 tombstone = _to_tombstone(event)
@@ -57,11 +58,12 @@ class KeyByProcessor(RecordProcessor):
                 effects.copies = [*deletions, *effects.copies]
         return self._encode_nowait(effects)
 
-    async def _check_partitioning(self, table: Table[Any], record: Record) -> None:
+    async def _check_partitioning(self, table: Table[Any], record: Record, event: Event | Tombstone) -> None:
         """Raises DeclarationError if rows may have moved to other partitions, which know neither their order nor group."""
         count = self._outputs.get_partition_count(record.topic) or await self._fetch_partition_count(record.topic)
-        schema = _hash_key_schema(record) if count > 1 else ""
-        previous_count, previous_schema = await table.get(record.topic, (0, ""))
+        schema = _hash_key_schema(record, event) if count > 1 else ""
+        stored = await table.get(record.topic)
+        previous_count, previous_schema = stored or await self._read_partitioning(record)
         if previous_count not in (0, count) or (schema and previous_schema not in ("", schema)):
             change = "the schema of its keys" if previous_count == count else "its number of partitions"
             raise errors.DeclarationError(
@@ -69,8 +71,22 @@ class KeyByProcessor(RecordProcessor):
                 f"{record.partition}, so the changes of a row are in several partitions, without an order. Publish a new "
                 "snapshot to another topic, and read that under a new name="
             )
-        if not previous_count or (schema and not previous_schema):
+        if not stored or (schema and not previous_schema):
             table.put(record.topic, [count, schema])
+
+    async def _read_partitioning(self, record: Record) -> tuple[int, str]:
+        """Returns what a lower partition has stored about the topic. An added partition has stored nothing itself."""
+        table_reader = CommittedRows(self._process.require_bus(), self._function.name)
+        now_ms = clocks.now_ms(self._process.clock)
+        for partition in range(record.partition):
+            table: Table[Any] = Table(GROUPS_TABLE, partition, table_reader, tuple[int, str], time_ms=now_ms)
+            try:
+                stored: tuple[int, str] | None = await table.get(record.topic)
+            except BusUnavailableError as error:
+                raise errors.TemporaryError(str(error)) from error
+            if stored is not None:
+                return stored
+        return 0, ""
 
     async def _fetch_partition_count(self, topic: str) -> int:
         """Returns the number of partitions of `topic`. Raises TemporaryError while the topic is missing."""
@@ -101,12 +117,13 @@ async def _replace_groups(table: Table[Any], row: Tombstone, groups: list[bytes 
     return previous
 
 
-def _hash_key_schema(record: Record) -> str:
+def _hash_key_schema(record: Record, event: Event | Tombstone) -> str:
     """Returns a hash of the schema or the schema id that is part of a key's bytes, and so selects its partition."""
     key = record.key or b""
     if key.startswith(b'{"schema"'):
         return _hash(key.partition(b'"payload":')[0])
-    is_avro = key.startswith(b"\0") and len(key) > avro.PREFIX_BYTES and len(key) != _JAVA_LONG_BYTES
+    is_long = len(key) == _JAVA_LONG_BYTES and b"%d" % int.from_bytes(key, signed=True) == get_key(event)
+    is_avro = key.startswith(b"\0") and len(key) > avro.PREFIX_BYTES and not is_long
     return _hash(key[: avro.PREFIX_BYTES]) if is_avro else ""
 
 
