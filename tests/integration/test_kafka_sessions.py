@@ -13,7 +13,7 @@ from tests.support.records import create_topic
 
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusRejectedError, FatalBusError, TopicPartition
-from sixfold.bus.kafka import connection, session_timeout, settings
+from sixfold.bus.kafka import connection, pool, session_timeout, settings
 from sixfold.bus.kafka.bus import KafkaBus
 
 pytestmark = pytest.mark.kafka
@@ -45,7 +45,9 @@ async def test_a_silent_connection_to_the_coordinator_is_replaced_before_its_req
     async with bus, waiting.member(bus, names("g"), [topic], 1) as consumer:
         member: Any = consumer
         client = member._client
-        silent = client._client._conns[client._coordinator.coordinator_id, ConnectionGroup.COORDINATION]
+        virtual = client._client._conns[client._coordinator.coordinator_id, ConnectionGroup.COORDINATION]
+        virtual._lease = await virtual._pool.acquire(pool.RequestKind.FOREGROUND)  # for the next heartbeat
+        silent = virtual._lease.connection
         silent._writer.transport.pause_reading()
         await waiting.eventually(lambda: not silent.connected(), "the silent connection is closed")
         closed_s = waiting.CLOCK.monotonic()

@@ -25,7 +25,6 @@ from sixfold.bus.base import (
     TopicConflictError,
     TopicPartition,
     TopicSpec,
-    UnsupportedBrokerError,
 )
 from sixfold.bus.kafka import aiokafka_internals, auth, connection, pacing, topic_config, topic_versions
 from sixfold.bus.kafka.connector import Connector
@@ -127,6 +126,11 @@ class TopicAdmin:
             await self.close()
             raise
 
+    @property
+    def network(self) -> Any:
+        """aiokafka's network client, for requests without retries; None while the bus is not open."""
+        return None if self._client is None else aiokafka_internals.get_network_client(self._client)
+
     async def close(self) -> None:
         """Disconnects."""
         client, self._client = self._client, None
@@ -175,25 +179,32 @@ class TopicAdmin:
         Raises BusRejectedError for a named topic that this user may not see, unless `skip_denied` is set.
         """
         entries = await self.call("describing topics", lambda client: client.describe_topics(names and list(names)))
-        for entry in entries if names and not skip_denied else ():
+        if names and not skip_denied:
+            self.check_authorized(entries)
+        return {entry["topic"]: entry for entry in entries if entry["error_code"] == 0}
+
+    def check_authorized(self, entries: Iterable[Mapping[str, Any]]) -> None:
+        """Raises BusRejectedError if this user may not see one of these topics of a Metadata response."""
+        for entry in entries:
             if entry["error_code"] == kafka.TopicAuthorizationFailedError.errno:
                 error = kafka.TopicAuthorizationFailedError(entry["topic"])
                 raise connection.to_bus_error(self._bootstrap, "describing topics", error)
-        return {entry["topic"]: entry for entry in entries if entry["error_code"] == 0}
+
+    async def fetch_metadata(self, names: Sequence[str] | None) -> dict[str, Any]:
+        """Returns the fields of a Metadata response for the topics `names`, or for all; with topic ids if it has them."""
+
+        async def send(client: Any) -> Any:
+            try:
+                return await aiokafka_internals.send_request(client, topic_versions.TopicVersionsRequest(names))
+            except kafka.IncompatibleBrokerVersion:
+                return await aiokafka_internals.send_request(client, MetadataRequest(names))
+
+        metadata: dict[str, Any] = (await self.call("describing topics", send)).to_object()
+        return metadata
 
     async def fetch_versions(self, names: Iterable[str]) -> dict[str, topic_versions.TopicVersion]:
         """Asks the cluster for the id and partition count of each topic, in one request. Missing topics are omitted."""
-        request = topic_versions.TopicVersionsRequest(list(names))
-        try:
-            return topic_versions.parse_topic_versions(
-                await self.call("describing topics", lambda client: aiokafka_internals.send_request(client, request))
-            )
-        except UnsupportedBrokerError:  # it has no topic ids
-            descriptions = await self.describe(list(names))
-            return {
-                name: topic_versions.TopicVersion(topic_versions.NO_ID, len(entry["partitions"]))
-                for name, entry in descriptions.items()
-            }
+        return topic_versions.parse_topic_versions(await self.fetch_metadata(list(names)))
 
     async def describe_configs(self, names: Sequence[str], keys: Sequence[str] = ()) -> dict[str, dict[str, str]]:
         """Settings of topics by name. `keys` selects settings; by default, all are read."""

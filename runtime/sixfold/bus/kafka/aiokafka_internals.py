@@ -8,6 +8,7 @@ upgrade, compare the sources of both versions. A test checks that every member u
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import functools
 import itertools
@@ -15,14 +16,14 @@ import logging
 import socket
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from aiokafka import AIOKafkaClient, AIOKafkaConsumer, AIOKafkaProducer, TopicPartition, conn
 from aiokafka import errors as kafka
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import ConnectionGroup
 from aiokafka.conn import AIOKafkaConnection
-from aiokafka.consumer.fetcher import READ_UNCOMMITTED, FetchError, FetchResult, PartitionRecords
+from aiokafka.consumer.fetcher import READ_COMMITTED, READ_UNCOMMITTED, FetchError, FetchResult, PartitionRecords
 from aiokafka.producer.message_accumulator import BatchBuilder, MessageBatch
 from aiokafka.producer.transaction_manager import NO_PRODUCER_EPOCH, NO_PRODUCER_ID, PidAndEpoch
 from aiokafka.protocol.api import Request, Response
@@ -73,9 +74,9 @@ def get_replica_count(network: AIOKafkaClient, topic: str, partition: int) -> in
 class ConnectionSource(Protocol):
     """Opens the connections of network clients, and learns their results. See `connector.Connector`."""
 
-    async def fetch_metadata(self, servers: str, **options: Any) -> Response: ...
+    async def fetch_brokers(self, servers: str) -> Response: ...
 
-    async def connect(self, host: str, port: int, **options: Any) -> AIOKafkaConnection: ...
+    async def connect_shared(self, host: str, port: int, on_failure: Callable[[], object]) -> Any: ...
 
     def on_reachable(self) -> None: ...
 
@@ -101,14 +102,13 @@ class _Router:
     def __init__(self, network: AIOKafkaClient, source: ConnectionSource) -> None:
         self.network = network
         self.source = source
-        self.options = {"client_id": network._client_id, "request_timeout_ms": network._request_timeout_ms}
         self.locks: defaultdict[tuple[int, int], asyncio.Lock] = defaultdict(asyncio.Lock)
         self.failures: Counter[int] = Counter()
         """By broker: the requests that have found no connection since one was last opened."""
 
     async def bootstrap(self, servers: str) -> None:
         network = self.network
-        network.cluster.update_metadata(await self.source.fetch_metadata(servers, **self.options))
+        network.cluster.update_metadata(await self.source.fetch_brokers(servers))
         if network._sync_task is None:
             network._sync_task = asyncio.create_task(network._md_synchronizer())
 
@@ -151,12 +151,8 @@ class _Router:
         if broker is None:
             return None
         try:
-            network._conns[key] = await self.source.connect(
-                broker.host,
-                broker.port,
-                on_close=network._on_connection_closed,
-                max_idle_ms=network._connections_max_idle_ms,
-                **self.options,
+            network._conns[key] = await self.source.connect_shared(
+                broker.host, broker.port, network.force_metadata_update
             )
         except (kafka.KafkaError, OSError, TimeoutError) as error:
             _log.warning("cannot connect to broker %s at %s:%s: %r", node_id, broker.host, broker.port, error)
@@ -284,14 +280,15 @@ def get_socket(connection: AIOKafkaConnection) -> socket.socket | None:
 
 
 def list_connections(client: AIOKafkaAdminClient | AIOKafkaConsumer | AIOKafkaProducer) -> list[AIOKafkaConnection]:
-    """Returns the open connections of a client."""
-    return [connection for connection in list(get_network_client(client)._conns.values()) if connection._reader]
+    """Returns the connections that a client has leased (`pool.py`)."""
+    virtual_connections = list(get_network_client(client)._conns.values())
+    return [connection for virtual in virtual_connections for connection in virtual.list_leased()]
 
 
 def get_data_connection(producer: AIOKafkaProducer, node_id: int) -> AIOKafkaConnection | None:
-    """Returns the open connection that carries records to a broker. Requests to a coordinator use another one."""
-    connection = producer.client._conns.get((node_id, ConnectionGroup.DEFAULT))
-    return connection if connection is not None and connection.connected() else None
+    """Returns the leased connection that carries records to a broker. Requests to a coordinator use another one."""
+    virtual = producer.client._conns.get((node_id, ConnectionGroup.DEFAULT))
+    return None if virtual is None else next(iter(virtual.list_leased()), None)
 
 
 def take_over_request_timeout(connection: AIOKafkaConnection) -> float:
@@ -832,11 +829,11 @@ def look_up_unknown_replicas(consumer: AIOKafkaConsumer) -> None:
     consumer._fetcher._update_preferred_read_replica = set_and_look_up
 
 
-SendFetch = Callable[[], Awaitable[Any]]
+SendFetch = Callable[[FetchRequest], Awaitable[Any]]
 """Sends one fetch request and returns its response."""
 
 
-def wrap_fetches(consumer: AIOKafkaConsumer, wrapper: Callable[[int, SendFetch], Awaitable[Any]]) -> None:
+def wrap_fetches(consumer: AIOKafkaConsumer, wrapper: Callable[[int, FetchRequest, SendFetch], Awaitable[Any]]) -> None:
     """Makes a started consumer send each fetch through `wrapper`, which also gets the broker's id.
 
     aiokafka sends the next fetch as soon as the last response was read, and does not report the size of responses.
@@ -847,9 +844,84 @@ def wrap_fetches(consumer: AIOKafkaConsumer, wrapper: Callable[[int, SendFetch],
     def send_wrapped(node_id: int, request: Request, **options: Any) -> Any:
         if not isinstance(request, FetchRequest):
             return send(node_id, request, **options)
-        return wrapper(node_id, functools.partial(send, node_id, request, **options))
+        return wrapper(node_id, request, functools.partial(send, node_id, **options))
 
     network.send = send_wrapped
+
+
+def get_fetch_wait_ms(request: Request) -> int:
+    """Returns how long a broker may wait for records before it responds; 0 if the request is no fetch."""
+    return int(request._max_wait_ms) if type(request) is FetchRequest else 0
+
+
+def copy_fetch(request: FetchRequest, wait_ms: int) -> FetchRequest:
+    """Returns a fetch that has not been sent with another wait. A consumer has one wait for all brokers."""
+    duplicate = copy.copy(request)
+    duplicate._max_wait_ms = wait_ms
+    return duplicate
+
+
+class FetchPosition(NamedTuple):
+    """Where a consumer reads a partition."""
+
+    offset: int
+    leader_epoch: int
+
+
+def create_smallest_fetch(positions: Mapping[tuple[str, int], FetchPosition], wait_ms: int, rack: str) -> FetchRequest:
+    """Returns a fetch of committed records that asks for one byte, so that its response has at most one batch."""
+    topics = defaultdict(list)
+    for (topic, index), position in positions.items():
+        topics[topic].append((index, position.offset, 1))
+    request = FetchRequest(wait_ms, 1, 1, READ_COMMITTED, list(topics.items()), rack_id=rack)
+    epochs = {partition: position.leader_epoch for partition, position in positions.items()}
+    request.build = functools.partial(_build_fetch, request.build, epochs)
+    return request
+
+
+class FetchInterrupter:
+    """Cancels a fetch of a started consumer as soon as it lacks a position that the consumer wants from its broker.
+
+    aiokafka then sends another one. By itself it lets a seek, a resumed partition and a new leader wait for the response.
+    """
+
+    def __init__(self, consumer: AIOKafkaConsumer) -> None:
+        self.fetcher = consumer._fetcher
+        self.busy_brokers: set[int] = self.fetcher._in_flight
+        """The brokers at which the consumer has a fetch."""
+        self.tasks: dict[int, Any] = {}
+        self.offsets: dict[int, Mapping[tuple[str, int], int]] = {}
+        self.fetcher._get_actions_per_node = functools.partial(self.plan_fetches, self.fetcher._get_actions_per_node)
+        consumer._client.cluster.add_listener(lambda _: self.request_plan())
+
+    @contextlib.contextmanager
+    def watch(self, node_id: int, offsets: Mapping[tuple[str, int], int]) -> Iterator[None]:
+        """Allows the cancellation of the current task, which fetches from `offsets`."""
+        self.tasks[node_id] = asyncio.current_task()
+        self.offsets[node_id] = offsets
+        self.request_plan()  # a seek may have come since the request was built
+        try:
+            yield
+        finally:
+            self.tasks.pop(node_id, None)
+            del self.offsets[node_id]
+
+    def request_plan(self) -> None:
+        """Makes aiokafka call `plan_fetches` soon. A seek does that too."""
+        self.fetcher._notify(self.fetcher._wait_consume_future)
+
+    def plan_fetches(self, plan: Callable[[Any], Any], assignment: Any) -> Any:
+        """Returns aiokafka's next requests, and the futures that it must wait for. Cancels outdated fetches."""
+        *actions, resumptions = plan(assignment)
+        for partition in assignment.tps if self.tasks else ():
+            state = assignment.state_value(partition)
+            if state.paused:
+                resumptions.append(state.resume_fut)
+            elif partition not in self.fetcher._records:
+                node_id = self.fetcher._select_read_replica(partition)
+                if node_id in self.tasks and self.offsets[node_id].get(partition, -1) != state._position:
+                    self.tasks.pop(node_id).cancel()
+        return *actions, resumptions
 
 
 def _tolerate_late_errors(consumer: AIOKafkaConsumer) -> None:

@@ -31,6 +31,7 @@ from sixfold.bus.kafka import (
     connection,
     consumer,
     groups,
+    long_polling,
     offset_reset,
     offsets,
     pacing,
@@ -66,7 +67,8 @@ class KafkaBus:
         self._fetch_tuner = connection.FetchTuner(self._settings)
         self._reader = offsets.OffsetReader(self._admin.connector, self._settings)
         self._session_timeouts_s: dict[str, float] = {}
-        self._watcher = rebalance.TopicWatcher(self._admin, clock)
+        self._watcher = rebalance.TopicWatcher(self._lister, clock)
+        self._shared_fetcher = long_polling.SharedFetcher(self._admin, self._settings)
         self._replicas = readers.ReaderReplicas(self, clock, data_dir, self._create_restorer)
 
     @property
@@ -305,5 +307,6 @@ class KafkaBus:
             self._data_dir,
             self._fetch_tuner,
             self._watcher,
+            self._shared_fetcher,
             self._session_timeouts_s,
         )

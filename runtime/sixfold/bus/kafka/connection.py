@@ -338,7 +338,7 @@ def _abandon(task: asyncio.Task[Any]) -> None:
 # Each consumer sends its own requests, and an empty response costs as much as a full one. Fifty idle functions with
 # four fetches and two heartbeats per second use an eighth of a core. So the more consumers there are, the less often
 # they send requests, and they send heartbeats at the same moments. New records still end a fetch at once. Resumed
-# partitions and seeks wait for the current fetch.
+# partitions and seeks wait for the current fetch, unless `long_polling.py` has extended it.
 # Fetched records stay in memory for each partition of each consumer: half a gigabyte for fifty consumers that catch up
 # on twelve partitions each. Writing to new memory costs a process more than decoding. So many consumers fetch smaller
 # portions, of all partitions at once.
@@ -352,6 +352,7 @@ HEARTBEAT_PER_CONSUMER_S = 0.02
 send at most fifty heartbeats per second, until `HEARTBEAT_MAX_S` is reached. The session timeout is several times as
 long."""
 HEARTBEAT_MAX_S = 2.0
+IDLE_HEARTBEATS_PER_SESSION = 6
 FULL_FETCH_CONSUMERS_MAX = 4
 """Up to this number of consumers, each fetches the configured size per partition. More consumers share this total."""
 PREFETCH_BACKOFF_S = 0.1
@@ -381,11 +382,14 @@ class FetchTuner:
             self._consumers.remove(consumer)
             self._apply_limits()
 
-    def compute_heartbeat_delay_s(self, now_s: float) -> float:
-        """Time until a consumer sends its next heartbeat."""
+    def compute_heartbeat_delay_s(self, now_s: float, *, is_idle: bool) -> float:
+        """Time until a consumer sends its next heartbeat. An idle one sends fewer, so it learns of a rebalance later."""
         interval_s = max(
             self._settings.heartbeat_s, min(HEARTBEAT_PER_CONSUMER_S * len(self._consumers), HEARTBEAT_MAX_S)
         )
+        if is_idle:
+            idle_interval_s = self._settings.session_timeout_s / IDLE_HEARTBEATS_PER_SESSION
+            interval_s = max(interval_s, min(idle_interval_s, HEARTBEAT_MAX_S))
         return clocks.compute_tick_delay_s(now_s, interval_s)
 
     def _apply_limits(self) -> None:

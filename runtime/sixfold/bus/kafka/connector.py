@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable, Mapping
+import functools
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import structlog
@@ -20,6 +21,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, ClusterChangedError
 from sixfold.bus.kafka import aiokafka_internals, api_versions, auth, connection
+from sixfold.bus.kafka.pool import ConnectionPool, VirtualConnection
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.silent_brokers import SilentBrokerDetector
 
@@ -30,6 +32,11 @@ REBOOTSTRAP_INTERVAL_S = 1.0
 """Minimum time between two requests to the bootstrap servers for new addresses, for all clients of a bus together."""
 OUTAGE_AFTER_S = 5.0
 """Kafka counts as unreachable after connections have failed for this long. A change of leaders takes less."""
+SHARED_BOOTSTRAP_TIMEOUT_S = 2.0
+"""A new client asks the bootstrap servers for the brokers, if an open connection has not named them within this time."""
+CLIENT_ID = "sixfold"
+CONNECTION_IDLE_MS_MAX = 540_000
+"""A minute less than the brokers' default of `connections.max.idle.ms`."""
 CONNECTION_ERRORS = (kafka.KafkaError, OSError, TimeoutError)
 
 
@@ -71,6 +78,7 @@ class Connector:
         self._disconnected: set[Any] = set()
         """aiokafka's network clients that wait for new addresses."""
         self._rebootstrap_task: asyncio.Task[None] | None = None
+        self._pools: dict[tuple[str, int], ConnectionPool] = {}
 
     async def start(self, client: Any, timeout_s: float, servers: str = "") -> None:
         """Starts an aiokafka client within `timeout_s`. It needs no addresses or credentials of its own.
@@ -80,7 +88,8 @@ class Connector:
         after an error.
         """
         self.check_apis(api_versions.list_required(client))
-        servers = servers or await self._find_servers()
+        if not servers and not any(pool.size for pool in self._pools.values()):
+            servers = await self._find_servers()
         aiokafka_internals.route_connections(aiokafka_internals.get_network_client(client), self, servers)
         await connection.start(client, timeout_s)
 
@@ -99,6 +108,30 @@ class Connector:
             await connection.cancel_and_wait(self._rebootstrap_task, connection.CANCEL_WAIT_S)
         await self._detector.close()
 
+    async def connect_shared(self, host: str, port: int, on_failure: Callable[[], object]) -> VirtualConnection:
+        """Returns a client's share of the connections to a broker. Raises KafkaConnectionError."""
+        self._pools = {address: pool for address, pool in self._pools.items() if pool.clients}
+        if (host, port) not in self._pools:
+            connect = functools.partial(self.connect, host, port, max_idle_ms=CONNECTION_IDLE_MS_MAX)
+            self._pools[host, port] = ConnectionPool(connect, self._settings.request_timeout_s)
+        virtual = VirtualConnection(self._pools[host, port], host, port, on_failure)
+        await virtual.connect()
+        return virtual
+
+    async def fetch_brokers(self, servers: str) -> Any:
+        """Does the same as `fetch_metadata`, but first asks the broker that has responded last, on an open connection."""
+        self.check_cluster()
+        addresses = [address for address, pool in self._pools.items() if pool.size]
+        if addresses:
+            host, port = max(addresses, key=lambda address: self._pools[address].received_s)
+            virtual = await self.connect_shared(host, port, lambda: None)
+            with contextlib.closing(virtual), contextlib.suppress(*CONNECTION_ERRORS):
+                async with asyncio.timeout(SHARED_BOOTSTRAP_TIMEOUT_S):
+                    metadata = await virtual.send(MetadataRequest([]))
+                if metadata.brokers:
+                    return metadata
+        return await self.fetch_metadata(servers or await self._find_servers())
+
     async def connect(self, host: str, port: int, **options: Any) -> Any:
         """Returns a new aiokafka connection to a broker. Raises `CONNECTION_ERRORS`.
 
@@ -113,7 +146,7 @@ class Connector:
         self.on_reachable()
         return opened.connection
 
-    async def fetch_metadata(self, servers: str, **options: Any) -> Any:
+    async def fetch_metadata(self, servers: str) -> Any:
         """Asks the bootstrap servers `servers` for the cluster's brokers, and returns the Metadata response.
 
         Raises KafkaConnectionError if none responds, and ClusterChangedError if those that do are of another cluster.
@@ -122,7 +155,7 @@ class Connector:
         other_cluster = ""
         for host, port, _ in conn.collect_hosts(servers):
             try:
-                opened = await self._open(host, port, options)
+                opened = await self._open(host, port, {})
             except _OtherClusterError as error:
                 other_cluster = error.args[0]
             except CONNECTION_ERRORS:
@@ -141,7 +174,11 @@ class Connector:
         raise kafka.KafkaConnectionError(self._rejection or self._failure or "no broker is known there yet")
 
     async def _open(self, host: str, port: int, options: dict[str, Any]) -> _Opened:
-        options = {"request_timeout_ms": int(self._settings.request_timeout_s * 1000), **options}
+        options = {
+            "client_id": CLIENT_ID,
+            "request_timeout_ms": int(self._settings.request_timeout_s * 1000),
+            **options,
+        }
         address = f"{host}:{port}"
         try:
             async with self._detector.watch_attempt(host, port), contextlib.AsyncExitStack() as on_failure:

@@ -37,6 +37,7 @@ from sixfold.bus.kafka import (
     connection,
     group_check,
     leader_epochs,
+    long_polling,
     offsets,
     pacing,
     positions,
@@ -56,7 +57,7 @@ STOP_TIMEOUT_S = 10.0
 """Timeout for leaving a group and closing."""
 JOIN_CHECK_S = 1.0
 INT32_MAX = 2**31 - 1
-POLL_INTERVAL_MS = 1_000
+POLL_INTERVAL_MS = 5_000
 """Interval at which aiokafka checks a consumer's partitions without an event. Its default, five times per second, costs
 2 % of a core for fifty idle functions."""
 
@@ -156,13 +157,14 @@ class KafkaConsumer:
                 )
                 aiokafka_internals.look_up_unknown_replicas(self._client)
                 aiokafka_internals.wrap_fetches(self._client, self._fetch_pacer.fetch)
+                poller = long_polling.LongPoller(self._client, self._context.shared_fetcher, self._epochs.get_epoch)
                 self._context.fetch_tuner.add(self._client)
                 if self._group is not None:
                     aiokafka_internals.check_offset_responses(self._client)
                 if self._names:
                     self._blocked = session_timeout.BlockedTime()
                     aiokafka_internals.wrap_heartbeats(
-                        self._client, functools.partial(self._send_heartbeat, self._client)
+                        self._client, functools.partial(self._send_heartbeat, self._client, poller)
                     )
                     if self._member is not None:
                         aiokafka_internals.rejoin_with_member_id(self._client)
@@ -250,14 +252,18 @@ class KafkaConsumer:
         finally:
             await client.stop()
 
-    async def _send_heartbeat(self, client: Any, send: aiokafka_internals.SendHeartbeat) -> bool:
+    async def _send_heartbeat(
+        self, client: Any, poller: long_polling.LongPoller, send: aiokafka_internals.SendHeartbeat
+    ) -> bool:
         """Sends a heartbeat at the next moment that all consumers share, and records that time if it succeeds.
 
         If none succeeds for the session timeout, the group assigns the partitions to other members. A request may
         take longer than that to time out, so a connection that is silent for half of the session is replaced.
         """
         clock = self._context.clock
-        await asyncio.sleep(self._context.fetch_tuner.compute_heartbeat_delay_s(clock.monotonic()))
+        await asyncio.sleep(
+            self._context.fetch_tuner.compute_heartbeat_delay_s(clock.monotonic(), is_idle=poller.is_idle)
+        )
         sent_s = clock.monotonic()
         blocked_s = self._measure_blocked_s()
         try:

@@ -86,7 +86,7 @@ class Pacer:
         self._fetch_bytes_max: int | None = None
         self._starved_since_s = math.inf
         self.on_stall: Callable[[], None] = lambda: None
-        """Called at each check of a request, if nothing has arrived since the previous one."""
+        """Called at each check of a late request, if nothing has arrived since the previous one."""
 
     @property
     def received_s(self) -> float:
@@ -105,23 +105,27 @@ class Pacer:
         """Whether `active_s` is recent."""
         return self._loop.time() - self.active_s < 2 * CHECK_INTERVAL_S
 
+    @property
+    def slow_until_s(self) -> float:
+        """From this time on, the connection is neither throttled nor active, unless it gets another request."""
+        return max(self.throttled_until_s, self._receiving_s) + 2 * CHECK_INTERVAL_S
+
     def send(self, request: Any, **options: Any) -> Awaitable[Any]:
-        """Sends `request` once the broker accepts requests. The result raises TimeoutError if nothing advances."""
+        """Sends `request`; call `wait_for_quota` first. The result raises TimeoutError if nothing advances."""
         now_s = self._loop.time()
-        if now_s < self.throttled_until_s and self._connection.connected():
-            return self._send_later(request, options)
+        if type(request) is FetchRequest and self._fetch_bytes_max is not None:
+            aiokafka_internals.set_fetch_bytes_max(request, self._fetch_bytes_max)
+        responding = self._send(request, **options)
         if type(request) is ProduceRequest and not self._is_upload_fast:
             self._uploading_until_s = now_s + aiokafka_internals.count_produce_bytes(request) / UPLOAD_BYTES_PER_S_MIN
-        elif type(request) is FetchRequest and self._fetch_bytes_max is not None:
-            aiokafka_internals.set_fetch_bytes_max(request, self._fetch_bytes_max)
-        return self._receive(request, self._send(request, **options), now_s)
+        return self._receive(request, responding, now_s)
 
-    async def _send_later(self, request: Any, options: dict[str, Any]) -> Any:
+    async def wait_for_quota(self) -> None:
+        """Waits until the broker accepts requests again, or the connection is closed."""
         while self._connection.connected():
             if (delay_s := self.throttled_until_s - self._loop.time()) <= 0:
                 break
             await asyncio.sleep(min(delay_s, CHECK_INTERVAL_S))
-        return await self.send(request, **options)
 
     async def _receive(self, request: Any, responding: Awaitable[Any], sent_s: float) -> Any:
         timer: asyncio.TimerHandle
@@ -133,7 +137,8 @@ class Pacer:
             if received_bytes and received_bytes != self._received_bytes:
                 self._receiving_s = now_s
             self._received_bytes = received_bytes
-            if self.received_s <= max(sent_s, now_s - CHECK_INTERVAL_S):
+            is_late = now_s - sent_s >= aiokafka_internals.get_fetch_wait_ms(request) / 1000 + CHECK_INTERVAL_S / 4
+            if is_late and self.received_s <= max(sent_s, now_s - CHECK_INTERVAL_S):
                 self.on_stall()
             progress_s = max(sent_s, self._responded_s, self.throttled_until_s, self.active_s)
             remaining_s = progress_s + self._timeout_s - now_s
@@ -186,13 +191,13 @@ class FetchPacer:
         """Whether the last response of some broker was not small."""
         return bool(self._backlog_brokers)
 
-    async def fetch(self, broker: int, send: aiokafka_internals.SendFetch) -> Any:
+    async def fetch(self, broker: int, request: Any, send: aiokafka_internals.SendFetch) -> Any:
         """Sends a fetch when it is due, and returns the response."""
         loop = asyncio.get_running_loop()
         delay_s = self._next_fetch_s.pop(broker, -math.inf) - loop.time()
         if delay_s > 0:
             await asyncio.sleep(delay_s)
-        response = await send()
+        response = await send(request)
         size_bytes = sum(len(records or b"") for _, entries in response.topics for *_, records in entries)
         if size_bytes >= SMALL_FETCH_BYTES:
             self._backlog_brokers.add(broker)
@@ -210,12 +215,12 @@ def pace(connection: Any) -> None:
 
 
 def get_pacer(client: Any, node_id: int) -> Pacer | None:
-    """The pacer of the connection on which an aiokafka client produces to a broker; None if it is not connected."""
+    """The pacer of the connection on which an aiokafka client produces to a broker; None if it has leased none."""
     return getattr(aiokafka_internals.get_data_connection(client, node_id), "pacer", None)
 
 
 def list_pacers(client: Any) -> list[Pacer]:
-    """The pacers of all open connections of an aiokafka client. Another thread may call this."""
+    """The pacers of all leased connections of an aiokafka client. Another thread may call this."""
     connections = aiokafka_internals.list_connections(client)
     return [connection.pacer for connection in connections if hasattr(connection, "pacer")]
 

@@ -12,9 +12,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from sixfold.bus.kafka import aiokafka_internals, raw_protocol
-from sixfold.bus.kafka.connector import Connector
+from sixfold.bus.kafka.connector import CLIENT_ID, Connector
 
-CLIENT_ID = "sixfold"
 _SIZE = struct.Struct(">i")
 _RESPONSE_HEADER = struct.Struct(">ii")  # size, correlation id
 POLL_INTERVAL_S = 5.0
@@ -117,5 +116,5 @@ async def open_connection(
 
     The callback `on_disconnect` is called once if the connection breaks later.
     """
-    kafka_connection = await connector.connect(host, port, client_id=CLIENT_ID)
+    kafka_connection = await connector.connect(host, port)
     return RawConnection(kafka_connection, on_disconnect)

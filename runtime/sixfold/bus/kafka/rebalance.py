@@ -19,12 +19,16 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Listener, TopicPartition
 from sixfold.bus.kafka import admin, aiokafka_internals, connection, topic_versions
+from sixfold.bus.kafka.topic_listing import TopicLister
 
 _log = logging.getLogger(__name__)
 _TopicCallback = Callable[[Mapping[str, topic_versions.TopicVersion]], None]
 
-POLL_INTERVAL_S = 2.0
-"""Interval between checks for new partitions. Each is one request per process, as cheap as a fetch or a heartbeat."""
+POLL_INTERVAL_S = 2.5
+"""Interval between checks for new partitions. Every second one coincides with the workers' checks of their topics and
+pauses (`WorkerSettings.topics_s`), and one request serves all."""
+POLL_LINGER_S = 0.04
+"""How long the request waits for those checks, which may come from another thread. A quarter of it is before they are due."""
 RETRY_DELAY_S = 0.2
 LEAVE_TIMEOUT_S = 10.0
 """How long a consumer's takeover of partitions may continue after the consumer was closed. It must first close the
@@ -37,8 +41,8 @@ class TopicWatcher:
     It checks all topics with one request. aiokafka would send a request per consumer, and only every five minutes.
     """
 
-    def __init__(self, admin: admin.TopicAdmin, clock: clocks.Clock) -> None:
-        self._admin = admin
+    def __init__(self, lister: TopicLister, clock: clocks.Clock) -> None:
+        self._lister = lister
         self._clock = clock
         self._callbacks: dict[_TopicCallback, Sequence[str]] = {}
         self._watch_task: asyncio.Task[None] | None = None
@@ -58,11 +62,11 @@ class TopicWatcher:
 
     async def _watch(self) -> None:
         while True:
-            await self._clock.sleep(POLL_INTERVAL_S)
+            delay_s = clocks.compute_tick_delay_s(self._clock.monotonic(), POLL_INTERVAL_S)
+            await self._clock.sleep(delay_s - POLL_LINGER_S / 4)
             with contextlib.suppress(errors.SixfoldError):  # the bus is unavailable, which others log
-                versions = await self._admin.fetch_versions(
-                    {name for names in self._callbacks.values() for name in names}
-                )
+                topics = {name for names in self._callbacks.values() for name in names}
+                versions = topic_versions.parse_topic_versions(await self._lister.fetch_metadata(topics, POLL_LINGER_S))
                 for callback in list(self._callbacks):
                     callback(versions)
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from aiokafka import errors as kafka
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
-from aiokafka.protocol.metadata import MetadataRequest
 
-from sixfold.bus.base import PartitionDescription, TopicDescription, TopicSpec
-from sixfold.bus.kafka import aiokafka_internals, topic_config
+from sixfold.bus.base import BusError, PartitionDescription, TopicDescription, TopicSpec
+from sixfold.bus.kafka import topic_config
 from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.concurrency.single_flight import SingleFlightLock
 
@@ -48,33 +48,78 @@ class _SharedLookup(Generic[_T]):
             self._results.pop(number, None)
 
 
+@dataclass
+class _MetadataBatch:
+    """The callers of one Metadata request. It ends without a result if its first caller is cancelled."""
+
+    names: set[str]
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    metadata: dict[str, Any] | None = None
+    error: Exception | None = None
+
+
 class TopicLister:
     """Implements the methods of `Bus` that list topics."""
 
     def __init__(self, admin: TopicAdmin) -> None:
         self._admin = admin
-        self._named_specs = _SharedLookup(self._fetch_specs)
+        self._batch: _MetadataBatch | None = None
+        self._spec_settings = _SharedLookup(lambda names: self._fetch_settings(names, topic_config.SPEC_SETTINGS))
         self._all_specs = _SharedLookup(lambda _: self._fetch_specs(None))
         self._all_counts = _SharedLookup(lambda _: self._count_all_partitions())
+
+    async def fetch_metadata(self, names: Collection[str], linger_s: float = 0.0) -> dict[str, Any]:
+        """Does the same as `TopicAdmin.fetch_metadata`, with one request for all who call within `linger_s`.
+
+        The request starts after their calls, so it is never outdated. It does not wait for an earlier one, whose broker
+        may be silent.
+        """
+        selected = set(names)
+        while True:
+            if (batch := self._batch) is None:
+                batch = _MetadataBatch(set(names))
+                await self._send_batch(batch, linger_s)
+            else:
+                batch.names.update(names)
+                await batch.ended.wait()
+            if batch.error is not None:
+                raise batch.error
+            if batch.metadata is not None:
+                topics = [topic for topic in batch.metadata["topics"] if topic["topic"] in selected]
+                return batch.metadata | {"topics": topics}
+
+    async def _send_batch(self, batch: _MetadataBatch, linger_s: float) -> None:
+        self._batch = batch
+        try:
+            try:
+                await asyncio.sleep(linger_s)
+            finally:
+                self._batch = None
+            batch.metadata = await self._admin.fetch_metadata(sorted(batch.names))
+        except BusError as error:
+            batch.error = error
+        finally:
+            batch.ended.set()
 
     async def list_specs(self, names: Collection[str] | None) -> dict[str, TopicSpec]:
         """Implements `Bus.topics`."""
         if names is None:
             return dict(await self._all_specs.get())
-        specs = await self._named_specs.get(names) if names else {}
+        specs = await self._fetch_specs(names) if names else {}
         return {name: specs[name] for name in names if name in specs}
 
     async def count_partitions(self, names: Collection[str] | None) -> dict[str, int]:
         """Implements `Bus.count_partitions`."""
         if names is None:
             return dict(await self._all_counts.get())
-        descriptions = await self._admin.describe(list(names)) if names else {}
-        return {name: len(entry["partitions"]) for name, entry in descriptions.items()}
+        topics = (await self.fetch_metadata(names))["topics"] if names else []
+        self._admin.check_authorized(topics)
+        return {topic["topic"]: len(topic["partitions"]) for topic in topics if topic["error_code"] == 0}
 
-    async def describe(self, names: Collection[str] | None, keys: Iterable[str] = ()) -> dict[str, TopicDescription]:
-        """Implements `Bus.describe_topics`. `keys` selects settings; by default, all are read."""
+    async def describe(self, names: Collection[str] | None, *, spec_only: bool = False) -> dict[str, TopicDescription]:
+        """Implements `Bus.describe_topics`. With `spec_only`, reads only the settings that a `TopicSpec` has."""
         brokers, partitions = await self._fetch_partitions(names)
-        settings = await self._fetch_settings(partitions, keys)
+        settings = await (self._spec_settings.get(partitions) if spec_only else self._fetch_settings(partitions, ()))
         return {
             name: TopicDescription(
                 topic_config.to_spec(name, len(entries), len(entries[0].replicas), settings[name]),
@@ -87,7 +132,7 @@ class TopicLister:
         }
 
     async def _fetch_specs(self, names: Collection[str] | None) -> dict[str, TopicSpec]:
-        descriptions = await self.describe(names, topic_config.SPEC_SETTINGS)
+        descriptions = await self.describe(names, spec_only=True)
         return {name: description.spec for name, description in descriptions.items()}
 
     async def _count_all_partitions(self) -> dict[str, int]:
@@ -98,16 +143,16 @@ class TopicLister:
         self, names: Collection[str] | None
     ) -> tuple[int, dict[str, tuple[PartitionDescription, ...]]]:
         """Returns the number of brokers, and the partitions of each topic that exists and that this user may see."""
-        request = MetadataRequest(None if names is None else list(names))
-        response = await self._admin.call(
-            "describing topics", lambda client: aiokafka_internals.send_request(client, request)
-        )
-        partitions = {
-            name: tuple(map(_to_description, sorted(entries, key=lambda entry: entry[1])))
-            for code, name, _, entries in sorted(response.topics, key=lambda topic: topic[1])
-            if not code and entries and not (names is None and topic_config.is_internal(name))
+        metadata = await (self._admin.fetch_metadata(None) if names is None else self.fetch_metadata(names))
+        entries_by_topic = {
+            topic["topic"]: topic["partitions"] for topic in metadata["topics"] if not topic["error_code"]
         }
-        return len(response.brokers), partitions
+        partitions = {
+            name: tuple(map(_to_description, sorted(entries, key=lambda entry: entry["partition"])))
+            for name, entries in sorted(entries_by_topic.items())
+            if entries and not (names is None and topic_config.is_internal(name))
+        }
+        return len(metadata["brokers"]), partitions
 
     async def _fetch_settings(self, names: Collection[str], keys: Iterable[str]) -> dict[str, dict[str, str]]:
         """Returns no settings for a topic whose settings this user may not read, and omits an unknown topic.
@@ -132,6 +177,6 @@ class TopicLister:
         return sorted({name for name, *_ in groups})
 
 
-def _to_description(entry: Sequence[Any]) -> PartitionDescription:
-    _, _, leader, replicas, in_sync_replicas, *_ = entry
-    return PartitionDescription(None if leader < 0 else leader, tuple(replicas), tuple(in_sync_replicas))
+def _to_description(entry: Mapping[str, Any]) -> PartitionDescription:
+    leader = None if entry["leader"] < 0 else entry["leader"]
+    return PartitionDescription(leader, tuple(entry["replicas"]), tuple(entry["isr"]))

@@ -118,15 +118,14 @@ class TopicVersion(NamedTuple):
     """By partition number. Empty from brokers older than 2.8."""
 
 
-def parse_topic_versions(response: Any) -> dict[str, TopicVersion]:
-    """Returns the version of each topic in a Metadata response. Missing topics are omitted."""
-    return {
-        topic["topic"]: TopicVersion(
-            topic["topic_id"],
-            len(topic["partitions"]),
-            response.cluster_id or "",
-            {entry["partition"]: Leader(entry["leader"], entry["leader_epoch"]) for entry in topic["partitions"]},
-        )
-        for topic in response.to_object()["topics"]
-        if topic["error_code"] == 0
-    }
+def parse_topic_versions(metadata: Mapping[str, Any]) -> dict[str, TopicVersion]:
+    """Returns the version of each topic in the fields of a Metadata response. Missing topics are omitted."""
+    return {topic["topic"]: _parse_version(metadata, topic) for topic in metadata["topics"] if topic["error_code"] == 0}
+
+
+def _parse_version(metadata: Mapping[str, Any], topic: Mapping[str, Any]) -> TopicVersion:
+    partitions = topic["partitions"]
+    if "topic_id" not in topic:
+        return TopicVersion(NO_ID, len(partitions))
+    leaders = {entry["partition"]: Leader(entry["leader"], entry["leader_epoch"]) for entry in partitions}
+    return TopicVersion(topic["topic_id"], len(partitions), metadata["cluster_id"] or "", leaders)

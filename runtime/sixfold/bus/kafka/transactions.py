@@ -49,6 +49,7 @@ from sixfold.bus.kafka import (
 )
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.connector import Connector
+from sixfold.bus.kafka.long_polling import SharedFetcher
 from sixfold.bus.kafka.outbox import Outbox
 from sixfold.bus.kafka.producer import STOP_TIMEOUT_S, close_sender, create_producer, stop
 from sixfold.bus.kafka.sender import Append, OwnershipCheck, Sender
@@ -369,6 +370,7 @@ class ClientContext(NamedTuple):
     data_dir: Path
     fetch_tuner: connection.FetchTuner
     watcher: rebalance.TopicWatcher
+    shared_fetcher: SharedFetcher
     session_timeouts_s: dict[str, float]
     """By group: replaces the timeout of `settings`; see `session_timeout.py`."""
 

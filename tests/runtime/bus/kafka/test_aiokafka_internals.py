@@ -14,6 +14,7 @@ from aiokafka import AIOKafkaClient, AIOKafkaConsumer, AIOKafkaProducer, TopicPa
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.conn import AIOKafkaConnection, OAuthAuthenticator
 from aiokafka.consumer.fetcher import READ_COMMITTED, FetchResult, PartitionRecords
+from aiokafka.consumer.subscription_state import TopicPartitionState
 from aiokafka.producer.transaction_manager import TransactionManager
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.group import JoinGroupRequest
@@ -68,12 +69,11 @@ async def test_every_private_member_that_the_adapter_uses_exists(
     members_by_owner = [
         (AIOKafkaAdminClient(), "_client _send_request _send_request_to_node"),
         (producer.client, "_conns _get_conn _metadata_update _sync_task _topics"),
-        (producer.client, "_client_id _connections_max_idle_ms _md_synchronizer _metadata_update"),
-        (producer.client, "_on_connection_closed _request_timeout_ms"),
+        (producer.client, "_md_synchronizer"),
         (producer.client.cluster, "_brokers _partitions"),
         (AIOKafkaConnection("localhost", 9092), "_read_task _reader _request_timeout _versions _writer"),
         (asyncio.StreamReader(), "_buffer"),
-        (FetchRequest(0, 0, 0, 0, []), "_max_bytes"),
+        (FetchRequest(0, 0, 0, 0, []), "_max_bytes _max_wait_ms"),
         (ProduceRequest(None, -1, 0, []), "_topics"),
         (OAuthAuthenticator(sasl_oauth_token_provider=None), "_token_sent"),
         (JoinGroupRequest("ship", 1, 1, "", "", "consumer", []), "_member_id"),
@@ -87,6 +87,8 @@ async def test_every_private_member_that_the_adapter_uses_exists(
         (consumer._coordinator, "_coordination_task _do_heartbeat _session_timeout_ms _heartbeat_task _send_req"),
         (consumer._fetcher, "_fetch_max_wait_ms _max_partition_fetch_bytes _prefetch_backoff"),
         (consumer._fetcher, "_fetch_task _isolation_level _records _set_error _update_preferred_read_replica"),
+        (consumer._fetcher, "_get_actions_per_node _in_flight _notify _select_read_replica _wait_consume_future"),
+        (TopicPartitionState(None), "_position"),
         (result, "_assignment _backoff _partition_records _topic_partition"),
         (records, "_consumer_record _records"),
     ]
@@ -107,7 +109,7 @@ async def test_errors_of_two_leaders_for_one_partition_do_not_end_the_fetching(c
 def test_only_the_requests_for_a_broker_that_is_down_are_delayed() -> None:
     down = {"two"}
 
-    async def connect(host: str, port: int, **_: object) -> mock.Mock:
+    async def connect(host: str, port: int, _: object) -> mock.Mock:
         if host in down:
             raise ConnectionRefusedError
         return mock.Mock(host=host, port=port)
@@ -116,7 +118,7 @@ def test_only_the_requests_for_a_broker_that_is_down_are_delayed() -> None:
         clock = simulation.VirtualClock()
         network = AIOKafkaClient()
         network.cluster._brokers = {1: BrokerMetadata(1, "one", 9092, None), 2: BrokerMetadata(2, "two", 9092, None)}
-        aiokafka_internals.route_connections(network, mock.Mock(connect=connect), "one:9092")
+        aiokafka_internals.route_connections(network, mock.Mock(connect_shared=connect), "one:9092")
 
         async def measure_delays_ms(*node_ids: int) -> list[int]:
             delays_ms = []

@@ -24,10 +24,10 @@ def test_only_a_small_response_delays_the_next_fetch(size_bytes: int, next_broke
         pacer = pacing.FetchPacer()
         pacer.interval_s = INTERVAL_S
         send = mock.AsyncMock(return_value=mock.Mock(topics=[("in", [(0, 0, bytes(size_bytes))])]))
-        await pacer.fetch(1, send)
+        await pacer.fetch(1, None, send)
         assert pacer.has_backlog == (size_bytes == pacing.SMALL_FETCH_BYTES)
         started_s = loop.time()
-        await pacer.fetch(next_broker, send)
+        await pacer.fetch(next_broker, None, send)
         assert loop.time() - started_s == pytest.approx(INTERVAL_S * share, abs=0.1)
 
     simulation.run(scenario())
