@@ -742,6 +742,7 @@ def abort_consumer(consumer: AIOKafkaConsumer) -> None:
         getattr(consumer._coordinator, "_coordination_task", None),
         getattr(consumer._coordinator, "_heartbeat_task", None),
         getattr(consumer._fetcher, "_fetch_task", None),
+        *getattr(consumer._fetcher, "_pending_tasks", ()),
     )
     for task in tasks:
         if task is not None:
@@ -852,6 +853,11 @@ def wrap_fetches(consumer: AIOKafkaConsumer, wrapper: Callable[[int, FetchReques
 def get_fetch_wait_ms(request: Request) -> int:
     """Returns how long a broker may wait for records before it responds; 0 if the request is no fetch."""
     return int(request._max_wait_ms) if type(request) is FetchRequest else 0
+
+
+def limit_fetch_wait(request: FetchRequest, wait_ms: int) -> None:
+    """Shortens the wait of one fetch."""
+    request._max_wait_ms = min(request._max_wait_ms, wait_ms)
 
 
 def copy_fetch(request: FetchRequest, wait_ms: int) -> FetchRequest:

@@ -79,6 +79,8 @@ class Connector:
         """aiokafka's network clients that wait for new addresses."""
         self._rebootstrap_task: asyncio.Task[None] | None = None
         self._pools: dict[tuple[str, int], ConnectionPool] = {}
+        self._brokers: set[Any] = set()
+        """Those that the newest connection has named."""
 
     async def start(self, client: Any, timeout_s: float, servers: str = "") -> None:
         """Starts an aiokafka client within `timeout_s`. It needs no addresses or credentials of its own.
@@ -107,6 +109,10 @@ class Connector:
         if self._rebootstrap_task is not None:
             await connection.cancel_and_wait(self._rebootstrap_task, connection.CANCEL_WAIT_S)
         await self._detector.close()
+        await asyncio.gather(*(virtual.close() for virtual in self._list_virtual_connections()))
+
+    def _list_virtual_connections(self) -> list[VirtualConnection]:
+        return [virtual for pool in self._pools.values() for virtual in pool.clients]
 
     async def connect_shared(self, host: str, port: int, on_failure: Callable[[], object]) -> VirtualConnection:
         """Returns a client's share of the connections to a broker. Raises KafkaConnectionError."""
@@ -196,7 +202,15 @@ class Connector:
         self._api_versions = aiokafka_internals.get_api_versions(kafka_connection)
         self._rejection = ""
         self._logged.clear()
+        self._check_brokers(set(metadata.brokers))
         return _Opened(kafka_connection, metadata)
+
+    def _check_brokers(self, brokers: set[Any]) -> None:
+        """A client that shares connections may have seen none break, although an address now leads to another broker."""
+        if brokers != self._brokers:
+            self._brokers = brokers
+            for virtual in self._list_virtual_connections():
+                virtual.on_failure()
 
     def _check_cluster_id(self, address: str, cluster_id: str | None) -> None:
         self.cluster_id = self.cluster_id or cluster_id

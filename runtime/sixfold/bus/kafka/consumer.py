@@ -92,6 +92,7 @@ class KafkaConsumer:
         self._revoke_timeout_s = revoke_timeout_s
         self._client: Any = None
         self._last_heartbeat_s = 0.0
+        self._has_heartbeat_failed = False
         self._session_s = context.session_timeouts_s.get(group or "", context.settings.session_timeout_s)
         self._blocked: session_timeout.BlockedTime | None = None
         self._blocked_at_heartbeat_s = 0.0
@@ -261,9 +262,9 @@ class KafkaConsumer:
         take longer than that to time out, so a connection that is silent for half of the session is replaced.
         """
         clock = self._context.clock
-        await asyncio.sleep(
-            self._context.fetch_tuner.compute_heartbeat_delay_s(clock.monotonic(), is_idle=poller.is_idle)
-        )
+        is_idle = poller.is_idle and not self._has_heartbeat_failed
+        await asyncio.sleep(self._context.fetch_tuner.compute_heartbeat_delay_s(clock.monotonic(), is_idle=is_idle))
+        self._has_heartbeat_failed = True
         sent_s = clock.monotonic()
         blocked_s = self._measure_blocked_s()
         try:
@@ -273,6 +274,7 @@ class KafkaConsumer:
             aiokafka_internals.disconnect_from_coordinator(client)
             return False
         if is_alive:
+            self._has_heartbeat_failed = False
             self._last_heartbeat_s = sent_s
             self._blocked_at_heartbeat_s = blocked_s
         return is_alive

@@ -7,7 +7,6 @@ fetch immediately, and so do a seek, a resumed partition and a new leader.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -51,6 +50,7 @@ class _Waiter:
     ends: Mapping[_Partition, _LogEnd]
     is_included: bool = False
     """Whether the shared fetch has its partitions. A running fetch cannot be extended."""
+    has_timed_out: bool = False
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -84,9 +84,11 @@ class SharedFetcher:
 
     async def _run(self, broker: int, waiters: list[_Waiter]) -> None:
         try:
-            with contextlib.suppress(kafka.KafkaError, OSError):  # each consumer gets the error with its own fetch
-                while waiters and self._admin.network is not None:
-                    await self._fetch(broker, list(waiters))
+            while waiters and self._admin.network is not None:
+                await self._fetch(broker, list(waiters))
+        except (kafka.KafkaError, OSError) as error:  # each consumer gets it with its own fetch, unless that takes long
+            for waiter in waiters:
+                waiter.has_timed_out = isinstance(error, kafka.RequestTimedOutError)
         finally:
             for waiter in list(waiters):
                 self.wake(broker, waiter)
@@ -116,6 +118,7 @@ class LongPoller:
     """Extends the fetches of one started aiokafka consumer while they find nothing."""
 
     def __init__(self, client: Any, shared: SharedFetcher, get_epoch: Callable[[Any], int]) -> None:
+        self._network = aiokafka_internals.get_network_client(client)
         self._shared = shared
         self._get_epoch = get_epoch
         self._empty_fetches: dict[int, _EmptyFetch] = {}
@@ -166,4 +169,7 @@ class LongPoller:
         finally:
             self._idle_brokers.discard(broker)
             self._shared.wake(broker, waiter)
+        if waiter.has_timed_out:
+            self._network.force_metadata_update()
+            raise kafka.RequestTimedOutError
         return await send(aiokafka_internals.copy_fetch(request, 0))

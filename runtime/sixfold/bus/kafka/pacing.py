@@ -163,6 +163,7 @@ class Pacer:
             self.throttled_until_s = now_s + delay_s
             THROTTLING.add(request, f"{self._connection.host}:{self._connection.port}", delay_s, now_s)
         if type(request) is ProduceRequest:
+            self._starved_since_s = math.inf  # that was an earlier client of the connection
             self._uploading_until_s = -math.inf
             self._is_upload_fast = now_s - sent_s < CHECK_INTERVAL_S / 4
         elif type(request) is FetchRequest:

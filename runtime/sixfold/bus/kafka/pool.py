@@ -33,12 +33,13 @@ from sixfold.bus.kafka import aiokafka_internals
 
 IDLE_TIMEOUT_S = 15.0
 """A connection is closed after this time without a request, except for the last free one."""
-QUEUE_DELAY_S_MAX = 0.5
-"""`CONCURRENCY_MAX` does not apply to a request that has waited or run for this long."""
 CONNECT_DELAY_S = 0.02
 """Periodic requests of all kinds start at the same moments. They wait this long for each other's connection."""
 CONNECT_BACKOFF_S = 0.25
 CONNECTING_MAX = 4
+EXHAUSTED_S = 30.0
+EXHAUSTED_WAIT_MS = 100
+"""For `EXHAUSTED_S` after a failed attempt to connect, fetches wait only this long, so that they can take turns."""
 
 
 class RequestKind(enum.Enum):
@@ -51,6 +52,8 @@ class RequestKind(enum.Enum):
 
 
 CONCURRENCY_MAX = {RequestKind.BACKGROUND: 1, RequestKind.FOREGROUND: 8, RequestKind.BLOCKING: math.inf}
+QUEUE_DELAY_S_MAX = {RequestKind.BACKGROUND: 0.5, RequestKind.FOREGROUND: 0.1, RequestKind.BLOCKING: math.inf}
+"""`CONCURRENCY_MAX` does not apply to a request that has waited or run for this long."""
 _KINDS = {
     DescribeConfigsRequest.API_KEY: RequestKind.BACKGROUND,
     FindCoordinatorRequest.API_KEY: RequestKind.BACKGROUND,
@@ -109,6 +112,11 @@ class ConnectionPool:
         """When the broker last sent something on a connection that is still open."""
         return max((connection.pacer.received_s for connection in self._used_s), default=-math.inf)
 
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether no further connection can be opened, such as at a broker's limit, or after a change of the password."""
+        return bool(self._connect_error) and self._loop.time() < self._connect_after_s + EXHAUSTED_S
+
     async def acquire(self, kind: RequestKind) -> Lease:
         """Waits for a connection. Raises KafkaConnectionError."""
         lease = Lease(kind, self._loop.time(), self._loop.create_future())
@@ -157,19 +165,18 @@ class ConnectionPool:
         now_s = self._loop.time()
         free = self._list_free()
         running = Counter(
-            lease.kind
-            for lease in self._leases.values()
-            if lease.kind is RequestKind.BLOCKING or now_s - lease.since_s < QUEUE_DELAY_S_MAX
+            lease.kind for lease in self._leases.values() if now_s - lease.since_s < QUEUE_DELAY_S_MAX[lease.kind]
         )
         short_kinds = running.keys() - {RequestKind.BLOCKING}
+        blocking_max = max(self.size - 1, 1 if self.is_exhausted else 0)
         missing = 0
         for lease in self._queue:
             kind = lease.kind
             waited_s = now_s - lease.since_s
-            if lease.granted.done() or (running[kind] >= CONCURRENCY_MAX[kind] and waited_s < QUEUE_DELAY_S_MAX):
+            if lease.granted.done() or (running[kind] >= CONCURRENCY_MAX[kind] and waited_s < QUEUE_DELAY_S_MAX[kind]):
                 continue
             running[kind] += 1
-            needs_another = kind is RequestKind.BLOCKING and running[kind] >= self.size
+            needs_another = kind is RequestKind.BLOCKING and running[kind] > blocking_max
             if free and not needs_another:
                 self._grant(lease, free.pop(0))
             elif waited_s >= self._timeout_s:
@@ -223,7 +230,7 @@ class ConnectionPool:
         self._connect_error = "" if error is None else f"cannot connect: {error!r}"
         if error is not None:
             self._connect_after_s = self._loop.time() + CONNECT_BACKOFF_S
-            if not self.size:  # otherwise the requests take turns, as the broker may limit its connections
+            if not self.size:
                 self._fail_queue()
         self._dispatch()
 
@@ -232,17 +239,17 @@ class ConnectionPool:
             return
         if (lease := self._leases.pop(connection, None)) is not None:
             lease.connection = None
-        if reason == CloseReason.CONNECTION_TIMEOUT:  # otherwise each silent connection would cost another timeout
-            for other in self._list_free():
+        if reason == CloseReason.CONNECTION_TIMEOUT and lease is not None and self.received_s <= lease.since_s:
+            for other in self._list_free():  # otherwise each silent connection would cost another timeout
                 other.close()
-        if reason in _FAILURES:
+        if reason in _FAILURES and not self.size:
             for client in self.clients:
                 client.on_failure()
 
     def _evict_idle(self) -> None:
         now_s = self._loop.time()
         for connection in self._list_free()[1:]:
-            if now_s - self._used_s[connection] >= IDLE_TIMEOUT_S:
+            if now_s - self._used_s[connection] >= IDLE_TIMEOUT_S and not self.is_exhausted:
                 connection.close(CloseReason.IDLE_DROP)
         self._eviction_timer = self._loop.call_later(IDLE_TIMEOUT_S / 3, self._evict_idle) if self.size else None
 
@@ -254,7 +261,7 @@ class VirtualConnection:
     """
 
     def __init__(self, pool: ConnectionPool, host: str, port: int, on_failure: Callable[[], object]) -> None:
-        """`on_failure` is called when any connection of the pool fails, because the broker may have moved."""
+        """`on_failure` is called when a request of this client or the pool's last connection fails."""
         self.host = host
         self.port = port
         self.on_failure = on_failure
@@ -289,6 +296,8 @@ class VirtualConnection:
             lease = self._fetch_lease
             if lease is None or lease.connection is None or lease.in_flight:
                 lease = self._fetch_lease = await self._acquire(kind)
+            if self._pool.is_exhausted:
+                aiokafka_internals.limit_fetch_wait(request, EXHAUSTED_WAIT_MS)
             responding = await self._write(lease, request, options)
         else:
             async with self._lock:
@@ -302,6 +311,8 @@ class VirtualConnection:
         """Writes `request` as soon as a quota allows it. Returns the task that receives the response."""
         connection = lease.connection
         lease.in_flight += 1
+        if _classify(request) is RequestKind.BLOCKING:
+            lease.kind = RequestKind.BLOCKING
         try:
             await connection.pacer.wait_for_quota()
             responding: asyncio.Future[Any] = asyncio.ensure_future(connection.send(request, **options))
@@ -322,9 +333,11 @@ class VirtualConnection:
 
     def _on_done(self, lease: Lease, responding: asyncio.Future[Any]) -> None:
         lease.in_flight -= 1
-        has_timed_out = responding.cancelled() or isinstance(responding.exception(), TimeoutError)
-        if has_timed_out and lease.connection is not None:
+        error = TimeoutError() if responding.cancelled() else responding.exception()
+        if isinstance(error, TimeoutError) and lease.connection is not None:
             lease.connection.close(CloseReason.CONNECTION_TIMEOUT)
+        if error is not None and self in self._pool.clients:
+            self.on_failure()
         self._pool.release(lease)
 
     def close(self, reason: CloseReason | None = None) -> asyncio.Future[Any]:
@@ -334,6 +347,8 @@ class VirtualConnection:
             for lease in (self._lease, None if reason == CloseReason.SHUTDOWN else self._fetch_lease):
                 if lease is not None and lease.connection is not None and lease.in_flight:
                     closing.append(lease.connection.close(reason))
+            if reason in _FAILURES:
+                self.on_failure()
             self._lease = self._fetch_lease = None
             self._pool.clients.remove(self)
             if not self._pool.clients:

@@ -12,8 +12,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from sixfold.bus.kafka import aiokafka_internals, raw_protocol
-from sixfold.bus.kafka.connector import CLIENT_ID, Connector
+from sixfold.bus.kafka.connector import Connector
 
+CLIENT_ID = "sixfold-channel"
+"""Not that of the other connections, so that they do not use up a quota for this client id."""
 _SIZE = struct.Struct(">i")
 _RESPONSE_HEADER = struct.Struct(">ii")  # size, correlation id
 POLL_INTERVAL_S = 5.0
@@ -116,5 +118,5 @@ async def open_connection(
 
     The callback `on_disconnect` is called once if the connection breaks later.
     """
-    kafka_connection = await connector.connect(host, port)
+    kafka_connection = await connector.connect(host, port, client_id=CLIENT_ID)
     return RawConnection(kafka_connection, on_disconnect)

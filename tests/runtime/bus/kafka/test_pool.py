@@ -51,7 +51,8 @@ class Connection:
         self.client = request.client
         response = loop.create_future()
         self.pending[response] = request
-        self.busy_until_s = max(self.busy_until_s, loop.time()) + request.duration_s
+        duration_s = min(request.duration_s, getattr(request, "_max_wait_ms", math.inf) / 1000)
+        self.busy_until_s = max(self.busy_until_s, loop.time()) + duration_s
         loop.call_at(self.busy_until_s, self.respond, response)
         return response
 
@@ -130,7 +131,7 @@ def test_requests_keep_their_order_and_heartbeats_pass_through_cancellations_quo
         working = asyncio.gather(*(work(broker) for _ in range(12)))
         while not working.done():
             with contextlib.suppress(kafka.KafkaConnectionError):
-                assert await send(member, "heartbeat") < pool.QUEUE_DELAY_S_MAX
+                assert await send(member, "heartbeat") < pool.QUEUE_DELAY_S_MAX[pool.RequestKind.BACKGROUND]
             await asyncio.sleep(0.5)
         await working
         await asyncio.sleep(10 * pool.IDLE_TIMEOUT_S)
@@ -154,19 +155,21 @@ def test_the_number_of_connections_does_not_follow_the_number_of_clients(kind: s
         for _ in range(5):
             await asyncio.gather(*(send(client, kind) for client in clients))
         assert len(broker.connections) == expected
-        broker.connections[0].close(CloseReason.CONNECTION_BROKEN)
+        while broker.connections:
+            broker.connections[0].close(CloseReason.CONNECTION_BROKEN)
         assert broker.failure_count == 48, "each client must check whether the broker has moved"
 
     simulation.run(scenario())
 
 
-def test_fetches_take_turns_and_delay_no_heartbeat_if_the_broker_limits_its_connections() -> None:
+@pytest.mark.parametrize("connections_max", [1, 2])
+def test_all_requests_take_turns_if_the_broker_accepts_no_further_connection(connections_max: int) -> None:
     async def scenario() -> None:
-        broker = Broker(connections_max=2)
-        fetching = asyncio.gather(*(send(broker.add_client(), "fetch", 3) for _ in range(4)))
-        await asyncio.sleep(1)
-        assert await send(broker.add_client(), "heartbeat") < CONNECT_S
-        assert [round(delay_s) for delay_s in await fetching] == [0, 3, 6, 9]
+        broker = Broker(connections_max)
+        clients = [broker.add_client() for _ in range(4)]
+        await asyncio.gather(*(send(client, "fetch", 5) for client in clients))
+        async with asyncio.timeout(1):
+            await asyncio.gather(*(send(client, "fetch", 5) for client in clients), send(clients[0], "heartbeat"))
 
     simulation.run(scenario())
 
