@@ -20,7 +20,7 @@ class Fired(Event, topic="alarms.fired", key="name"):
     due_s: float
 
 
-@function(on=Requested, emits=[Accepted, Fired], delivery="exactly-once", workers=(0, 1))
+@function(on=Requested, emits=[Accepted, Fired], timers=True, delivery="exactly-once", workers=(0, 1))
 async def alarm(request: Requested, ctx: Context) -> None:
     if request.due_s is not None:
         due = datetime.datetime.fromtimestamp(request.due_s, datetime.UTC)

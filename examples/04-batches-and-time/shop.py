@@ -73,7 +73,7 @@ async def takings(order: OrderPlaced, ctx: Context) -> None:
     await ctx.window(TAKINGS).add(order.shop, order.at_ms, order.amount_cents)
 
 
-@function(on=[OrderStored, OrderPaid], emits=[PaymentMissing], ordering="time")
+@function(on=[OrderStored, OrderPaid], emits=[PaymentMissing], timers=True, ordering="time")
 async def remind(event: OrderStored | OrderPaid, ctx: Context) -> None:
     """Remind a day after an order that nobody paid."""
     if isinstance(event, OrderStored):

@@ -41,7 +41,14 @@ async def charge(order: OrderPlaced, ctx: Context) -> None:
     ctx.emit(PaymentTaken(order_id=order.order_id, customer=order.customer, amount_cents=order.amount_cents))
 
 
-@function(on=PaymentTaken, emits=[OrderShipped, ReviewWanted], name="ship", tables=["customers"], ordering="partition")
+@function(
+    on=PaymentTaken,
+    emits=[OrderShipped, ReviewWanted],
+    timers=True,
+    name="ship",
+    tables=["customers"],
+    ordering="partition",
+)
 async def ship(payment: PaymentTaken, ctx: Context) -> None:
     """Ships what was paid, and asks for a review a week later."""
     customers = ctx.table("customers")

@@ -44,7 +44,13 @@ async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
     topic = await create_topic(bus, names("visits"))
     name = names("count")
     function: AnyFunction = Function(
-        name=name, handler=count, on=(), raw_topics=(topic,), tables=("visits",), emits=(shop.ReviewWanted,)
+        name=name,
+        handler=count,
+        on=(),
+        raw_topics=(topic,),
+        tables=("visits",),
+        emits=(shop.ReviewWanted,),
+        timers=True,
     )
     await bus.publish([NewRecord(topic, value, b"ada") for value in (b"welcome", b"unwelcome")])
     own = Process(name=name, data_dir=bus_location.data_dir, registry=TypeRegistry([shop.ReviewWanted]), bus=bus)

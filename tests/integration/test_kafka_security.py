@@ -304,7 +304,7 @@ async def make_topics(broker: secured.SecuredBroker, partitions: int = 1) -> Non
     """As an administrator does with `sixfold topics apply`; `partitions` partitions of the function's own topic."""
     framework = [topics.REPORTS.name, topics.TICKS.name, topics.REPLIES.name]
     names = ["acl.asked", "acl.answered", "acl-answer.dlq", "elsewhere", *framework]
-    tables = ("times", "sixfold-seen", "sixfold-timers", "sixfold-named-timers")
+    tables = ("times", "sixfold-seen")
     async with brokers.administrator(**broker.admin) as client:
         await client.create_topics([NewTopic(name, partitions if name == "acl.asked" else 1, 1) for name in names])
         compacted = {"cleanup.policy": "compact"}

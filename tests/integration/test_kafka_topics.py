@@ -155,7 +155,7 @@ def test_a_changelog_that_deletes_records_is_rejected_until_apply_repairs_it(
     assert f"{changelog}: cleanup is {policy}, expected compact" in application.diagnose()
     steps = application.plan()
     assert steps[changelog]["changes"]["cleanup"] == {"before": policy, "after": "compact"}
-    tables = ("totals", "sixfold-seen", "sixfold-timers", "sixfold-named-timers")
+    tables = ("totals", "sixfold-seen")
     assert {name for name in steps if name.endswith(".changelog")} == {
         f"{application.name}.{name}.changelog" for name in tables
     }
@@ -304,7 +304,7 @@ async def start(bus: Bus, directory: Path, names: naming.Names, **options: Any) 
     """Starts a function with a table and timers, and waits until it has emitted an event."""
     source = define(await create_topic(bus, names("in")))
     output = define(await create_topic(bus, names("out")))
-    declared = function(name=names("f"), on=source, emits=output, tables="totals", **options)(count_later)
+    declared = function(name=names("f"), on=source, emits=output, timers=True, tables="totals", **options)(count_later)
     process = Process(name=names("f"), data_dir=directory, registry=TypeRegistry([source, output]), bus=bus)
     settings = dataclasses.replace(DEFAULT, topics_s=0.05)
     task = asyncio.create_task(runner.run_functions(process, [declared], stopping=process.stopping, settings=settings))
@@ -324,6 +324,33 @@ async def test_a_function_stops_when_its_changelog_loses_compaction(
         process.stopping.set()
         await asyncio.wait([task])
     with pytest.raises(DeclarationError, match=r"sixfold-timers\.changelog loses records"):
+        await task
+
+
+@pytest.mark.integrity
+async def test_a_function_may_use_undeclared_timers_only_if_their_changelog_exists(
+    kafka: Bus, names: naming.Names, tmp_path: Path
+) -> None:
+    source = define(await create_topic(kafka, names("in")))
+    output = define(await create_topic(kafka, names("out")))
+    undeclared = function(name=names("f"), on=source, emits=output, tables="totals")(count_later)
+    await kafka.publish([create_record(source(key="a"), source="/test", clock=waiting.CLOCK)])
+
+    async def run(stopping: asyncio.Event) -> None:
+        process = Process(name=names("f"), data_dir=tmp_path, registry=TypeRegistry([source, output]), bus=kafka)
+        await runner.run_functions(process, [undeclared], stopping=stopping)
+
+    with pytest.raises(DeclarationError, match="add timers=True"):
+        await run(asyncio.Event())
+    assert await kafka.count_table_partitions(names("f"), "sixfold-timers") == 0
+
+    await kafka.create_tables(names("f"), ["sixfold-timers"], 1)
+    stopping = asyncio.Event()
+    task = asyncio.create_task(run(stopping))
+    try:
+        await read_records(kafka, names("out"), 1)
+    finally:
+        stopping.set()
         await task
 
 

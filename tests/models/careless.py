@@ -200,7 +200,9 @@ class Application:
             self._spec = options["windows"] = Tumbling(
                 name="sums", size_s=WINDOW_MS / 1000, initial=0, add=operator.add, result=self._to_result, **grace
             )
-        elif program.kind not in ("forward", "timeout"):
+        elif program.kind == "timeout":
+            options["timers"] = True
+        elif program.kind != "forward":
             options["tables"] = "rows"
         on = list(self._consumed.values())
         declare = function(name=f"{self._prefix}.main", on=on, emits=self.result, key_by=key_by, **options)

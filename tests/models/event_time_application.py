@@ -99,6 +99,7 @@ class Application:
             on=[classes["rates"], classes["regional"], *reminders],
             emits=[classes["totals"], *reminders],
             windows=self._totals,
+            timers=options.has_timers,
             **joined,
             **ordered,
         )

@@ -202,7 +202,7 @@ async def test_a_worker_fires_the_timers_of_a_dictionary(
 
     delivery: Any = None if ordering == "time" else "at-least-once"
 
-    @function(name=names("remind"), on=Requested, emits=Fired, ordering=ordering, delivery=delivery)
+    @function(name=names("remind"), on=Requested, emits=Fired, timers=True, ordering=ordering, delivery=delivery)
     async def remind(event: Requested, ctx: Context) -> None:
         if event.delay_ms is None:
             ctx.unschedule(event.user)

@@ -254,7 +254,7 @@ async def check_schedule(machine: Machine) -> None:
 
 
 async def check_timers(machine: Machine) -> None:
-    @function(name="clock.remind", on=Noted, emits=Reminded)
+    @function(name="clock.remind", on=Noted, emits=Reminded, timers=True)
     async def remind(event: Noted, ctx: Context) -> None:
         ctx.schedule(datetime.timedelta(seconds=5), Reminded(name=event.name))
 

@@ -311,6 +311,7 @@ class Run:
             name=name,
             on=self._types.inputs[: program.topics],
             emits=[self._types.handled, self._types.reminder],
+            timers=True,
             tables="totals" if program.has_tables else (),
             key_by={self._types.inputs[0]: "key"} if program.has_key_by else {},
             standby=program.standby,

@@ -79,6 +79,7 @@ ROUNDS = Tumbling(
     emits=[Counted, Reminded, Collected],
     tables="visits",
     windows=ROUNDS,
+    timers=True,
     delivery="exactly-once",
 )
 async def count(visit: Visited, ctx: Context) -> None:

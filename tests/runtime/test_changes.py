@@ -190,7 +190,9 @@ async def test_a_key_may_change_its_name_but_not_its_values(has_table: bool, tmp
     def declare_with(key: str) -> AnyFunction:
         if has_table:
             return declare(on=define_sale(key))
-        return function(on=define_sale(key), emits=Bill, ordering="partition", delivery="at-least-once")(remind)
+        return function(on=define_sale(key), emits=Bill, timers=True, ordering="partition", delivery="at-least-once")(
+            remind
+        )
 
     await run(declare_with("shop"), tmp_path)
     await run(declare_with("store"), tmp_path)

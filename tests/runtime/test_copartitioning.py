@@ -53,11 +53,13 @@ async def note(event: Any, ctx: Context) -> None: ...
 KEYED: dict[str, Callable[..., AnyFunction]] = {
     "join": lambda **more: function(tables="rows", **more)(join),
     "window": lambda **more: function(windows=WINDOW, **more)(count),
-    "named timer": lambda **more: function(emits=Bill, ordering="partition", delivery="at-least-once", **more)(remind),
+    "named timer": lambda **more: function(
+        emits=Bill, timers=True, ordering="partition", delivery="at-least-once", **more
+    )(remind),
     "deduplication": lambda **more: function(delivery="effectively-once", **more)(note),
     "batch": lambda **more: batched(function(tables="rows", **more)(join)),
     "batch of named timers": lambda **more: batched(
-        function(emits=Bill, ordering="partition", delivery="at-least-once", **more)(remind)
+        function(emits=Bill, timers=True, ordering="partition", delivery="at-least-once", **more)(remind)
     ),
 }
 keyed = pytest.mark.parametrize("make", KEYED.values(), ids=KEYED)
@@ -117,7 +119,7 @@ async def test_partitions_added_while_a_function_was_down_are_noticed(name: str)
 
 
 async def test_without_keyed_state_topics_may_differ_in_size_and_grow() -> None:
-    @function(on=[Order, Payment], emits=Bill)
+    @function(on=[Order, Payment], emits=Bill, timers=True)
     async def free(event: Order | Payment, ctx: Context) -> None:
         ctx.schedule(datetime.timedelta(days=1), Bill(number=event.number))  # no name, so no key finds it
 

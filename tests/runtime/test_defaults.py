@@ -73,7 +73,7 @@ async def test_events_whose_key_field_is_none_are_one_key() -> None:
 
 @pytest.mark.parametrize("page", [None, ""])
 async def test_a_timer_whose_name_is_an_empty_key_is_replaced_or_rejected(page: str | None) -> None:
-    @function(on=Visit, emits=Counted, ordering="partition", delivery="at-least-once")
+    @function(on=Visit, emits=Counted, timers=True, ordering="partition", delivery="at-least-once")
     async def remind(visit: Any, ctx: Context) -> None:
         ctx.schedule(datetime.timedelta(seconds=60), Counted(page="a"), name=visit.page)
 
@@ -113,7 +113,7 @@ async def test_a_record_of_another_program_without_a_key_uses_no_rows_in_a_batch
 async def test_two_keys_share_no_state_after_a_restart(state: str, pages: tuple[str, str]) -> None:
     days = Tumbling(name="days", size_s=86400, grace_s=86400, initial=0, add=max)
 
-    @function(tables="rows", windows=days, emits=Counted)
+    @function(tables="rows", windows=days, emits=Counted, timers=True)
     async def store(visit: Visit, ctx: Context) -> None:
         if state == "row":
             ctx.table("rows").put("a/b", 1)
@@ -333,7 +333,7 @@ async def test_an_outage_changes_no_result_of_an_expiring_row_or_a_timer(state: 
     class Due(Event, type="defaults.due", key="page"):
         page: str
 
-    @function(tables="open", emits=[Counted, Due], ordering=ordering)
+    @function(tables="open", emits=[Counted, Due], timers=True, ordering=ordering)
     async def watch(event: Visit | Left | Due, ctx: Context) -> None:
         page = event.page or ""
         match state, event:
@@ -511,7 +511,7 @@ def test_traffic_on_one_topic_does_not_expire_the_ids_of_another() -> None:
 
 
 async def test_a_duplicate_sets_no_cancelled_timer_again() -> None:
-    @function(emits=Counted, ordering="time")
+    @function(emits=Counted, timers=True, ordering="time")
     async def remind(event: Visit | Left, ctx: Context) -> None:
         if isinstance(event, Visit):
             ctx.schedule(datetime.timedelta(seconds=60), Counted(page="a"), name="a")
@@ -526,7 +526,7 @@ async def test_a_duplicate_sets_no_cancelled_timer_again() -> None:
 
 
 async def test_a_timer_before_a_time_ordered_function_needs_an_ordering() -> None:
-    @function(emits=Counted)
+    @function(emits=Counted, timers=True)
     async def arm(visit: Visit, ctx: Context) -> None:
         ctx.schedule(datetime.timedelta(seconds=60), Counted(page="a"))
 
@@ -590,7 +590,7 @@ async def test_named_timers_in_the_order_of_arrival_need_a_delivery() -> None:
             ctx.unschedule("a")
 
     async def list_reminders(**options: Any) -> list[Counted]:
-        async with Harness(function(emits=Counted, ordering="partition", **options)(remind)) as harness:
+        async with Harness(function(emits=Counted, timers=True, ordering="partition", **options)(remind)) as harness:
             for event in (Visit(page="a"), Left(page="a"), Visit(page="a")):
                 await harness.publish(event, event_id=type(event).__name__)
             await harness.advance(120)

@@ -174,7 +174,7 @@ async def test_a_view_waits_for_a_stalled_bus_but_not_for_ever() -> None:
 
 
 async def test_a_stopped_harness_advances_its_clock_but_does_not_wait_until_idle() -> None:
-    @function(on=Order, emits=Bill)
+    @function(on=Order, emits=Bill, timers=True)
     async def remind(order: Order, ctx: Context) -> None:
         ctx.schedule(datetime.timedelta(hours=1), Bill(number=order.number))
 

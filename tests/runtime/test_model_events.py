@@ -70,7 +70,7 @@ async def test_models_are_consumed_under_another_key_kept_in_rows_and_emitted_as
 
 
 async def test_a_change_after_emit_schedule_or_reply_does_not_reach_the_event() -> None:
-    @function(emits=Shipment, replies=Shipment)
+    @function(emits=Shipment, timers=True, replies=Shipment)
     async def ship(order: Order, ctx: Context) -> None:
         shipment = Shipment(order.order_id, ["emitted"])
         ctx.emit(shipment)

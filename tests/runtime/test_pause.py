@@ -51,7 +51,7 @@ class Shop:
         class Paid(Event, topic=names("paid"), key="key", format="json"):
             key: str
 
-        @function(on=Pay, emits=Paid, name=names("count"), tables="totals", **options)
+        @function(on=Pay, emits=Paid, timers=True, name=names("count"), tables="totals", **options)
         async def count(event: Pay, ctx: Context) -> None:
             totals = ctx.table("totals")
             total = await totals.get(event.key, 0) + 1

@@ -71,7 +71,7 @@ def test_a_table_of_such_events_is_rejected_at_its_declaration(hint: Any) -> Non
 async def test_a_handler_cannot_store_such_an_event_behind_any(store: Callable[..., Any], reason: str) -> None:
     tables: dict[str, Any] = {"any": Any, "dict": dict}
 
-    @function(tables=tables, windows=[WINDOW], emits=[Audited, Reminder], retry=Retry(attempts_max=1))
+    @function(tables=tables, windows=[WINDOW], emits=[Audited, Reminder], timers=True, retry=Retry(attempts_max=1))
     async def keep(payment: Payment, ctx: Context) -> None:
         if (result := store(ctx, payment)) is not None:
             await result

@@ -42,7 +42,7 @@ class Summed(Event, topic="replaying.summed", key="who"):
 def summing(*, factor: int = 1, limit: int = 0, delay_s: float = 60) -> Function[..., Any]:
     """A version of a function with a table, outputs and a timer."""
 
-    @function(on=Paid, emits=[Summed, Bill], name="summing", tables=["sums"], ordering="partition")
+    @function(on=Paid, emits=[Summed, Bill], timers=True, name="summing", tables=["sums"], ordering="partition")
     async def handler(event: Paid, ctx: Context) -> None:
         if event.cents < limit:
             raise PermanentError("below the limit")

@@ -114,7 +114,7 @@ WINDOW = Tumbling(
 def build_functions(note: Callable[[str], None]) -> tuple[AnyFunction, ...]:
     """Returns a function for each reason to wake. Each calls `note` with the name of a job that it has finished."""
 
-    @function(workers=SLEEPS, emits=Reminded)
+    @function(workers=SLEEPS, emits=Reminded, timers=True)
     async def remind(job: Reminder, ctx: Context) -> None:
         ctx.schedule(datetime.timedelta(seconds=job.wait_s), Reminded(name=job.name))
 

@@ -29,7 +29,7 @@ class Asked(Event, topic="NAME.asked", format="json"):
 class Answered(Event, topic="NAME.answered", format="json"):
     label: str
 
-@function(name="NAME", emits=Answered, workers=(0, 2), start="latest", delivery="exactly-once")
+@function(name="NAME", emits=Answered, timers=True, workers=(0, 2), start="latest", delivery="exactly-once")
 async def answer(asked: Asked, ctx: Context) -> None:
     await asyncio.sleep(asked.work_s)
     ctx.schedule(datetime.timedelta(seconds=asked.delay_s), Answered(label=asked.label))

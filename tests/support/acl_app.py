@@ -138,6 +138,7 @@ add("exactly-once", emit, delivery="exactly-once", ordering="key", concurrency=2
 add(
     "timers",
     set_timer,
+    timers=True,
     start=datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC),
     tombstones=True,
     ordering="partition",

@@ -27,7 +27,16 @@ class OddError(Exception):
         super().__init__(prefix + reason)
 
 
-@function(on=Job, emits=[Done], cpu_bound=True, ordering="key", concurrency=2, timeout_s=3, retry=Retry(attempts_max=2))
+@function(
+    on=Job,
+    emits=[Done],
+    timers=True,
+    cpu_bound=True,
+    ordering="key",
+    concurrency=2,
+    timeout_s=3,
+    retry=Retry(attempts_max=2),
+)
 def work(job: Job, ctx: Context) -> None:
     if job.kind == "stuck":
         time.sleep(60)

@@ -78,6 +78,7 @@ async def source(change: GitPushed | PullRequestChanged | GitCatalogChanged, ctx
         *(PipelineStatusChanged, PipelineCatalogChanged, PipelineProgressed, CommitStatusPosted),
         *(ActionRequested, BuildRequested, PullRequestBuildRequested, DeploymentStopRequested, ActionReported),
     ],
+    timers=True,
     replies=PipelineReplied,
     tables=TABLE,
     ordering="partition",
@@ -131,6 +132,7 @@ async def _follow_repository(machine: PipelineStateMachine, request: requests.Re
     name="pipeline.task",
     on=ActionRequested,
     emits=[ActionReported, ActionRequested, DeploymentRequested, ReleaseRequested, IamCallRecorded],
+    timers=True,
     reads=[
         *(RoleDefined, GitCatalogChanged, DeployCatalogChanged, ServerlessCatalogChanged),
         *(PipelineCatalogChanged, PipelineStatusChanged),

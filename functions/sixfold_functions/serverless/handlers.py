@@ -33,6 +33,7 @@ async def host(process: Process) -> None:
     on=FunctionInvocationRequested,
     ordering="none",
     emits=[FunctionInvocationRequested],
+    timers=True,
     concurrency=64,  # the host's own limit
     retry=Retry(attempts_max=3, backoff_s=60.0, backoff_max_s=120.0),
     timeout_s=7 * 3600.0,

@@ -229,7 +229,7 @@ async def plan(
     """Show which topics are missing, and how existing ones differ from their declarations. Exit code 1 on a conflict.
 
     With --app, these are the topics that `sixfold run` needs for your functions, including the changelogs of
-    their tables and timers.
+    their tables and timers. The totals count the declared topics as they will be, without replicas.
 
     Example:  sixfold topics plan
     """
@@ -296,6 +296,7 @@ def _as_json(topic_plan: TopicPlan) -> dict[str, Any]:
         "steps": [{"topic": step.topic, "action": step.action, **_describe_details(step)} for step in topic_plan.steps],
         "unknown": topic_plan.unknown,
         "unchanged": topic_plan.unchanged,
+        "totals": topic_plan.totals,
     }
 
 
@@ -316,6 +317,10 @@ def _render_plan(topic_plan: TopicPlan, *, is_applied: bool) -> RenderableType:
             table.add_row(escape(step.topic), f"[{colour}]{step.action}[/{colour}]", escape(_describe_step(step)))
         parts.append(table)
     parts.append(f"{topic_plan.unchanged} topics match their declarations")
+    totals = topic_plan.totals
+    parts.append(
+        f"total: {totals.topics} topics, {totals.partitions} partitions, {totals.compacted_partitions} of them compacted"
+    )
     if topic_plan.unknown:
         parts.append(f"not declared, not changed: {escape(', '.join(topic_plan.unknown))}")
     grown = [step.topic for step in topic_plan.steps if step.action == "grow"]

@@ -285,6 +285,9 @@ class Function(Generic[P, R]):
     windows: tuple[Spec, ...] = ()
     """Windows that `ctx.window` may open; see `window_specs.py`. They need `ordering="time"`. Each is stored in the
     table with its name, which `@function` adds to `tables`."""
+    timers: bool = False
+    """Whether the handler may call `ctx.schedule` and `ctx.unschedule`. On Kafka, that takes two changelogs. See
+    docs/guides/scheduling.md."""
     standby: bool = False
     """Keep standby replicas on Kafka: each worker copies the table rows of partitions that other workers own. After a
     rebalance it then reads only the last seconds of changes. Without effect on the embedded bus, which stores the state
@@ -468,7 +471,7 @@ class Function(Generic[P, R]):
     def has_keyed_state(self) -> bool:
         """Whether the function stores state that later events find by their key.
 
-        Named timers do not count, because a function does not declare them.
+        Named timers do not count, because `timers=True` does not say whether timers have names.
         """
         return bool(self.tables) or self.skips_duplicates
 
@@ -515,6 +518,7 @@ def function(
     tables: TableDeclaration = (),
     shared_tables: TableDeclaration = (),
     windows: Spec | Sequence[Spec] = (),
+    timers: bool = False,
     resources: Opener | Sequence[Opener] = (),
     around: Hook | Sequence[Hook] = (),
     standby: bool = False,
@@ -597,6 +601,7 @@ def function(
             table_types=_to_table_types(tables) | _to_table_types(shared_tables),
             shared_tables=_to_names(shared_tables),
             windows=specs,
+            timers=timers,
             resources=to_tuple(resources),
             around=to_tuple(around),
             returns_value=any(
@@ -893,6 +898,9 @@ _RULES = (
     _Rule(
         lambda f: any(spec.has_result for spec in f.windows) and not f.emits,
         "a window has result=, but emits= is empty; add the type of the result to emits=",
+    ),
+    _Rule(
+        lambda f: f.timers and not f.emits, "timers=True, but emits= is empty; add the types of the scheduled events"
     ),
     _Rule(
         lambda f: bool(f.tables) and f.retry.mode == "topic",

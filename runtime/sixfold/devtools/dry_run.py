@@ -35,6 +35,7 @@ from sixfold.state.deduplication import compute_digest
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner, Ownership
 from sixfold.state.table import TableReader
+from sixfold.state.timer_check import TimerCheck
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry, settings
 from sixfold.worker.decoder import create_decoder
@@ -120,6 +121,7 @@ class DryRun:
         self._decoder = create_decoder(function, process.registry)
         self._handled_digests: set[int | None] = set()
         self._ownerships: dict[int, Ownership] = {}
+        self._timer_check = TimerCheck(function, process.bus)
 
     async def call(self, records: Sequence[Record], *, events: Sequence[Any] | None = None) -> list[DryRunResult]:
         """Calls the function with `records`, and returns one result for each. A batch function is called only once.
@@ -170,7 +172,9 @@ class DryRun:
             effects.owner = await self._create_owner(retried.record, event)
             result = await self._call_handler(event, effects)
             await self._encrypt_outputs(effects)
-            return self._build_result(effects, effects.reply if result is None else result, self._now() - started_s)
+            return await self._build_result(
+                effects, effects.reply if result is None else result, self._now() - started_s
+            )
         except Exception as raised:
             error = raised
         return DryRunResult(
@@ -231,7 +235,7 @@ class DryRun:
             if failure is None:
                 try:
                     await self._encrypt_outputs(effects[position])
-                    results[index] = self._build_result(effects[position], result, duration_s)
+                    results[index] = await self._build_result(effects[position], result, duration_s)
                     continue
                 except Exception as raised:
                     failure = raised
@@ -283,7 +287,9 @@ class DryRun:
         if encryption.emits_encrypted_fields(self.function):
             await effects.encrypt()
 
-    def _build_result(self, effects: Effects, result: Any, duration_s: float) -> DryRunResult:
+    async def _build_result(self, effects: Effects, result: Any, duration_s: float) -> DryRunResult:
+        if effects.timers:
+            await self._timer_check.admit(is_named=bool(effects.list_timer_names()))
         emitted = tuple(entry.event for entry in effects.emitted)
         rows = dict(effects.encode_writes())
         for changes in effects.windows:

@@ -159,7 +159,7 @@ class BaseContext(msgspec.Struct, eq=False):
         *,
         name: str | msgspec.UnsetType = msgspec.UNSET,
     ) -> None:
-        """Publishes `event` at a time (with a time zone) or after a delay.
+        """Publishes `event` at a time (with a time zone) or after a delay. The function must have `timers=True`.
 
         With `ordering="time"`, the delay counts from the origin of the handled event, also in a replay.
         The timer is durable once the handler returned. `name` identifies it: setting a timer with the same name again

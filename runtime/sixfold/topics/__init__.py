@@ -85,6 +85,8 @@ class Use(NamedTuple):
     unless the topic is declared to do so."""
     table: str = ""
     """For a changelog: its table."""
+    is_optional: bool = False
+    """For a changelog: the function uses it if it exists, and nothing creates it."""
 
 
 def list_uses(
@@ -101,9 +103,10 @@ def list_uses(
     for table in tables:
         name = changelog_topics.format_topic_name(function.name, table)
         spec = changelog_topics.build_topic_spec(name, 1)
-        uses.append(
-            Use(name, (*READ, "Write"), f"table {table}", "topic", "changelog", spec, is_state=True, table=table)
-        )
+        use = Use(name, (*READ, "Write"), f"table {table}", "topic", "changelog", spec, is_state=True, table=table)
+        if _is_optional(function, table):
+            use = use._replace(reason=f"table {table}, if it exists", is_optional=True)
+        uses.append(use)
     if tables or function.delivery == "exactly-once":
         uses.append(Use(f"sixfold:{function.name}:", ("Write", "Describe"), "transactions", "transactional-id"))
     is_encrypted = any(map(get_encrypted_fields, _list_event_types(function)))
@@ -184,6 +187,16 @@ def _list_tables(function: AnyFunction, topology: Topology) -> list[str]:
     if function.ordering == "time" or (function.tables and topology.forwards_origin(function.name)):
         tables.append(PROGRESS_TABLE)
     return tables
+
+
+def _is_optional(function: AnyFunction, table: str) -> bool:
+    """Whether only an earlier version of the function can have created `table`; see `state/timer_check.py`.
+
+    The ACLs still cover it. Without access, Kafka does not say whether a topic exists, so its timers would never fire.
+    """
+    if table == TIMERS_TABLE:
+        return not (function.timers or function.every is not None or function.uses_retry_topic)
+    return table == NAMED_TIMERS_TABLE and not function.timers
 
 
 def _list_event_types(function: AnyFunction) -> tuple[type[Event], ...]:
@@ -298,7 +311,7 @@ def collect_changelogs(
         if not inputs and function.topic_patterns:
             continue
         for use in list_uses(function, topology):
-            if use.role != "changelog":
+            if use.role != "changelog" or (use.is_optional and use.name not in topic_specs):
                 continue
             # Such a table keeps the number of partitions with which it was created: see `state/copartitioning.py`.
             is_keyed = use.table in (*function.tables, NAMED_TIMERS_TABLE)

@@ -35,6 +35,14 @@ class TopicStep(msgspec.Struct, frozen=True, kw_only=True):
         return self.spec.name
 
 
+class Totals(msgspec.Struct, frozen=True, kw_only=True):
+    """The size of the declared topics after a plan is applied, without replicas. Providers limit these numbers."""
+
+    topics: int
+    partitions: int
+    compacted_partitions: int
+
+
 class TopicPlan(msgspec.Struct, frozen=True, kw_only=True):
     """All changes that make a bus match its declared topics."""
 
@@ -44,6 +52,7 @@ class TopicPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Existing topics that are not declared. They are not changed."""
     unchanged: int
     """Number of topics that already match."""
+    totals: Totals
 
     @property
     def conflicts(self) -> tuple[TopicStep, ...]:
@@ -82,7 +91,17 @@ def plan(
         steps=tuple(step for steps in steps_by_action.values() for step in steps),
         unknown=tuple(sorted(set(existing) - set(specs))),
         unchanged=unchanged,
+        totals=_compute_totals(specs, existing, steps_by_action["grow"]),
     )
+
+
+def _compute_totals(
+    specs: Mapping[str, TopicSpec], existing: Mapping[str, TopicSpec], growths: Iterable[TopicStep]
+) -> Totals:
+    counts = {name: existing.get(name, spec).partitions for name, spec in specs.items()}
+    counts |= {step.topic: step.spec.partitions for step in growths}
+    compacted = sum(count for name, count in counts.items() if specs[name].cleanup.is_compacted)
+    return Totals(topics=len(counts), partitions=sum(counts.values()), compacted_partitions=compacted)
 
 
 def _plan_topic(

@@ -170,8 +170,11 @@ class Processor(abc.ABC):
         """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""
         if self._encrypts_output:
             await effects.encrypt()
-        if effects.timers and effects.list_timer_names():
-            await self._outputs.copartitioning.admit_named_timers(effects.record)
+        if effects.timers:
+            is_named = bool(effects.list_timer_names())
+            await self._outputs.timer_check.admit(is_named=is_named)
+            if is_named:
+                await self._outputs.copartitioning.admit_named_timers(effects.record)
         return self._encode_nowait(effects)
 
     def _encode_effects(self, effects: Effects) -> Results:

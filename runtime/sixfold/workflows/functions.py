@@ -113,6 +113,7 @@ def build_functions(workflow: AnyWorkflow) -> tuple[WorkflowFunction, WorkflowFu
         tables=(store.TABLE,),
         shared_tables=(store.TABLE,),
         table_types={store.TABLE: bytes},
+        timers=True,
         resources=tuple(dict.fromkeys(opener for step in workflow.steps.values() for opener in step.resources)),
         around=workflow.around,
         retry=Retry(attempts_max=sys.maxsize),  # a run would wait forever for a message that became a dead letter

@@ -66,7 +66,7 @@ async def add_revenue(event: PriceSet | OrderPlaced, ctx: Context) -> None:
     ctx.emit(Reported(subject=event.product, text=f"{cents} cents after card {event.card}"))
 
 
-@function(on=ReminderWanted, emits=Reported, delivery="exactly-once", ordering="partition")
+@function(on=ReminderWanted, emits=Reported, timers=True, delivery="exactly-once", ordering="partition")
 async def remind(reminder: ReminderWanted, ctx: Context) -> None:
     delay = datetime.timedelta(days=reminder.days)
     ctx.schedule(delay, Reported(subject=reminder.name, text="due"), name=reminder.name)

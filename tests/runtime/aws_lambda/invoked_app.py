@@ -26,7 +26,7 @@ class Greeted(Event, key="name"):
     greeting: str
 
 
-@function(on=GreetingRequested, emits=[Greeted], name="greet")
+@function(on=GreetingRequested, emits=[Greeted], timers=True, name="greet")
 async def greet(request: GreetingRequested, ctx: Context) -> dict[str, str]:
     if request.name == "nobody":
         raise PermanentError("nobody is there")

@@ -67,6 +67,7 @@ WRITE = {"Write", "Describe", "DescribeConfigs"}
 OWN = READ | WRITE
 TIMERS = {"topic f.sixfold-timers.changelog": OWN, "transactional-id sixfold:f:…": {"Write", "Describe"}}
 NAMED_TIMERS = {"topic f.sixfold-named-timers.changelog": OWN, **TIMERS}
+"""Also without `timers=True`: new ACLs must not hide the timers that an earlier version has stored."""
 
 
 def test_a_function_can_pause_nothing_and_mark_no_dead_letter() -> None:

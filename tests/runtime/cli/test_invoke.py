@@ -134,6 +134,8 @@ def test_topics_apply_does_what_topics_plan_shows(sixfold: Sixfold, app: list[st
     after = sixfold.json(*plan_args)
     assert (after["steps"], after["unknown"]) == ([], ["mine"])
     assert after["unchanged"] == len(plan["steps"])
+    assert after["totals"] == plan["totals"]
+    assert plan["totals"]["partitions"] == sum(step["spec"]["partitions"] for step in plan["steps"])
 
 
 KEYED = """

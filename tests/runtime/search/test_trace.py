@@ -42,7 +42,7 @@ class Totalled(Event, topic="totalled"):
     count: int
 
 
-@function(on=Placed, key_by={Placed: "customer"}, emits=[Billed, Reminded])
+@function(on=Placed, key_by={Placed: "customer"}, emits=[Billed, Reminded], timers=True)
 async def bill(placed: Placed, ctx: Context) -> None:
     ctx.emit(Billed(customer=placed.customer))
     ctx.schedule(datetime.timedelta(hours=1), Reminded(customer=placed.customer))
@@ -230,7 +230,7 @@ async def test_dead_letters_with_another_key_are_inferred_from_their_values_or_n
         assert (list_details(result, "dead letter"), result.gaps) == ([], [])
 
 
-@function(on=Placed, emits=[Billed, Reminded])
+@function(on=Placed, emits=[Billed, Reminded], timers=True)
 async def charge(placed: Placed, ctx: Context) -> None:
     ctx.emit(Billed(customer=placed.customer))
     ctx.schedule(datetime.timedelta(days=1), Reminded(customer=placed.customer))

@@ -366,6 +366,7 @@ async def test_timers_and_emitted_events_survive_a_crash_after_the_commit(bank: 
         name="bank.remind",
         resources=[bank.opener],
         emits=[Booked, Unlisted],
+        timers=True,
         ordering="partition",
         delivery="at-least-once",
     )

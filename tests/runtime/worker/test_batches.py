@@ -315,7 +315,7 @@ ROW_CHARS_MAX = ROW_BYTES_MAX - len("row") - len(b"\xdb\x00\x00\x00\x00")
 async def test_a_result_that_is_too_large_fails_only_its_record(
     use: Callable[[Context, Bill], None], record_bytes_max: int, fits: int, large: int, expected_texts: list[str]
 ) -> None:
-    @function(on=Order, emits=[Bill], shared_tables=["kept"])
+    @function(on=Order, emits=[Bill], timers=True, shared_tables=["kept"])
     async def make(order: Order, ctx: Context) -> None:
         ctx.table("kept").put(str(order.number), 1)
         use(ctx, Bill(number=order.number, text="x" * (large if order.number == 1 else fits)))

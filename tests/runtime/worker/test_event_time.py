@@ -128,7 +128,7 @@ class Expired(Event, topic="timed.expired", key="order"):
     order: str
 
 
-@function(on=[Placed, Paid, Expired], emits=Expired, tables="states", ordering="time")
+@function(on=[Placed, Paid, Expired], emits=Expired, timers=True, tables="states", ordering="time")
 async def track(event: Placed | Paid | Expired, ctx: Context) -> None:
     states = ctx.table("states")
     if isinstance(event, Placed):
@@ -370,7 +370,7 @@ async def test_history_that_is_not_in_order_is_logged() -> None:
 async def test_a_timer_that_would_miss_its_key_or_its_turn_is_rejected(
     call: Callable[[Context], None], message: str
 ) -> None:
-    @function(on=[Placed, Paid], key_by={Paid: "order"}, emits=[Paid, Expired])
+    @function(on=[Placed, Paid], key_by={Paid: "order"}, emits=[Paid, Expired], timers=True)
     async def wrong(event: Placed | Paid, ctx: Context) -> None:
         call(ctx)
 

@@ -87,7 +87,7 @@ async def test_each_attempt_needs_a_permit_and_the_wait_is_no_part_of_it(options
 async def test_the_event_of_a_timer_needs_a_permit() -> None:
     calls_s: list[float] = []
 
-    @function(on=Order, emits=Order, rate="1/h")
+    @function(on=Order, emits=Order, timers=True, rate="1/h")
     async def remind(order: Order, ctx: Context) -> None:
         calls_s.append(ctx.clock.monotonic())
         if not order.number:

@@ -198,6 +198,7 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
         ({"delivery": "sometimes"}, "expected one of at-least-once, effectively-once, exactly-once"),
         ({"tables": ["rows"], "dedupe_s": 0}, "dedupe_s is 0, expected 1 or more seconds"),
         ({"tables": ["sixfold-seen"]}, "'sixfold-seen' is reserved"),
+        ({"timers": True}, "add the types of the scheduled events"),
         ({"standby": True}, "without stored rows there is nothing to replicate"),
         ({"on_decrypt_error": "skip"}, "on_decrypt_error='skip', expected one of error, keep"),
         ({"on": (), "every": "0 3 * *"}, "has 4 fields, expected 5"),

@@ -227,7 +227,9 @@ async def test_no_record_of_a_lost_partition_is_started() -> None:
 
 
 async def test_a_stop_notices_a_batch_that_finishes_after_its_handler() -> None:
-    @function(on=Order, emits=Bill, batch=Batch(window_s=0), ordering="partition", delivery="at-least-once")
+    @function(
+        on=Order, emits=Bill, timers=True, batch=Batch(window_s=0), ordering="partition", delivery="at-least-once"
+    )
     async def remind(orders: list[Order], ctx: Any) -> None:
         [(_, slot)] = worker.list_calls()
         await eventually(lambda: not slot.partitions[0].accepting, "the worker stops")

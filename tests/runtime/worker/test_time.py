@@ -22,7 +22,7 @@ from sixfold_events.types.system import ScheduleFired
 HOUR = datetime.timedelta(hours=1)
 
 
-@function(on=[Order, Payment], emits=Bill, ordering="partition", delivery="at-least-once")
+@function(on=[Order, Payment], emits=Bill, timers=True, ordering="partition", delivery="at-least-once")
 async def remind(event: Order | Payment, ctx: Context) -> None:
     """The text of an order is the name of its timer."""
     if isinstance(event, Payment):
@@ -86,6 +86,7 @@ async def test_a_retry_can_set_timers() -> None:
     @function(
         on=Order,
         emits=Bill,
+        timers=True,
         retry=Retry(attempts_max=3, backoff_s=10, mode="topic"),
         ordering="partition",
         delivery="at-least-once",
@@ -107,7 +108,7 @@ async def test_a_retry_can_set_timers() -> None:
 
 
 async def test_timers_fire_in_the_order_of_their_times() -> None:
-    @function(on=Order, emits=Bill, ordering="none", concurrency=4)
+    @function(on=Order, emits=Bill, timers=True, ordering="none", concurrency=4)
     async def spread(order: Order, ctx: Context) -> None:
         ctx.schedule(datetime.timedelta(seconds=order.number * 37 % 100 + 1), Bill(number=order.number))
 
