@@ -135,7 +135,8 @@ def test_topics_apply_does_what_topics_plan_shows(sixfold: Sixfold, app: list[st
     assert (after["steps"], after["unknown"]) == ([], ["mine"])
     assert after["unchanged"] == len(plan["steps"])
     assert after["totals"] == plan["totals"]
-    assert plan["totals"]["partitions"] == sum(step["spec"]["partitions"] for step in plan["steps"])
+    counts = [row["partitions"] for row in sixfold.json("topics", "list") if row["name"] in actions]
+    assert (plan["totals"]["topics"], plan["totals"]["partitions"]) == (len(counts), sum(counts))
 
 
 KEYED = """
