@@ -290,6 +290,18 @@ RETRIES_S = 15.0
 leader yet, or a broker restarts. They are logged as debug messages until a message has been repeated for this long."""
 _KAFKA_CLIENT = "aiokafka"
 _RETRYING = (_KAFKA_CLIENT, "sixfold.bus.kafka")
+_KAFKA_SENDER = "aiokafka.producer.sender"
+_NULL_HANDLER = logging.NullHandler()
+
+
+def is_unreported(record: logging.LogRecord) -> bool:
+    """False for the Kafka client's lines about a broker's error that it also raises. Its caller handles or reports that."""
+    if record.name != _KAFKA_SENDER:
+        return True
+    kafka = sys.modules[_BROKERS_ERRORS]  # only processes on Kafka import it
+    if record.exc_info:
+        return not isinstance(record.exc_info[1], kafka.BrokerResponseError)
+    return record.args != (kafka.InvalidTransactionTimeout,)
 
 
 class _StructlogHandler(logging.Handler):
@@ -297,6 +309,7 @@ class _StructlogHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
+        self.addFilter(is_unreported)
         self._retries: dict[tuple[str, str], tuple[float, float]] = {}
         """First and last time of each message of the Kafka client, by logger and text without arguments."""
 
@@ -367,6 +380,8 @@ def to_terminal(*, level: int = logging.INFO, include_stdlib: bool = True) -> No
     _configure(renderers, structlog.WriteLoggerFactory(_StandardError()), level)  # type: ignore[arg-type]
     if include_stdlib:
         _capture_stdlib()
+    else:
+        logging.getLogger(_KAFKA_CLIENT).addHandler(_NULL_HANDLER)  # keeps its retries out of a command's output
 
 
 _limit = log_limit.LogLimit(clocks.SystemClock().monotonic)

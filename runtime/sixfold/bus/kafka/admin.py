@@ -26,7 +26,7 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.bus.kafka import aiokafka_internals, auth, connection, pacing, topic_config, topic_versions
+from sixfold.bus.kafka import aiokafka_internals, auth, connection, error_codes, pacing, topic_config, topic_versions
 from sixfold.bus.kafka.connector import Connector
 from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
 from sixfold.concurrency.waits import Wait
@@ -326,7 +326,7 @@ class TopicAdmin:
         """
         response = await self.call("creating topics", lambda client: client.create_topics(new_topics))
         for name, code, *message in response.topic_errors:
-            error = kafka.for_code(code)
+            error = error_codes.get_class(code)
             if error in (kafka.TopicAuthorizationFailedError, kafka.ClusterAuthorizationFailedError):
                 raise BusRejectedError(
                     f"topic {name!r} does not exist, and this user may not create it; run `sixfold topics apply` with "
@@ -424,7 +424,7 @@ class TopicAdmin:
         """Deletes the topic and waits until it is gone. Raises UnknownTopicError."""
         response = await self.call("deleting a topic", lambda client: client.delete_topics([name]))
         for _, code, *_ in response.topic_error_codes:
-            error = kafka.for_code(code)
+            error = error_codes.get_class(code)
             if error is kafka.UnknownTopicOrPartitionError:
                 raise connection.unknown_topic_error(name)
             if error is not kafka.NoError:
@@ -449,7 +449,7 @@ class TopicAdmin:
             for _, results, *_ in response.topics:
                 for _, _, code, *_ in results:
                     if code:
-                        raise kafka.for_code(code)(partition.topic)
+                        raise error_codes.get_class(code)(partition.topic)
 
         await self.call(f"deleting records of {partition.topic!r}", delete)
 
@@ -472,7 +472,7 @@ async def fetch_committed_offsets(client: Any, group: str, node: int) -> dict[To
     for code in filter(None, [response.error_code, *(entry[-1] for entry in rows)]):
         if code == aiokafka_internals.GROUP_ID_NOT_FOUND:  # some brokers report this for a new group
             return {}
-        raise kafka.for_code(code)(group)
+        raise error_codes.get_class(code)(group)
     return {
         TopicPartition(topic, partition): CommittedOffset(offset, metadata or "")
         for topic, partition, offset, metadata, _ in rows
@@ -543,7 +543,7 @@ async def _configure(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings
 def _check(topic: str, code: int, message: str | None) -> None:
     """Raises UsageError if `code`, the Kafka error code of a request about the topic's settings, is not 0."""
     if code:
-        raise errors.UsageError(f"cannot change topic {topic!r}: {message or kafka.for_code(code).__name__}")
+        raise errors.UsageError(f"cannot change topic {topic!r}: {message or error_codes.get_class(code).__name__}")
 
 
 async def override_setting(

@@ -3,6 +3,9 @@
 Each function says why the public API is not enough. Issue numbers refer to https://github.com/aio-libs/aiokafka/issues.
 Private members can change in any release, so `pyproject.toml` allows only one minor version of aiokafka. Before an
 upgrade, compare the sources of both versions. A test checks that every member used here exists.
+
+A patch changes one of Sixfold's clients, and never a class or a module: an application may have clients of its own.
+`test_aiokafka_faults.py` shows each patched fault on plain aiokafka, so an upgrade shows which patches can go.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import logging
 import socket
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol
 
 from aiokafka import AIOKafkaClient, AIOKafkaConsumer, AIOKafkaProducer, TopicPartition, conn
@@ -26,6 +30,7 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.consumer.fetcher import READ_COMMITTED, READ_UNCOMMITTED, FetchError, FetchResult, PartitionRecords
 from aiokafka.producer.message_accumulator import BatchBuilder, MessageBatch
 from aiokafka.producer.transaction_manager import NO_PRODUCER_EPOCH, NO_PRODUCER_ID, PidAndEpoch
+from aiokafka.protocol.admin import SaslAuthenticateRequest
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.fetch import FetchRequest
@@ -35,6 +40,7 @@ from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 
 from sixfold.bus.base import Header
+from sixfold.bus.kafka import error_codes
 from sixfold.concurrency.backoff import Backoff
 
 _log = logging.getLogger("aiokafka.client")
@@ -62,7 +68,7 @@ def disable_controller_retries(admin: AIOKafkaAdminClient) -> None:
 
     aiokafka tries the same broker for the whole request timeout.
     """
-    admin._send_request_to_node = admin._client.send
+    admin._send_request_to_node = lambda node_id, request: admin._client.send(node_id, request)
 
 
 def get_replica_count(network: AIOKafkaClient, topic: str, partition: int) -> int | None:
@@ -206,6 +212,15 @@ def abort_network_client(network: AIOKafkaClient) -> None:
 
 
 class _Connection(AIOKafkaConnection):  # type: ignore[misc]  # aiokafka has no types
+    def authenticator_oauth(self) -> conn.OAuthAuthenticator:
+        return _OAuthAuthenticator(sasl_oauth_token_provider=self._sasl_oauth_token_provider)
+
+    def send(self, request: Request, **options: Any) -> Any:
+        if type(request) is SaslAuthenticateRequest:
+            build = request.build
+            request.build = lambda struct_class: build(_hide_fields(struct_class))
+        return super().send(request, **options)
+
     def close(self, reason: conn.CloseReason | None = None, exc: BaseException | None = None) -> asyncio.Future[None]:
         writer = self._writer
         was_open = writer is not None and not writer.is_closing()
@@ -331,6 +346,8 @@ def mark_closed(connection: AIOKafkaConnection) -> None:
 
 
 class _OAuthAuthenticator(conn.OAuthAuthenticator):  # type: ignore[misc]  # aiokafka has no types
+    """aiokafka ignores the rejection of a token, and then reports an empty cluster."""
+
     async def step(self, payload: bytes | None) -> tuple[bytes, bool] | None:
         # RFC 7628, 3.2.2: a server that rejects the token sends a reason, otherwise nothing
         if self._token_sent and payload:
@@ -339,27 +356,89 @@ class _OAuthAuthenticator(conn.OAuthAuthenticator):  # type: ignore[misc]  # aio
         return next_step
 
 
-def raise_on_rejected_tokens() -> None:
-    """Makes all connections of this process raise SaslAuthenticationFailed if a broker rejects their OAuth token.
-
-    aiokafka ignores the rejection and then reports an empty cluster. It has no option for another authenticator.
-    """
-    conn.OAuthAuthenticator = _OAuthAuthenticator
+@functools.cache
+def _hide_fields(struct_class: type) -> type:
+    """Returns a subclass that prints no fields. At debug level, aiokafka logs each request, also with a password."""
+    return type(struct_class.__name__, (struct_class,), {"__repr__": lambda _: struct_class.__name__})
 
 
-def keep_causes() -> None:
-    """Makes copies of aiokafka's errors keep their cause, in this process.
+# Newer error codes. aiokafka knows about half of Kafka's codes, and reports the others as `UnknownError`.
 
-    aiokafka wraps a broker's error in a plain KafkaError, and gives each waiting caller a copy of that.
-    """
+_last_response: ContextVar[deque[Response] | None] = ContextVar("last_response", default=None)
+"""Receives the last response in a method that `_name_errors` has wrapped."""
 
-    def copy_error(error: BaseException) -> BaseException:
-        duplicate = type(error).__new__(type(error), *error.args)
-        duplicate.__dict__.update(error.__dict__)
-        duplicate.__cause__ = error.__cause__
-        return duplicate
 
-    kafka.KafkaError.__copy__ = copy_error
+def name_newer_errors(client: AIOKafkaAdminClient | AIOKafkaConsumer | AIOKafkaProducer) -> None:
+    """Makes a new client raise the classes of `error_codes`. A consumer also needs `name_newer_consumer_errors`."""
+    network = get_network_client(client)
+    send = network.send
+
+    async def send_and_note(node_id: int, request: Request, **options: Any) -> Response:
+        response = await send(node_id, request, **options)
+        if type(request) is ProduceRequest:
+            _name_produce_errors(client, response)
+        elif type(request) is not FetchRequest and (last_response := _last_response.get()) is not None:
+            last_response.append(response)  # new tasks inherit it, so it must not keep records in memory
+        return response
+
+    network.send = send_and_note
+    _name_errors(network, "coordinator_lookup")
+    if isinstance(client, AIOKafkaAdminClient):
+        _name_errors(client, "create_partitions", "find_coordinator", "list_consumer_groups")
+    elif isinstance(client, AIOKafkaProducer):
+        _name_errors(client._sender, "_do_init_pid", "_do_add_partitions_to_txn", "_do_add_offsets_to_txn")
+        _name_errors(client._sender, "_do_txn_offset_commit", "_do_txn_commit")
+
+
+def name_newer_consumer_errors(consumer: AIOKafkaConsumer) -> None:
+    """Continues `name_newer_errors` for the parts that a consumer creates at its start."""
+    _name_errors(consumer._fetcher, "_proc_offset_request")
+    if has_group(consumer):
+        coordinator = consumer._coordinator
+        _name_errors(coordinator, "_do_rejoin_group", "_do_heartbeat", "_do_commit_offsets", "_do_fetch_commit_offsets")
+
+
+def _name_errors(owner: object, *method_names: str) -> None:
+    async def call(method: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
+        last_response: deque[Response] = deque(maxlen=1)
+        outer = _last_response.get()
+        _last_response.set(last_response)
+        try:
+            return await method(*arguments, **options)
+        except kafka.KafkaError as error:
+            cause = error_codes.unwrap(error)
+            is_unknown = isinstance(cause, kafka.UnknownError) and last_response
+            if is_unknown and (code := _find_newer_code(last_response[0].to_object())):
+                raise error_codes.get_class(code)(*cause.args) from None
+            raise
+        finally:
+            _last_response.set(outer)
+
+    for name in method_names:
+        setattr(owner, name, functools.partial(call, getattr(owner, name)))
+
+
+def _find_newer_code(fields: Any) -> int | None:
+    """Returns the first error code in the nested fields of a response that aiokafka does not know."""
+    if isinstance(fields, dict):
+        code: int = fields.get("error_code", 0)
+        return code if code in error_codes.NEWER_CLASSES else _find_newer_code(list(fields.values()))
+    return next(filter(None, map(_find_newer_code, fields)), None) if isinstance(fields, list) else None
+
+
+def _name_produce_errors(producer: AIOKafkaProducer, response: Response) -> None:
+    """Fails each batch with a newer code before aiokafka does, or gives it a code at which aiokafka retries."""
+    for topic, entries in response.topics:
+        for position, (index, code, *rest) in enumerate(entries):
+            error_class = error_codes.NEWER_CLASSES.get(code)
+            if error_class is None:
+                continue
+            if error_codes.look_up(code).is_retriable:
+                entries[position] = (index, kafka.RequestTimedOutError.errno, *rest)
+                continue
+            for batch in producer._message_accumulator._pending_batches:
+                if batch.tp == (topic, index):  # a partition has one batch in flight
+                    batch.failure(error_class())
 
 
 # Producers.

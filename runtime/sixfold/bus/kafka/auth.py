@@ -41,9 +41,6 @@ class TokenError(kafka.KafkaConnectionError):  # type: ignore[misc]  # as below
     """No token is available. aiokafka treats this as a failed connection and retries."""
 
 
-aiokafka_internals.raise_on_rejected_tokens()
-
-
 class TokenProvider(abc.AbstractTokenProvider):  # type: ignore[misc]  # aiokafka has no types
     """Provides OAuth tokens for SASL OAUTHBEARER to aiokafka: from a command, a file or a token endpoint."""
 

@@ -19,6 +19,7 @@ from sixfold.bus.kafka import (
     aiokafka_internals,
     api_versions,
     connection,
+    error_codes,
     leader_epochs,
     offsets,
     positions,
@@ -229,7 +230,7 @@ class Inbox:
         return None
 
     async def _handle_error_code(self, code: int) -> None:
-        error = kafka.for_code(code)
+        error = error_codes.get_class(code)
         if code in leader_epochs.EPOCH_ERRORS:
             self._brokers.forget(self._partition)
             with contextlib.suppress(BusUnavailableError):  # the next fetch is rejected again
@@ -370,7 +371,7 @@ class Outbox:
 
     async def _handle_error_code(self, partition: TopicPartition, code: int) -> None:
         """Handles the Kafka error `code` of a rejected write. Raises an error unless a retry may help."""
-        error = kafka.for_code(code)
+        error = error_codes.get_class(code)
         if code == _UNKNOWN:
             await self._admin.refresh(partition.topic)  # brokers learn of a new topic one after another
         elif code in _TOO_LARGE:

@@ -16,7 +16,7 @@ from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from aiokafka import conn
+from aiokafka import AIOKafkaConsumer, conn
 from aiokafka import errors as kafka
 
 from sixfold import clock as clocks
@@ -263,6 +263,7 @@ def prepare_connection(connection: Any) -> None:
 async def start(client: Any, timeout_s: float) -> None:
     """Starts an aiokafka client within `timeout_s`. Only `Connector.start` calls this."""
     aiokafka_internals.limit_metadata_to_own_topics(aiokafka_internals.get_network_client(client))
+    aiokafka_internals.name_newer_errors(client)
     task = asyncio.create_task(client.start())
     try:
         await asyncio.wait({task}, timeout=timeout_s)
@@ -276,6 +277,8 @@ async def start(client: Any, timeout_s: float) -> None:
         raise
     finally:
         _abandon(task)
+    if isinstance(client, AIOKafkaConsumer):
+        aiokafka_internals.name_newer_consumer_errors(client)
 
 
 async def stop(stopping: Coroutine[Any, Any, object], client: Any, timeout_s: float) -> bool:

@@ -1,6 +1,6 @@
 """Kafka's error codes: the name of each, the error of the bus that it becomes, and what to do.
 
-aiokafka knows only about half of them, and reports the others as `UnknownError`. This module adds those to it.
+aiokafka knows only about half of them, and reports the others as `UnknownError`. This module has classes for those.
 
 Source: https://kafka.apache.org/protocol.html#protocol_error_codes, and the enum `Errors` of Kafka 4.3.
 """
@@ -8,7 +8,7 @@ Source: https://kafka.apache.org/protocol.html#protocol_error_codes, and the enu
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from aiokafka import errors as kafka
 
@@ -22,7 +22,6 @@ from sixfold.bus.base import (
     UnknownTopicError,
     UnsupportedBrokerError,
 )
-from sixfold.bus.kafka import aiokafka_internals
 
 
 class ErrorCode(NamedTuple):
@@ -251,17 +250,21 @@ def find_meaning(error: BaseException) -> ErrorCode | None:
     return look_up(error.errno) if isinstance(error, kafka.BrokerResponseError) else None
 
 
-def _add_missing_classes() -> dict[str, type[BaseException]]:
-    """Gives aiokafka an exception class for each code, and returns all its specific classes by name."""
-    for code in range(1, CODE_MAX + 1):
-        if code not in kafka.kafka_errors:
-            meaning = look_up(code)
-            attributes = {"errno": code, "message": meaning.name, "retriable": meaning.is_retriable}
-            class_name = re.sub("[_ ]", "", meaning.name.title()) + "Error"
-            kafka.kafka_errors[code] = type(class_name, (kafka.BrokerResponseError,), attributes)
-    classes = [*kafka.KafkaError.__subclasses__(), *kafka.kafka_errors.values()]
-    return {cls.__name__: cls for cls in classes}
+def get_class(code: int) -> Any:
+    """Returns the exception class of an error code. Unlike aiokafka's `for_code`, it knows the newer codes."""
+    return NEWER_CLASSES.get(code) or kafka.kafka_errors.get(code, kafka.UnknownError)
 
 
-_CLASSES = _add_missing_classes()
-aiokafka_internals.keep_causes()
+def _create_class(code: int) -> type[BaseException]:
+    meaning = look_up(code)
+    attributes = {"errno": code, "message": meaning.name, "retriable": meaning.is_retriable}
+    class_name = re.sub("[_ ]", "", meaning.name.title()) + "Error"
+    return type(class_name, (kafka.BrokerResponseError,), attributes)
+
+
+NEWER_CLASSES = {code: _create_class(code) for code in range(1, CODE_MAX + 1) if code not in kafka.kafka_errors}
+"""The exception classes that aiokafka lacks, by code."""
+_CLASSES: dict[str, type[BaseException]] = {
+    cls.__name__: cls
+    for cls in (*kafka.KafkaError.__subclasses__(), *kafka.kafka_errors.values(), *NEWER_CLASSES.values())
+}

@@ -122,7 +122,7 @@ async def _fetch_members(client: Any, group: str) -> list[_Member]:
         state = "Dead"
         members = []
     elif code:
-        raise kafka.for_code(code)(group)
+        raise error_codes.get_class(code)(group)
     if members and (protocol_type != "consumer" or protocol not in ("", PROTOCOL)):
         other = _Member(*members[0])
         raise _foreign_members_error(
@@ -140,7 +140,7 @@ async def _has_new_protocol_members(client: Any, group: str, node: int) -> bool:
         response = await aiokafka_internals.send_request(client, _ConsumerGroupDescribeRequest(group), node)
     except kafka.IncompatibleBrokerVersion:  # older than the protocol
         return False
-    error = kafka.for_code(response.error_code)
+    error = error_codes.get_class(response.error_code)
     if error.retriable:
         raise error(group)
     if error is kafka.TopicAuthorizationFailedError:  # its members read topics that this user may not see

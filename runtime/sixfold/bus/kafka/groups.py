@@ -10,7 +10,7 @@ from aiokafka.protocol.admin import DescribeGroupsRequest
 from aiokafka.protocol.group import LeaveGroupRequest
 
 from sixfold.bus.base import TopicPartition
-from sixfold.bus.kafka import aiokafka_internals, offset_reset
+from sixfold.bus.kafka import aiokafka_internals, error_codes, offset_reset
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin
 from sixfold.bus.kafka.transactions import ClientContext
 
@@ -37,7 +37,7 @@ async def remove_members(admin: TopicAdmin, group: str, prefix: str) -> None:
                 request = LeaveGroupRequest(group, member["member_id"])
                 response = await aiokafka_internals.send_request(client, request, await client.find_coordinator(group))
                 if response.error_code not in (0, kafka.UnknownMemberIdError.errno):
-                    raise kafka.for_code(response.error_code)(group)
+                    raise error_codes.get_class(response.error_code)(group)
 
     await admin.call(f"removing members of the group {group!r}", remove)
 
@@ -49,7 +49,7 @@ async def _fetch_members(client: Any, group: str) -> list[dict[str, Any]]:
     if description["error_code"] == aiokafka_internals.GROUP_ID_NOT_FOUND:
         return []
     if description["error_code"]:
-        raise kafka.for_code(description["error_code"])(group)
+        raise error_codes.get_class(description["error_code"])(group)
     return list(description["members"])
 
 

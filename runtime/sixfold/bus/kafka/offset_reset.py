@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from aiokafka import errors as kafka
 from aiokafka.protocol.commit import OffsetCommitRequest
 
 from sixfold import clock as clocks
@@ -99,7 +98,7 @@ async def commit_without_member(
     async def send_commit(client: Any) -> None:
         response = await aiokafka_internals.send_request(client, request, await client.find_coordinator(group))
         for code in (code for _, partitions in response.topics for _, code in partitions if code):
-            error = kafka.for_code(code)
+            error = error_codes.get_class(code)
             if error_codes.look_up(code).bus_error is FencedError:
                 raise errors.UsageError(f"the group {group!r} has members at {context.bootstrap}; stop them first")
             raise error()

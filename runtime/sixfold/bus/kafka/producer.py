@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -36,16 +35,6 @@ STOP_TIMEOUT_S = 5.0
 CONFIRM_WAIT_S = 1.0
 """How long publishes wait for the check of a topic's partition count. The broker that was asked may have failed, while
 the partition's leader works."""
-
-
-def _is_unreported(record: logging.LogRecord) -> bool:
-    """False for aiokafka's lines about a broker's error that it also raises. Sixfold handles or reports that error."""
-    if record.exc_info:
-        return not isinstance(record.exc_info[1], kafka.BrokerResponseError)
-    return record.args != (kafka.InvalidTransactionTimeout,)
-
-
-logging.getLogger("aiokafka.producer.sender").addFilter(_is_unreported)
 
 
 def create_producer(settings: KafkaSettings, *, transactional_id: str | None = None) -> Any:

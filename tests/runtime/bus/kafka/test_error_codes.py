@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-
 import pytest
 from aiokafka import errors as kafka
 
@@ -23,13 +21,13 @@ def hide(error: BaseException) -> list[BaseException]:
     wrapper = kafka.KafkaError("Unexpected error during batch delivery")
     wrapper.__cause__ = error
     texts = (repr(error), f"Unexpected exception in heartbeat task: {error!r}")
-    return [copy.copy(wrapper), *map(kafka.KafkaError, texts)]
+    return [wrapper, *map(kafka.KafkaError, texts)]
 
 
 def test_every_code_keeps_its_name_and_meaning_however_aiokafka_reports_it() -> None:
     assert sorted(error_codes.CODES) == [-1, *range(1, 134)]
     for code, meaning in error_codes.CODES.items():
-        error = kafka.for_code(code)()
+        error = error_codes.get_class(code)()
         assert (error.errno, code in RENAMED or error.message == meaning.name) == (code, True)
         assert meaning.advice or meaning.bus_error is FencedError
         for form in (error, *hide(error)):
@@ -42,12 +40,12 @@ def test_every_code_keeps_its_name_and_meaning_however_aiokafka_reports_it() -> 
     ("error", "expected", "text"),
     [
         (kafka.InconsistentGroupProtocolError(), GroupConflictError, "another name"),
-        (kafka.for_code(87)(), BusRejectedError, "INVALID_RECORD"),
+        (error_codes.get_class(87)(), BusRejectedError, "INVALID_RECORD"),
         (kafka.TopicAuthorizationFailedError("orders"), BusRejectedError, "(orders)"),
         (kafka.ProducerFenced(), FencedError, "PRODUCER_FENCED"),
         (kafka.NotEnoughReplicasError(), BusUnavailableError, "min.insync.replicas"),
         (kafka.UnknownError(), BusError, "UNKNOWN_SERVER_ERROR"),
-        (kafka.for_code(150)(), BusError, "error code 150"),
+        (error_codes.get_class(150)(), BusError, "error code 150"),
         (kafka.KafkaError("unforeseen"), BusError, "unforeseen"),
         (hide(KeyError("unforeseen"))[0], BusError, "unforeseen"),
         *((form, BusUnavailableError, "did not respond") for form in hide(kafka.KafkaConnectionError("closed"))),

@@ -27,7 +27,16 @@ from aiokafka.record.memory_records import MemoryRecords
 from sixfold.bus import changelog_topics, changes
 from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec, UnsupportedBrokerError
 from sixfold.bus.embedded import record_batch
-from sixfold.bus.kafka import admin, aiokafka_internals, connection, offsets, pacing, topic_config, topic_versions
+from sixfold.bus.kafka import (
+    admin,
+    aiokafka_internals,
+    connection,
+    error_codes,
+    offsets,
+    pacing,
+    topic_config,
+    topic_versions,
+)
 from sixfold.bus.kafka.bus import KafkaBus
 
 SETTINGS_REFRESH_S = 30.0
@@ -117,7 +126,9 @@ class KafkaExporter:
             if names.get(name) is not False:
                 continue
             if code:  # a topic with an error must not count as deleted
-                raise connection.to_bus_error(self._context.bootstrap, f"describing {name}", kafka.for_code(code)())
+                raise connection.to_bus_error(
+                    self._context.bootstrap, f"describing {name}", error_codes.get_class(code)()
+                )
             versions[name] = topic_versions.TopicVersion(topic_id, len(partitions))
             self._leaders.update({TopicPartition(name, index): leader for _, index, leader, *_ in partitions})
             self._replicas[name] = len(partitions[0][4])
@@ -276,7 +287,7 @@ class KafkaExporter:
         for topic, partitions in topic_responses:
             for index, code, _, _, _, aborted, *_, data in partitions:
                 partition = TopicPartition(topic, index)
-                error = kafka.for_code(code)
+                error = error_codes.get_class(code)
                 if error is kafka.NoError:
                     self._add_records(partition, reads[partition], ends[partition], data or b"", aborted or [])
                 elif error is kafka.OffsetOutOfRangeError:  # deleted by the retention
