@@ -31,7 +31,7 @@ def declare(use: Callable[[Context], None] = lambda ctx: None, **options: Any) -
     async def remind(event: Any, ctx: Any) -> None:
         use(ctx[0] if "batch" in options else ctx)
 
-    defaults = {"on": Order, "emits": Bill, "ordering": "partition"}
+    defaults: dict[str, Any] = {"on": Order, "emits": Bill, "ordering": "partition"}
     return function(**defaults | options)(remind)
 
 

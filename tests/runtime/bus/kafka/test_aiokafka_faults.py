@@ -220,7 +220,7 @@ async def test_a_batch_that_fails_unsent_leaves_an_unretrieved_exception(produce
 
 
 @patched_by("watch_sender", "get_sender_error")
-async def test_the_sender_asks_for_a_missing_leader_without_a_pause_and_hides_its_error(
+async def test_the_sender_requests_a_missing_leader_without_a_pause_and_hides_its_error(
     producer: AIOKafkaProducer,
 ) -> None:
     updated = asyncio.get_running_loop().create_future()
