@@ -51,6 +51,13 @@ def _on_only_option(ctx: typer.Context, only: str | None) -> str | None:
     return only
 
 
+SharedProcessOption = Annotated[
+    bool,
+    typer.Option(
+        "--shared-process",
+        help="Run your functions in one process, to save memory and connections. A crash interrupts all of them.",
+    ),
+]
 OnlyOption = Annotated[
     str | None,
     typer.Option(

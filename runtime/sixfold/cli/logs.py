@@ -19,7 +19,7 @@ from sixfold import times
 from sixfold.cli import base, output, topics
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
-from sixfold.supervisor import control, spawn
+from sixfold.supervisor import control, plan, spawn
 from sixfold.telemetry.logs import DIRECTORY, LineFilter, LogFollower, LogLine, list_log_files, read_last_lines
 
 POLL_INTERVAL_S = 0.2
@@ -66,7 +66,10 @@ def logs(
     directory = base.get_settings(ctx).data_dir / DIRECTORY
     keep = _build_filter(level, function, _parse_since(since))
     applications = _find_applications(ctx, names or (), directory)
-    select = functools.partial(_select_logs, names or (), applications, directory)
+    shared = _find_shared_functions(names or (), directory)
+    if shared and not any(plan.SHARED.startswith(name) for name in names or () if name not in shared):
+        keep = _limit_shared_log(keep, shared)
+    select = functools.partial(_select_logs, names or (), applications, directory, shared)
     log_paths = select()
     # Open them before reading the last lines, so that no line is missed in between.
     followers = {name: LogFollower(name, path) for name, path in log_paths.items()} if follow else {}
@@ -98,7 +101,27 @@ def _find_applications(ctx: typer.Context, names: Sequence[str], directory: Path
     return {name: functions.get(name, ()) for name in candidates}
 
 
-def _select_logs(names: Sequence[str], applications: Mapping[str, Sequence[str]], directory: Path) -> dict[str, Path]:
+def _find_shared_functions(names: Sequence[str], directory: Path) -> list[str]:
+    """Returns those `names` that are functions with a line in the log of `sixfold up --shared-process`."""
+    path = list_log_files(directory).get(plan.SHARED)
+    if path is None:
+        return []
+    return [name for name in names if read_last_lines(plan.SHARED, path, 1, _build_filter(Level.INFO, name, ""))]
+
+
+def _limit_shared_log(keep: LineFilter, functions: Sequence[str]) -> LineFilter:
+    """Returns a filter that also drops the lines of the shared process that are about other functions."""
+
+    def keep_own(line: LogLine) -> bool:
+        function = (line.fields or {}).get("function")
+        return keep(line) and (line.process != plan.SHARED or function in (None, *functions))
+
+    return keep_own
+
+
+def _select_logs(
+    names: Sequence[str], applications: Mapping[str, Sequence[str]], directory: Path, shared: Sequence[str]
+) -> dict[str, Path]:
     """The log files of the named processes, by default of all. Raises UsageError for a name without a log."""
     if not (log_paths := list_log_files(directory)):
         raise UsageError(
@@ -108,6 +131,8 @@ def _select_logs(names: Sequence[str], applications: Mapping[str, Sequence[str]]
     for name in names:
         functions = (name, *applications.get(name, ()))
         workers = [process for function in functions for process in _list_workers(function, log_paths)]
+        if name in shared:
+            workers.append(plan.SHARED)
         process_names += [*workers, _FORK_SERVER + name] if name in applications else workers or [name]
     return {name: log_paths[name] for name in control.select_names(process_names, list(log_paths))}
 

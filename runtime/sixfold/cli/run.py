@@ -13,6 +13,7 @@ import importlib.util
 import os
 import signal
 import sys
+import zlib
 from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -283,6 +284,7 @@ def run(
         int | None,
         typer.Option("--workers", min=1, max=256, help="Number of processes on this host that share the work."),
     ] = None,
+    shared_process: base.SharedProcessOption = False,
     member_prefix: Annotated[
         str | None,
         typer.Option(
@@ -313,7 +315,7 @@ def run(
 ) -> None:
     """Run functions or a service. Ctrl-C or SIGTERM stops them after the current work.
 
-    Each of your own functions runs in its own process.
+    Each of your own functions runs in its own process, unless you give --shared-process.
 
     Example:  sixfold run --workers 4 examples/01-minimal/orders.py
 
@@ -333,9 +335,10 @@ def run(
         _reject_lambda_options(ctx)
     if detach and (reload or handler):
         raise _usage_error("--detach cannot be combined with --reload or --lambda")
-    if handler and (workers or member_prefix or port is not None):
+    if handler and (workers or shared_process or member_prefix or port is not None):
         raise _usage_error(
-            "--lambda runs one process; omit --workers, --member-prefix and --port, and start the command several times"
+            "--lambda runs one process; omit --workers, --shared-process, --member-prefix and --port, and start the "
+            "command several times"
         )
     cli_settings = base.get_settings(ctx)
     runs_apps = not (requested_names or run_all or handler)
@@ -346,11 +349,11 @@ def run(
         raise typer.Exit(_run_with_reload([*requested_names, handler] if handler else requested_names))
 
     on_ready = _detach(cli_settings.data_dir) if detach else None  # before the user's code may start threads
-    processes = _ProcessOptions(workers, member_prefix, on_ready)
+    processes = _ProcessOptions(workers, member_prefix, on_ready, is_shared=shared_process)
     catalog = base.get_catalog(ctx)
     service_names = [] if runs_apps else [name for name in requested_names if _find_service(name, catalog)]
     if service_names:
-        if len(requested_names) > 1 or run_all or public_metrics or processes.needs_supervisor:
+        if len(requested_names) > 1 or run_all or public_metrics or shared_process or processes.needs_supervisor:
             raise _usage_error(f"{service_names[0]} is a service and must run alone; start the others separately")
         _run_service(service_names[0], options | address, catalog, cli_settings)
         return
@@ -394,6 +397,7 @@ class _ProcessOptions(NamedTuple):
     on_ready: Callable[[], None] | None
     """With `--detach`, lets the command return."""
     server: FunctionServer | None = None
+    is_shared: bool = False
 
     @property
     def needs_supervisor(self) -> bool:
@@ -477,8 +481,22 @@ def _needs_child_processes(functions: Sequence[AnyFunction], processes: _Process
 
 
 def _list_user_consumers(functions: Sequence[AnyFunction]) -> Sequence[str]:
-    """Returns the names of the user's functions that consume a topic. Each runs in its own process."""
+    """Returns the names of the user's functions that consume a topic."""
     return plan.list_consuming_functions(function for function in functions if not user_code.is_installed(function))
+
+
+def _assign_processes(functions: Sequence[AnyFunction], *, run_all: bool, is_shared: bool) -> dict[str, Sequence[str]]:
+    """Returns the functions of each child process, by its name. With `run_all`, the installed ones share a process."""
+    user_names = _list_user_consumers(functions)
+    shared = sorted(user_names) if is_shared else []
+    names = user_names if run_all else plan.list_consuming_functions(functions)
+    assignment: dict[str, Sequence[str]] = {plan.FUNCTIONS: [plan.ALL]} if run_all else {}
+    assignment |= {name: [name] for name in names if name not in shared}
+    if shared:
+        # Locks and metrics go by the name, so another application on this host must get another one.
+        checksum = zlib.crc32(",".join(shared).encode())
+        assignment[f"shared-{checksum:08x}"] = shared
+    return assignment
 
 
 def _run_child_processes(
@@ -489,19 +507,15 @@ def _run_child_processes(
     *,
     run_all: bool,
 ) -> int:
-    """Runs each function in its own process; with `run_all`, the installed ones share one. Returns the exit code."""
+    """Runs `functions` in supervised processes. Returns the exit code."""
     data_dir = cli_settings.data_dir
     bus_url = cli_settings.bus_url
     apps = tuple(dict.fromkeys([*cli_settings.apps, *references]))
     settings = plan.Settings(data_dir=data_dir, bus_url=bus_url, apps=apps, only=cli_settings.only)
-    commands = {plan.FUNCTIONS: plan.run_command(settings, "--all")} if run_all else {}
-    names = _list_user_consumers(functions) if run_all else plan.list_consuming_functions(functions)
-    commands |= {name: plan.run_command(settings, name) for name in names}
     return base.serve(
         function_processes.run_processes(
-            commands,
-            data_dir=data_dir,
-            bus_url=bus_url,
+            _assign_processes(functions, run_all=run_all, is_shared=processes.is_shared),
+            settings,
             functions=[function for function in functions if not user_code.is_installed(function)],
             workers=processes.workers,
             member_prefix=processes.member_prefix,
@@ -543,12 +557,13 @@ def run_planned(args: Sequence[str]) -> None:
     bus_url = command.bus_url or base.BUS_URL
     cli_settings = base.Settings(command.data_dir, bus_url, command.apps, command.only)
     catalog = base.load_catalog(cli_settings)
-    run_all = command.name == plan.ALL
-    if _find_service(command.name, catalog):
-        entry_point = _build_service_entrypoint(command.name, command.options, catalog, cli_settings)
+    name = command.names[0]
+    run_all = name == plan.ALL
+    if _find_service(name, catalog):
+        entry_point = _build_service_entrypoint(name, command.options, catalog, cli_settings)
     else:
         without = command.options.get(plan.WITHOUT, "")
-        functions = _select_functions([] if run_all else [command.name], catalog, run_all=run_all, without=without)
+        functions = _select_functions([] if run_all else command.names, catalog, run_all=run_all, without=without)
         entry_point = _build_worker_entrypoint(functions, cli_settings, run_all=run_all)
     base.serve(entrypoint.run_process(entry_point))
 

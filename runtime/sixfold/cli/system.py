@@ -362,6 +362,7 @@ def up(
         list[str] | None, typer.Option("--without", help="Do not start this process, service or function. Repeatable.")
     ] = None,
     only: base.OnlyOption = None,
+    shared_process: base.SharedProcessOption = False,
     detach: Annotated[
         bool, typer.Option("--detach", help="Return when the system is running; stop it with `down`.")
     ] = False,
@@ -386,7 +387,10 @@ def up(
         without=tuple(without or ()),
         only=_add_embedded_registry(cli_settings.only),
         apps=tuple(_to_absolute(app) for app in cli_settings.apps),
+        shared_process=shared_process,
     )
+    if shared_process and not settings.apps:
+        raise UsageError("--shared-process is for the functions of --app, and none is given; add --app, or omit it")
     if dashboard and plan.GATEWAY.name in settings.without:
         raise UsageError("--dashboard needs the gateway; omit --without gateway")
     zones.check(settings.bus_url)

@@ -1,4 +1,4 @@
-"""`sixfold run`: runs each function in its own processes, so that a crash affects no other function.
+"""`sixfold run`: runs functions in child processes. By default each has its own, so that a crash affects no other.
 
 The parent process runs no handlers. It owns the embedded bus and restarts the children, which share its terminal. With
 `sixfold run --detach`, all of them write to log files once the functions are ready.
@@ -13,7 +13,7 @@ import os
 import random
 import signal
 import socket
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +26,8 @@ from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
-from sixfold.supervisor import control, entrypoint, member_names, spawn
+from sixfold.supervisor import control, entrypoint, member_names, plan, spawn
 from sixfold.supervisor.child import Child, ChildState
-from sixfold.supervisor.plan import ProcessSpec
 from sixfold.supervisor.pod import PodMembers
 from sixfold.telemetry import logs
 from sixfold.worker import start_offsets
@@ -115,10 +114,9 @@ def build_member_names(function: str, count: int, prefix: str | None) -> list[st
 
 
 async def run_processes(
-    commands: Mapping[str, Sequence[str]],
+    assignment: Mapping[str, Sequence[str]],
+    settings: plan.Settings,
     *,
-    data_dir: Path,
-    bus_url: str,
     functions: Sequence[AnyFunction] = (),
     workers: int | None = None,
     member_prefix: str | None = None,
@@ -126,7 +124,9 @@ async def run_processes(
     serve: Serve | None = None,
     is_pod: bool = False,
 ) -> int:
-    """Runs each function's command until SIGTERM or SIGINT. Restarts processes that end unexpectedly.
+    """Runs functions until SIGTERM or SIGINT. Restarts processes that end unexpectedly.
+
+    `assignment` maps the name of each process to the names of its functions.
 
     The user's `functions` that have `start="latest"` get all events from now on.
 
@@ -141,6 +141,8 @@ async def run_processes(
     With `is_pod`, the processes join and leave their groups on Kafka by the rules of `pod.py`.
     """
     logs.to_terminal()
+    data_dir = settings.data_dir
+    bus_url = settings.bus_url
     clock = clocks.SystemClock()
     started_s = clock.monotonic()
     stopping = asyncio.Event()
@@ -152,7 +154,7 @@ async def run_processes(
             await stop_detached(data_dir)
             await stack.enter_async_context(entrypoint.hold_process_lock(data_dir, DETACHED, clock, wait_s=0.0))
             stack.callback((data_dir / control.DIRECTORY / _STATUS_FILE).unlink, missing_ok=True)
-        functions_by_member = _name_members(commands, workers, member_prefix, data_dir, stack)
+        functions_by_member = _name_members(assignment, workers, member_prefix, data_dir, stack)
         children: list[Child] = []
         url = ""
         pod: PodMembers | None = None
@@ -178,7 +180,7 @@ async def run_processes(
 
         children += [
             Child(
-                ProcessSpec(name=name, command=tuple(commands[function])),
+                plan.ProcessSpec(name=name, command=plan.run_command(settings, *function_names)),
                 log=data_dir / logs.DIRECTORY / f"{name}.log" if detached else None,
                 clock=clock,
                 rng=random.Random(),  # noqa: S311 (spreads restarts, guards nothing)
@@ -186,7 +188,7 @@ async def run_processes(
                 spawner=spawner,
                 on_change=on_change,
             )
-            for name, function in functions_by_member.items()
+            for name, function_names in functions_by_member.items()
         ]
         if is_pod and is_kafka and not detached:
             groups = {child: _list_groups(functions_by_member[child.spec.name], functions) for child in children}
@@ -200,23 +202,27 @@ async def run_processes(
 
 
 def _name_members(
-    functions: Iterable[str], workers: int | None, prefix: str | None, data_dir: Path, stack: contextlib.AsyncExitStack
-) -> dict[str, str]:
-    """Returns the function of each process, by its member name. Automatic names are reserved until `stack` closes."""
-    functions_by_member: dict[str, str] = {}
-    for function in functions:
+    assignment: Mapping[str, Sequence[str]],
+    workers: int | None,
+    prefix: str | None,
+    data_dir: Path,
+    stack: contextlib.AsyncExitStack,
+) -> dict[str, Sequence[str]]:
+    """Returns the functions of each process, by its member name. Automatic names are reserved until `stack` closes."""
+    functions_by_member: dict[str, Sequence[str]] = {}
+    for process_name, function_names in assignment.items():
         if workers or prefix:
-            names = build_member_names(function, workers or 1, prefix)
+            names = build_member_names(process_name, workers or 1, prefix)
         else:
-            reservation = member_names.reserve_member_name(data_dir / control.DIRECTORY, f"run.{function}")
+            reservation = member_names.reserve_member_name(data_dir / control.DIRECTORY, f"run.{process_name}")
             names = [stack.enter_context(reservation)]
-        functions_by_member |= dict.fromkeys(names, function)
+        functions_by_member |= dict.fromkeys(names, function_names)
     return functions_by_member
 
 
-def _list_groups(name: str, functions: Sequence[AnyFunction]) -> list[str]:
-    """Returns the consumer groups that the process of the function `name` joins."""
-    return [part.name for part in key_by.expand([function for function in functions if function.name == name])]
+def _list_groups(names: Sequence[str], functions: Sequence[AnyFunction]) -> list[str]:
+    """Returns the consumer groups that the process of the functions `names` joins."""
+    return [part.name for part in key_by.expand([function for function in functions if function.name in names])]
 
 
 async def _run_until_stopped(

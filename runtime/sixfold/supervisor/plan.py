@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -35,6 +36,8 @@ GATEWAY = services.service(name="gateway", options=("host", "port", "number"), s
     run_gateway
 )
 FUNCTIONS = "functions"
+SHARED = f"{FUNCTIONS}.shared"
+"""The process of the user's functions with `sixfold up --shared-process`."""
 ALL = "--all"
 WITHOUT = "without"
 """Option that follows `ALL`: names of functions that run in other processes, separated by commas."""
@@ -59,6 +62,8 @@ class Settings:
     """Names of the capabilities to start, with those that they need; empty for all."""
     apps: tuple[str, ...] = ()
     """The user's apps (`module:attribute` or a file) whose functions are also run."""
+    shared_process: bool = False
+    """Whether the user's functions run in one process, instead of one each."""
     home: bool = True
     """False in a zone other than the home zone; see `adapt_outside_home`."""
 
@@ -114,7 +119,7 @@ def plan(
     """Returns the processes that `sixfold up` must run, in the order of their start.
 
     Some services have instances that come and go. `current` maps the name of such a service to the options of each
-    instance that it has now. `own_functions` names the user's functions that each get their own process. Services
+    instance that it has now. `own_functions` names the user's functions that consume topics. Services
     without bus access come last, because they need the gateway. A service that waits for one of `empty_topics` is left
     out.
     """
@@ -133,7 +138,7 @@ def plan(
         others = [prefix for prefix in settings.without if not any(matches(name, prefix) for name in names)]
         left_out = (f"--{WITHOUT}", ",".join(others)) if others else ()
         specs.append(ProcessSpec(name=FUNCTIONS, command=(*run_command(settings, ALL), *left_out)))
-    specs += [ProcessSpec(name=f"{FUNCTIONS}.{name}", command=run_command(settings, name)) for name in own_functions]
+    specs += _plan_own_functions(settings, own_functions)
     numbers = range(1, settings.gateways + 1) if settings.gateways > 1 else ()
     for options in [{"number": str(number)} for number in numbers] or [{}]:
         spec = _build_spec(settings, GATEWAY, options | settings.tls.to_options())
@@ -142,13 +147,20 @@ def plan(
     return tuple(sorted(selected, key=lambda spec: (spec.stage, spec.name)))
 
 
-def run_command(settings: Settings, name: str) -> tuple[str, ...]:
-    """Returns the command line that runs the function `name`. The name "--all" runs all installed functions."""
-    return (*_build_run_prefix(settings, bus=True), name)
+def _plan_own_functions(settings: Settings, functions: Iterable[str]) -> list[ProcessSpec]:
+    names = [name for name in functions if not matches_any(f"{FUNCTIONS}.{name}", settings.without)]
+    if settings.shared_process and names:
+        return [ProcessSpec(name=SHARED, command=run_command(settings, *names))]
+    return [ProcessSpec(name=f"{FUNCTIONS}.{name}", command=run_command(settings, name)) for name in names]
+
+
+def run_command(settings: Settings, *names: str) -> tuple[str, ...]:
+    """Returns the command line that runs the functions `names`. The name "--all" runs all installed functions."""
+    return (*_build_run_prefix(settings, bus=True), *names)
 
 
 def list_consuming_functions(functions: Iterable[AnyFunction]) -> list[str]:
-    """Returns the names of those functions that consume topics. If they are the user's, each gets its own process."""
+    """Returns the names of those functions that consume topics."""
     return [function.name for function in functions if function.topics or function.topic_patterns]
 
 
@@ -210,10 +222,10 @@ class Command(NamedTuple):
     """None for a process without bus access."""
     apps: tuple[str, ...]
     only: tuple[str, ...]
-    name: str
-    """Name of a service or a function, or `ALL`."""
+    names: tuple[str, ...]
+    """One service, functions, or `ALL`."""
     options: dict[str, str]
-    """Options that follow the name, without dashes."""
+    """Options that follow the names, without dashes."""
 
 
 def parse_command(args: Sequence[str]) -> Command:
@@ -225,11 +237,13 @@ def parse_command(args: Sequence[str]) -> Command:
     only = tuple[str, ...]()
     if rest[0] == "--only":
         only, rest = tuple(rest[1].split(",")), rest[2:]
+    names = (rest[0], *itertools.takewhile(lambda word: not word.startswith("--"), rest[1:]))
+    rest = rest[len(names) :]
     return Command(
         data_dir=Path(global_options["--data-dir"]),
         bus_url=global_options.get("--bus"),
         apps=tuple(value for option, value in before if option == "--app"),
         only=only,
-        name=rest[0],
-        options={option.removeprefix("--"): value for option, value in zip(rest[1::2], rest[2::2], strict=True)},
+        names=names,
+        options={option.removeprefix("--"): value for option, value in zip(rest[::2], rest[1::2], strict=True)},
     )

@@ -105,6 +105,8 @@ WRONG = [
     ("run volume.storage --node --zone", "needs a value"),
     ("run volume.storage pipeline.source", "must run alone"),
     ("run volume.writer --workers 2", "must run alone"),
+    ("run volume.writer --shared-process", "must run alone"),
+    ("run --lambda APP:accept --shared-process", "--lambda runs one process"),
     ("run pipeline.source --node a1", "unknown option --node"),
     ("run --reload pipeline.source", "pipeline.source is installed"),
     ("run --lambda APP:accept", "needs --topic"),

@@ -101,12 +101,12 @@ def test_a_process_can_parse_its_planned_command(tmp_path: Path) -> None:
             if "sixfold" not in spec.command:  # a service with a module of its own
                 continue
             read = plan.parse_command(spec.command[spec.command.index("sixfold") + 1 :])
-            service = catalog.find_service(read.name)
+            service = catalog.find_service(read.names[0])
             has_bus = service is None or service.bus
             assert read.data_dir == settings.data_dir
             assert (read.bus_url, read.apps) == ((settings.bus_url, settings.apps) if has_bus else (None, ()))
             assert read.only == settings.only
-            name = ".".join((read.name, *read.options.values()))
+            name = ".".join((*read.names, *read.options.values()))
             assert {plan.ALL: "functions", "pay": "functions.pay"}.get(name, name) == spec.name
 
 
