@@ -71,7 +71,7 @@ async def _partitions_run(lab: Lab, topic: str, count: int) -> sides.Run:
 
 
 async def functions(lab: Lab) -> Outcome:
-    """1 to 50 no-op functions in one process; together they handle as many records."""
+    """1 to 50 no-op functions in one process, as with `--shared-process`; together they handle as many records."""
     return await _flat(
         "flat_functions", lab, {str(number): functools.partial(_functions_run, lab, number) for number in FUNCTIONS}
     )

@@ -1,0 +1,1 @@
+"""What idle functions cost a Kafka cluster and their own machine."""
