@@ -23,6 +23,7 @@ from sixfold.bus.base import Bus, BusError, Cleanup, TopicPartition, TopicSpec
 from sixfold.bus.reader import SchemaLookup, TopicView, end_offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.call_lock import CallLock
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.tasks import race
 from sixfold.declaration.topology import Topology
@@ -135,6 +136,8 @@ class Process:
     """The topics that capabilities declare, by name. Set in processes that run functions."""
     bus_change: BusError | None = field(default=None, init=False)
     """The error of the first call of `on_bus_changed`."""
+    call_lock: CallLock = field(default_factory=CallLock, init=False)
+    """Lets a record that may have ended the previous process run alone."""
     resources: Resources = field(init=False)
 
     def __post_init__(self) -> None:

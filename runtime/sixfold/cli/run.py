@@ -712,7 +712,7 @@ async def _run_worker(
 ) -> None:
     from sixfold.aws_lambda import LambdaFunction, invoke
     from sixfold.aws_lambda.execution_environment import open_environments
-    from sixfold.worker import runner
+    from sixfold.worker import runner, settings
 
     process.topology = topology
     invocable = {function.name: function for function in functions if isinstance(function, LambdaFunction)}
@@ -740,6 +740,8 @@ async def _run_worker(
                     functions,
                     stopping=process.stopping,
                     topics=user_catalog.topic_settings.values(),
+                    # Installed functions call each other, and a build can take hours.
+                    settings=dataclasses.replace(settings.DEFAULT, isolates_early=not run_all),
                     ready=process.ready,
                 )
             )

@@ -7,6 +7,7 @@ next process with the same name reads here which records were being handled.
 from __future__ import annotations
 
 import itertools
+import math
 import mmap
 import os
 import re
@@ -70,6 +71,8 @@ class Journal:
             self.memory = mmap.mmap(descriptor, size)
         finally:
             os.close(descriptor)
+        self.uncounted_from = math.inf
+        """This attempt and later ones are written as the one before, so that a crash does not count for them."""
         self.interrupted_attempts: dict[TopicPartition, dict[int, int]] = {}
         """Attempts during which the previous process died, by partition and offset; empty after a normal shutdown."""
         for slot in range(size // SLOT_BYTES):
@@ -98,6 +101,8 @@ class Journal:
 
     def begin_one(self, slot: int, record: Record, partition_number: int, attempt: int) -> None:
         """Does the same as `begin`, for a function that handles one record at a time."""
+        if attempt >= self.uncounted_from:
+            attempt -= 1
         RUN.pack_into(self.memory, slot * SLOT_BYTES, record.offset, 1, partition_number, attempt)
 
     def begin(self, slot: int, records: Sequence[tuple[Record, int]], attempt: int) -> None:
@@ -106,6 +111,8 @@ class Journal:
         `records` has pairs: a record, and its partition's number from the method `assign_numbers`. Offsets must ascend within
         each partition. Only the first `RUNS_MAX - 1` ranges of consecutive offsets are recorded.
         """
+        if attempt >= self.uncounted_from:
+            attempt -= 1
         (first, number) = records[0]
         (last, _) = records[-1]
         if last.offset - first.offset == len(records) - 1 and {partition_number for _, partition_number in records} == {

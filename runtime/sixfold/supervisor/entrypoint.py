@@ -145,7 +145,8 @@ async def run_process(entrypoint: Entrypoint) -> None:
         async with watch_bus(process, marker if entrypoint.is_useless_without_bus else None):
             await _run_main(process, entrypoint, is_supervised=channel is not None, to_terminal=to_terminal)
         log.info("ended", action="ended")
-        if process.finished and channel is not None:
+        # If one function has stopped for good, the others still need the replacement.
+        if process.finished and channel is not None and not replace_reasons:
             raise SystemExit(FINISHED_CODE)
     if replace_reasons:
         log.error("this process ends and will be replaced", action="replaced", reason=replace_reasons[0])

@@ -99,12 +99,14 @@ class BatchProcessor(Processor):
         if queue.chunks:
             return queue.chunks.popleft()
         head = list(itertools.islice(queue.items, self._function.batch.size))
-        if not any(item.partition.attempts for item in head):
+        if not any(item.partition.attempts or item.partition.suspects for item in head):
             return self._function.batch.size
         if exclusive and self._function.batch.bisect:
             return 1
-        failed_attempts = _count_failed_attempts(head[0])
-        same_attempt = itertools.takewhile(lambda item: _count_failed_attempts(item) == failed_attempts, head)
+        groups = itertools.groupby(
+            head, lambda item: (_count_failed_attempts(item), item.record.offset in item.partition.suspects)
+        )
+        _, same_attempt = next(groups)
         return sum(1 for _ in same_attempt)
 
     def _mark_started(self, items: list[queues.QueuedRecord]) -> tuple[list[queues.QueuedRecord], bool]:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import math
 import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -38,6 +39,18 @@ PROBATION_S = 10.0
 """After a crash, how long an interrupted record waits for other calls to end, and then how long it runs alone."""
 _DECISIVE_ATTEMPT = 4
 """From this attempt on, and in the last one, an interrupted record runs alone to its end."""
+_ISOLATED_ATTEMPT = 3
+"""See `_find_isolated_attempt`. It is at most `CRASHES_MAX` of a workflow, so that no neighbor makes a run stuck."""
+
+
+def _find_isolated_attempt(function: AnyFunction, settings: WorkerSettings) -> float:
+    """Returns the attempt from which a crash counts only if no other function ran. Infinite if there is none."""
+    attempts_max = function.retry.attempts_max
+    if not settings.shares_process:
+        return math.inf
+    if not settings.isolates_early and function.extension is None:
+        return attempts_max
+    return _ISOLATED_ATTEMPT if attempts_max > _ISOLATED_ATTEMPT else 1
 
 
 class Dispatcher:
@@ -78,6 +91,10 @@ class Dispatcher:
         self._slots = [executor.WorkerSlot(number) for number in range(function.concurrency)]
         self._slow_s = settings.slow_s
         self._journal = journal
+        self._call_lock = process.call_lock
+        self._isolated_attempt = _find_isolated_attempt(function, settings)
+        if journal is not None:
+            journal.uncounted_from = self._isolated_attempt
         self._limiter = limiter
         self._exclusive = asyncio.Lock()
         """Held while a record is handled alone, because a process died while it handled this and other records."""
@@ -198,13 +215,14 @@ class Dispatcher:
         """Returns whether the worker has a valid reason to make no progress at `now_s`.
 
         Valid reasons are a running handler within its time limit, and a retry, batch or permit that is not due yet.
+        So is a record of any function that must run alone in the process.
         """
         timeout_s = self._function.timeout_s
         is_within_timeout = any(
             slot.started_s is not None and now_s - slot.started_s <= timeout_s for slot in self._slots
         )
         is_delayed = any(due_s > now_s for due_s in self._delayed.list_due_times_s())
-        return is_within_timeout or is_delayed or self.rate_limited > 0
+        return is_within_timeout or is_delayed or self.rate_limited > 0 or self._call_lock.is_requested
 
     def list_due_times_s(self) -> tuple[float, ...]:
         """Returns the monotonic times at which the current waits end: for a retry, a permit, or a batch to fill."""
@@ -330,14 +348,19 @@ class Dispatcher:
             if self._exclusive.locked():
                 async with self._exclusive:
                     continue
+            if self._call_lock.is_locked:
+                await self._call_lock.wait_until_unlocked()
+                continue
             queue = self._queues.next()
             started_s = clock.monotonic()
             try:
                 if queue.starts_with_suspect:
                     await self._handle_exclusively(slot, queue)
                 else:
+                    self._call_lock.add(slot)
                     await self._processor.process_queue(slot, queue)
             finally:
+                self._call_lock.discard(slot)
                 if self._journal is not None:
                     self._journal.end(slot.number)
             if queue.state is not queues.QueueState.WAITING:
@@ -367,6 +390,9 @@ class Dispatcher:
                 return  # another slot has taken it from their shared queue
             first = queue.items[0]
             attempt = first.partition.attempts.get(first.record.offset, 0) + 1
+            if self._journal is not None and attempt >= self._isolated_attempt:
+                await self._handle_in_isolation(slot, queue, self._journal)
+                return
             is_on_probation = attempt < min(_DECISIVE_ATTEMPT, self._function.retry.attempts_max)
 
             async def end_probation() -> None:
@@ -378,12 +404,30 @@ class Dispatcher:
             else:
                 await self._wait_until_alone(slot)
             await self._committer.commit_now()
+            await self._call_lock.wait_until_unlocked()
+            self._call_lock.add(slot)
 
             timers = [asyncio.create_task(end_probation())] if is_on_probation else []
             try:
                 await self._processor.process_queue(slot, queue, exclusive=True)
             finally:
                 await cancel_and_wait(*timers)
+
+    async def _handle_in_isolation(
+        self, slot: executor.WorkerSlot, queue: queues.RecordQueue, journal: Journal
+    ) -> None:
+        """Handles the first record of `queue` while no handler or step of any function runs, so that a crash counts."""
+        clock = self._process.clock
+        await self._committer.commit_now()
+        async with self._call_lock.hold(clock):
+            journal.uncounted_from = math.inf
+            try:
+                await self._processor.process_queue(slot, queue, exclusive=True)
+            finally:
+                journal.uncounted_from = self._isolated_attempt
+                journal.end(slot.number)
+            # The next record may end the process. But a blocked commit must not stop the other functions.
+            await race(self._committer.commit_now(), clock.sleep(PROBATION_S))
 
     async def _wait_until_alone(self, slot: executor.WorkerSlot) -> None:
         while any(other_slot.partitions for other_slot in self._slots if other_slot is not slot):

@@ -611,10 +611,10 @@ class Partition:
         else:
             for offset in offsets:
                 self._finish(offset)
-        if self.attempts:
+        if self.attempts or self.suspects:
             for offset in offsets:
-                if self.attempts.pop(offset, 0):
-                    self.suspects.discard(offset)
+                self.attempts.pop(offset, None)
+                self.suspects.discard(offset)
 
     def fail(self, record: Record, attempt: int) -> None:
         """Notes that attempt number `attempt` to handle `record` failed, and that the record will be retried.
@@ -622,18 +622,20 @@ class Partition:
         A worker that takes over the partition later also gets this number.
         """
         self.attempts[record.offset] = attempt
+        self.suspects.discard(record.offset)  # the process has survived it
         self.is_note_outdated = True
 
     def mark_suspects(self, attempts: Mapping[int, int]) -> None:
         """Marks the records that the previous process was handling when it died, and counts these attempts as failed.
 
-        `attempts` maps the offset of each such record to the number of the attempt that was running.
+        `attempts` maps the offset of each such record to the number of its last attempt that counts, or to 0.
         """
         uncommitted = {offset: attempt for offset, attempt in attempts.items() if offset >= self.base}
         self.suspects.update(uncommitted)
         for offset, attempt in uncommitted.items():
-            self.attempts[offset] = max(attempt, self.attempts.get(offset, 0))
-            self.is_note_outdated = True
+            if attempt:
+                self.attempts[offset] = max(attempt, self.attempts.get(offset, 0))
+                self.is_note_outdated = True
 
     def encode_metadata(self) -> str:
         """Returns the metadata text that is committed with the partition's offset.

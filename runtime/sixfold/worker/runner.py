@@ -372,7 +372,8 @@ async def _run_workers(
     settings: WorkerSettings,
     ready: Callable[[], None],
 ) -> None:
-    settings = settings.divide_among(len(functions))
+    handler_count = sum(not isinstance(function, key_by.KeyByFunction) for function in functions)
+    settings = dataclasses.replace(settings.divide_among(len(functions)), shares_process=handler_count > 1)
 
     def report_state() -> None:
         states = {run.state for run in function_runners}

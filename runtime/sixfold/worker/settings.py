@@ -93,6 +93,10 @@ class WorkerSettings:
     """As `backlog_records_max`, in bytes: sixteen records of the default maximum size."""
     span_records_max: int = 50_000
     """A partition is paused if this many records follow its first unfinished one. A crash would repeat all of them."""
+    shares_process: bool = False
+    """Whether the handlers of other functions run in the same process, and can end it."""
+    isolates_early: bool = True
+    """Whether a record that crashes have interrupted may hold up those functions before its last attempt."""
     unfinished_records_max: int = 500
     """With tables and `ordering="key"`: a record waits while this many earlier ones of its partition are unfinished. The
     metadata of an offset has no room for many more gaps (`row_locks.py`)."""

@@ -660,15 +660,14 @@ class Worker:
     def _mark_suspects(self, partition: Partition, attempts: Mapping[int, int]) -> None:
         """Marks the records that the previous process was handling when it died, so that each is retried alone.
 
-        `attempts` maps the offset of each such record to the number of the interrupted attempt.
+        `attempts` maps the offset of each such record to the number of its last attempt that counts.
         """
         if not attempts:
             return
         partition.mark_suspects(attempts)
         self._committer.add(partition, 0, records=0)
         self._log.error(
-            "the previous process ended while it handled these records; each is now retried alone, and the "
-            "attempt counts",
+            "the previous process ended while it handled these records; each is now retried alone",
             action="handler.died",
             topic=partition.tp.topic,
             partition=partition.tp.partition,

@@ -84,6 +84,7 @@ class Scheduler:
         self._workflow = workflow
         self._parts = parts
         self._clock = parts.process.clock
+        self._call_lock = parts.process.call_lock
         self._attempts: dict[Attempt, None] = {}
         """In the order of their creation. The order of a set would differ between two runs of a simulation."""
         self._shared = ProcessSteps(parts.process)  # `run` replaces it; until then, nothing starts
@@ -116,6 +117,7 @@ class Scheduler:
                     await clocks.wait_for_event(self._clock, self._changed, RETRY_S)
                     continue
                 self._parts.on_change()
+                await self._call_lock.wait_until_unlocked()
                 await clocks.wait_until(self._clock, self._changed, self._find_next_due_ms())
         finally:
             shared.listeners.pop(self._changed, None)
@@ -175,7 +177,8 @@ class Scheduler:
 
     def count_free_slots(self, state: PartitionState) -> int:
         """Returns how many new steps may skip the queue: none if older ones are due."""
-        if self._shared.reserved_by is not None or not self._is_accepting(state) or self._list_due_states():
+        is_reserved = self._shared.reserved_by is not None or self._call_lock.is_locked
+        if is_reserved or not self._is_accepting(state) or self._list_due_states():
             return 0
         return self._workflow.concurrency - len(self._attempts)
 
@@ -184,6 +187,8 @@ class Scheduler:
         attempts = [Attempt(self._workflow, self._parts, state, task) for task in tasks]
         self._attempts.update(dict.fromkeys(attempts))
         self._shared.attempts.update(attempts)
+        for attempt in attempts:
+            self._call_lock.add(attempt)
 
         def start() -> None:
             for attempt in attempts:
@@ -340,7 +345,7 @@ class Scheduler:
         return True
 
     def _may_dequeue(self) -> bool:
-        if self._shared.reserved_by not in (None, self) or self._find_on_probation():
+        if self._shared.reserved_by not in (None, self) or self._find_on_probation() or self._call_lock.is_locked:
             return False
         return len(self._attempts) < self._workflow.concurrency
 
@@ -392,6 +397,7 @@ class Scheduler:
     def _free(self, attempt: Attempt) -> None:
         self._attempts.pop(attempt, None)
         self._shared.attempts.discard(attempt)
+        self._call_lock.discard(attempt)
         if self._shared.reserved_by is not None:
             self._shared.notify()
         elif any(queue.due_ms is not None for queue in self.queues.values()):

@@ -181,12 +181,12 @@ class TimeOrderedPartition(Partition):
         self.offset_advanced = True
         # Only stragglers are handled out of order. Without them, the last record has the highest key.
         self.sequencer.complete(max(map(build_sort_key, records)) if self._stragglers else build_sort_key(records[-1]))
-        if self._stragglers or self.attempts:
+        if self._stragglers or self.attempts or self.suspects:
             for record in records:
                 if self._stragglers and self._stragglers[0] == record.offset:
                     self._stragglers.popleft()
-                if self.attempts.pop(record.offset, 0):
-                    self.suspects.discard(record.offset)
+                self.attempts.pop(record.offset, None)
+                self.suspects.discard(record.offset)
         for record in reversed(records):
             if origin.is_outside(record.origin):
                 self._outside_end = record.offset + 1
