@@ -81,7 +81,7 @@ def main() -> None:
         checkouts["checkout"] = arguments.checkout.resolve()
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # the current part then ends, and kills its processes
-    results = {}
+    results: dict[str, float] = {}
     for name in names:
         summary = summarize(name, measure(name, checkouts))
         for key, value in summary.items():

@@ -48,7 +48,7 @@ def build_function(index: int) -> Any:
             totals = ctx.table("totals", int)
             totals.put(event.key, await totals.get(event.key, 0) + 1)
         if kind == "timer":
-            ctx.schedule(DAY, Done(key=event.key), name=event.key)
+            ctx.schedule(DAY, Done(key=event.key))
         elif kind != "plain":
             ctx.emit(Done(key=event.key))
         await note((event.number, event.sent_s))

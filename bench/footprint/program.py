@@ -70,11 +70,12 @@ class Program:
         self._process.wait()
 
     def wait_until(self, is_done: Callable[[], object], expected: str) -> None:
-        """Raises RuntimeError after `TIMEOUT_S`, or if the program ends."""
+        """Raises RuntimeError after `TIMEOUT_S`, or if the program ends or a function halts."""
         assert self._process is not None
         deadline_s = time.monotonic() + TIMEOUT_S
         while not is_done():
-            if self._process.poll() is not None or time.monotonic() > deadline_s:
+            has_failed = self._process.poll() is not None or "action=halt" in self.read_log()
+            if has_failed or time.monotonic() > deadline_s:
                 raise RuntimeError(f"expected {expected}, found this log:\n{self.read_log()[-3_000:]}")
             time.sleep(_POLL_INTERVAL_S)
 

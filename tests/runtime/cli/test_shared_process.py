@@ -200,6 +200,14 @@ def test_each_worker_runs_all_functions_and_the_port_reports_them(sixfold: Sixfo
     assert [function["name"] for function in status["functions"]] == ["batch", "single"]
 
 
+@pytest.mark.slow
+def test_with_all_the_installed_functions_keep_their_process(sixfold: Sixfold) -> None:
+    start(sixfold, NEIGHBORS, "run", "--shared-process", "--all", "--only", "git")
+    installed, shared = sorted(process["name"] for process in sixfold.json("status")["processes"])
+    assert installed.startswith("run.functions.")
+    assert shared.startswith("run.shared-")
+
+
 def test_up_leaves_a_function_out_of_the_shared_process(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.rewrite(HEAD + NEIGHBORS + HALTING)
     specs = sixfold.json(*app, "up", "--dry-run", "--shared-process", "--without", "functions.batch")
