@@ -14,7 +14,7 @@ from bench.footprint.cluster import PARTITIONS, Cluster
 from bench.footprint.program import APP, Program
 from bench.workflows.load import list_descendants, read_cpu_s
 
-SETTLE_S = 45.0
+QUIET_S = 45.0
 """Unused connections are closed about 35 seconds after the last event."""
 WINDOW_S = 20
 EVENTS_PER_S = 10
@@ -40,10 +40,10 @@ class Trial:
         self.stack.callback(program.kill)
         return program
 
-    def settle(self) -> None:
+    def wait_until_idle(self) -> None:
         """Waits for the other side, and then until both are idle."""
         self.barrier.wait()
-        time.sleep(SETTLE_S)
+        time.sleep(QUIET_S)
 
 
 def measure_ten(trial: Trial) -> Figures:
@@ -88,7 +88,7 @@ def measure_takeover(trial: Trial) -> Figures:
         _start_member(program)
     keys = {trial.cluster.send(0, f"key-{index}"): f"key-{index}" for index in range(WARM_UP_EVENTS)}
     victim.wait_until(lambda: {*survivor.read_delays_s(), *victim.read_delays_s()} >= set(keys), "all events")
-    trial.settle()
+    trial.wait_until_idle()
 
     victim.kill()
     # Only for the victim's partitions, so that no event wakes the survivor.
@@ -113,7 +113,7 @@ def _start_functions(trial: Trial, count: int, *, is_shared: bool) -> Program:
 
 
 def _measure_idle(trial: Trial, program: Program) -> Figures:
-    trial.settle()
+    trial.wait_until_idle()
     first = trial.cluster.count_requests()
     trial.barrier.wait()
     start_s = time.monotonic()
