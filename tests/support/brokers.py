@@ -138,14 +138,22 @@ def destroy(directory: Path) -> None:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def start_local(directory: Path, brokers: int = 1, *, settings: str = "", host: str = "", is_quick: bool = True) -> str:
+def start_local(
+    directory: Path, brokers: int = 1, *, settings: str = "", host: str = "", plugins: str = "", is_quick: bool = True
+) -> str:
     """Start all stopped brokers of `directory`. They end with this process. Returns the bootstrap servers.
 
     `settings` are further lines for the server.properties of new brokers, and `host` is their address.
+    `plugins` is a directory with further classes.
     A quick broker starts sooner and stays slower, because Java's optimizing compiler is off.
     """
     command = [str(LOCAL), "start", str(directory), "--brokers", str(brokers), "--parent", str(os.getpid())]
-    environment = {"KAFKA_SETTINGS": settings, **os.environ, "KAFKA_QUICK": "1" if is_quick else ""}
+    environment = {
+        "KAFKA_SETTINGS": settings,
+        "KAFKA_PLUGINS": plugins,
+        **os.environ,
+        "KAFKA_QUICK": "1" if is_quick else "",
+    }
     if host:
         environment["KAFKA_HOST"] = host
     # Linux may share the CPU equally between sessions, and each worker process has its own.

@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, topics
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files.object_store import Store
@@ -34,8 +34,8 @@ from sixfold_functions.volume import client as volume_client
 
 DAY_MS = 24 * 3_600_000
 GENERATION_MS = DAY_MS
-PAUSE_MS_MAX = DAY_MS // 2
-"""After a longer pause a new generation is needed, because compaction drops tombstones after a day."""
+SHORT_PAUSE_MS = 60_000
+"""After a longer pause, the backup checks whether compaction may have removed tombstones meanwhile."""
 HOUSEKEEPING_MS = 600_000
 """Interval at which the retention is applied, and a failed new generation is tried again."""
 DELAY_S = 0.15
@@ -138,7 +138,7 @@ class BackupWriter:
     async def step(self) -> RestorePoint | None:
         """Stores and returns a new restore point with all changes since the last one; None if none was needed."""
         now_ms = clocks.now_ms(self._process.clock)
-        if self._recorder is None or self.newest is None or abs(now_ms - self.newest.point.cut_ms) > PAUSE_MS_MAX:
+        if self._recorder is None or self.newest is None or await self._may_miss_tombstones(self.newest.point, now_ms):
             await self._start_generation()
         elif self._is_next_ready:
             self._recorder, self._next, self._is_next_ready = self._next, None, False
@@ -157,6 +157,18 @@ class BackupWriter:
         if has_expired or abs(now_ms - self._housekeeping_ms) >= HOUSEKEEPING_MS:
             self._start_housekeeping(self.newest.point, now_ms)
         return self.newest.point
+
+    async def _may_miss_tombstones(self, point: RestorePoint, now_ms: int) -> bool:
+        """Whether `point` is older than half of the time for which Sixfold's topics keep tombstones.
+
+        That time is a day, unless the cluster has its own value. One compacted topic stands for all.
+        """
+        pause_ms = abs(now_ms - point.cut_ms)
+        if pause_ms <= SHORT_PAUSE_MS:
+            return False
+        descriptions = await self._process.require_bus().describe_topics([topics.REPORTS.name])
+        lifetimes_ms = [int(topic.settings.get("delete.retention.ms", DAY_MS)) for topic in descriptions.values()]
+        return pause_ms > min([DAY_MS, *lifetimes_ms]) // 2
 
     def _is_recent(self, cut: Cut) -> bool:
         if self.newest is None or cut.root_file != self._root_file:

@@ -110,6 +110,9 @@ class Channel(Protocol):
 Header = tuple[str, bytes | None]
 """Name and value. None is a header without a value, which differs from an empty value."""
 
+FAILURE_BYTES = 64 * 1024
+"""How much larger a record may be in retry and dead-letter topics than in their source topics. It covers the added
+headers with the error message, and Kafka's tolerance above `record_bytes_max` for producers that count differently."""
 ROW_BYTES_MAX = 999_000
 """Maximum size of a state row, key and value: the default `record_bytes_max` minus the overhead of a changelog
 record."""
@@ -199,6 +202,8 @@ class TopicSpec(msgspec.Struct, frozen=True, kw_only=True):
     expandable: bool = False
     """Whether more partitions than declared are allowed. The topic's owner adds them over time and addresses each by
     number."""
+    is_retention_declared: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the user chose the retention, so that a cluster must not get a longer one instead. Never stored."""
 
     @property
     def has_retention(self) -> bool:
@@ -337,6 +342,10 @@ class FencedError(BusError):
 
 class PositionError(FatalBusError):
     """It is unknown which records a group's state includes. A retry does not help; `sixfold rewind` does."""
+
+
+class TopicRejectedError(errors.UsageError):
+    """The cluster's rules forbid a setting that a guarantee or the user's declaration needs."""
 
 
 class TopicConflictError(BusError):
@@ -537,6 +546,16 @@ class Bus(Protocol):
 
         Raises TopicConflictError if an existing topic has a different number of partitions than its spec. If the spec
         has the flag `expandable`, more partitions are allowed.
+
+        If a cluster rejects a spec, its topic may get a longer retention, a lower record limit or the cluster's
+        replicas. That is logged. Raises TopicRejectedError if it does not help. The same holds for `alter_topic`.
+        """
+
+    async def validate_topic(self, spec: TopicSpec) -> TopicSpec:
+        """Returns `spec` with the retention and record limit that `alter_topic` would set. Changes nothing.
+
+        Returns `spec` itself for a missing topic, or if this user may not change it. Raises TopicRejectedError if
+        `create_topics` or `alter_topic` would.
         """
 
     async def alter_topic(self, spec: TopicSpec) -> None:

@@ -428,6 +428,8 @@ class _SystemChecks:
             replica_problems = topic_checks.find_replica_problems(descriptions, self._catalog.topic_settings)
             for problem in (*truncated.values(), *replica_problems):
                 yield problem
+            allowed_specs = await topic_plan.adapt_to_cluster(self._bus, declared.values(), existing)
+            declared = {spec.name: spec for spec in allowed_specs}
         for step in topic_plan.plan(declared.values(), existing).steps:
             if step.action != "create":
                 changes = [f"{name} is {old}, expected {new}" for name, (old, new) in step.changes.items()]

@@ -210,7 +210,7 @@ async def create(
     if compact:
         spec = msgspec.structs.replace(spec, cleanup=bus.Cleanup.COMPACT, retention_ms=None)
     elif retention_h is not None:
-        spec = msgspec.structs.replace(spec, retention_ms=round(retention_h * 3_600_000))
+        spec = msgspec.structs.replace(spec, retention_ms=round(retention_h * 3_600_000), is_retention_declared=True)
     async with base.process(ctx) as process:
         if spec.name in await process.require_bus().topics([spec.name]):
             raise UsageError(f"topic {spec.name!r} exists already; `sixfold topics list` shows its settings")
@@ -274,8 +274,9 @@ async def _plan_and_apply(
     )
     if has_changelogs(bus.url):  # on Kafka, operators may not be allowed to create topics
         required_specs |= required.collect_operator_topics(functions)
+    allowed_specs = await planner.adapt_to_cluster(bus, required_specs.values(), existing)
     topic_plan = planner.plan(
-        required_specs.values(), existing, allow_partitions=allow_partitions, functions=catalog.functions.values()
+        allowed_specs, existing, allow_partitions=allow_partitions, functions=catalog.functions.values()
     )
     # Exclude the own topics of functions that are not selected, so that nobody deletes them.
     owned = tuple(f"{name}." for name in catalog.functions)

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from sixfold.bus import changelog_topics
-from sixfold.bus.base import Cleanup, TopicSpec
+from sixfold.bus.base import FAILURE_BYTES, Cleanup, TopicSpec
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import (
     GROUPS_TABLE,
@@ -44,9 +44,6 @@ REPLIES = TopicSpec(name=RequestFailed.__event__.topic, partitions=6, retention_
 """Replies of all functions to all clients."""
 SCHEMAS = TopicSpec(name=SchemaAnnounced.__event__.topic, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 """Schemas of the events that users' code publishes."""
-FAILURE_BYTES = 64 * 1024
-"""How much larger a record may be in retry and dead-letter topics than in their source topics. It covers the added
-headers with the error message, and Kafka's tolerance above `record_bytes_max` for producers that count differently."""
 
 _FRAMEWORK_TOPICS = {spec.name: spec for spec in (REPORTS, TICKS, REPLIES, SCHEMAS)}
 
@@ -368,7 +365,8 @@ def _apply_options(spec: TopicSpec, options: TopicOptions) -> TopicSpec:
         spec = replace(spec, cleanup=Cleanup.DELETE)
     if isinstance(options.retention, datetime.timedelta):
         cleanup = Cleanup.COMPACT_DELETE if spec.cleanup.is_compacted else Cleanup.DELETE
-        return replace(spec, cleanup=cleanup, retention_ms=options.retention // datetime.timedelta(milliseconds=1))
+        retention_ms = options.retention // datetime.timedelta(milliseconds=1)
+        return replace(spec, cleanup=cleanup, retention_ms=retention_ms, is_retention_declared=True)
     return spec if options.retention is None else replace(spec, retention_ms=None, retention_bytes=None)
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
 from sixfold import topics
 from sixfold.bus import changelog_topics, has_changelogs
-from sixfold.bus.base import Bus, Cleanup, TopicDescription, TopicPartition, TopicSpec
+from sixfold.bus.base import Bus, BusUnavailableError, Cleanup, TopicDescription, TopicPartition, TopicSpec
 from sixfold.capability import Problem
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
@@ -61,6 +62,19 @@ def check_settings(
             raise UnsafeTopicError(f"{function.name}: {describe_loss(spec, current, command=command)}")
 
 
+async def check_new_changelogs(bus: Bus, functions: Collection[AnyFunction], existing: Mapping[str, TopicSpec]) -> None:
+    """Raises TopicRejectedError if the cluster would reject a changelog that `functions` create at its first use.
+
+    All changelogs have the same settings, so only the largest is checked.
+    """
+    if not has_changelogs(bus.url):
+        return
+    changelogs = topics.collect_changelogs(functions, Topology(functions), existing)
+    if missing := [spec for name, spec in changelogs.items() if name not in existing]:
+        with contextlib.suppress(BusUnavailableError):  # functions can work without the cluster's controller
+            await bus.validate_topic(max(missing, key=lambda spec: spec.partitions))
+
+
 async def find_truncated(
     bus: Bus, function: AnyFunction, topology: Topology, existing: Mapping[str, TopicSpec]
 ) -> list[Problem]:
@@ -109,10 +123,11 @@ def find_replica_problems(
     """Finds topics with too few replicas, and replicas that are not in sync.
 
     Kafka lowers `min.insync.replicas` to the number of replicas, so it accepts writes to a topic with a single one
-    although that setting is 2. A topic that is declared with one replica is no problem.
+    although that setting is 2. A topic that is declared with one replica is no problem, unless it has more.
     """
     too_few = []
     single = []
+    surplus = []
     blocked = []
     zonal = []
     behind = []
@@ -124,6 +139,8 @@ def find_replica_problems(
             too_few.append(f"{name} ({replicas} of {in_sync_min})")
         elif replicas == 1 and brokers > 1 and not is_intended:
             single.append(name)
+        elif replicas > 1 and is_intended:
+            surplus.append(f"{name} ({replicas})")
         offline = [
             p for p in partitions if p.leader is None or len(p.in_sync_replicas) < min(in_sync_min, len(p.replicas))
         ]
@@ -135,9 +152,11 @@ def find_replica_problems(
             behind.append(name)
     add_replicas = "an administrator must add replicas, with kafka-reassign-partitions.sh"
     check_brokers = "check the brokers; `sixfold topics show TOPIC` shows which are not in sync"
+    accept_cost = "no data is at risk; to save space and traffic, use a cluster that allows topics with one replica"
     for names, text, fix, is_warning in (
         (too_few, "fewer replicas than min.insync.replicas, which Kafka does not enforce then", add_replicas, False),
         (single, "one replica, so the loss of one broker loses records", add_replicas, True),
+        (surplus, "several replicas of each storage node's records, and leaders in any zone", accept_cost, True),
         (blocked, "too few in-sync replicas, so Kafka rejects writes", check_brokers, False),
         (zonal, "partitions that wait for the broker of their zone, while the others work", check_brokers, True),
         (behind, "replicas that are not in sync", check_brokers, True),

@@ -1,17 +1,18 @@
 """The plan that changes the topics of a bus to match their declarations.
 
-A plan is data. It is decided first and applied second, so a dry run prints the same plan. Only `apply` does I/O.
+A plan is data. It is decided first and applied second, so a dry run prints the same plan. `plan` is free of I/O.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
 
 from sixfold.bus import changelog_topics, validation
-from sixfold.bus.base import Bus, Cleanup, TopicSpec
+from sixfold.bus.base import Bus, Cleanup, TopicRejectedError, TopicSpec
 from sixfold.declaration.functions import AnyFunction
 
 Action = Literal["create", "change", "grow", "conflict"]
@@ -65,6 +66,21 @@ class TopicPlan(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(step for step in self.steps if step.action != "conflict")
 
 
+async def adapt_to_cluster(
+    bus: Bus, declared: Iterable[TopicSpec], existing: Mapping[str, TopicSpec]
+) -> list[TopicSpec]:
+    """Returns `declared` with the settings that the cluster allows for `existing` topics, as the input of `plan`.
+
+    A preference that the cluster rejects is then no difference. A requirement stays one, and `apply` fails for it.
+    """
+    specs = {spec.name: spec for spec in declared}
+    for name, spec in specs.items():
+        if name in existing and _compare_settings(spec, existing[name]):
+            with contextlib.suppress(TopicRejectedError):
+                specs[name] = await bus.validate_topic(spec)
+    return list(specs.values())
+
+
 def plan(
     declared: Iterable[TopicSpec],
     existing: Mapping[str, TopicSpec],
@@ -110,11 +126,7 @@ def _plan_topic(
     if current is None:
         return [TopicStep(action="create", spec=spec)]
     steps = []
-    changes = {
-        name: (_to_json_value(getattr(current, name)), _to_json_value(getattr(spec, name)))
-        for name in _SETTINGS
-        if getattr(current, name) != getattr(spec, name)
-    }
+    changes = _compare_settings(spec, current)
     changed = msgspec.structs.replace(spec, partitions=current.partitions)
     if changes:
         steps.append(TopicStep(action="change", spec=changed, changes=changes))
@@ -133,11 +145,19 @@ def _plan_topic(
                     reason=_describe_partition_conflict(spec, current, readers),
                 )
             )
-    if None not in (spec.replication, current.replication) and spec.replication != current.replication:
+    if spec.replication and current.replication and current.replication < spec.replication:
         reason = "an administrator must change the replication factor, with kafka-reassign-partitions.sh"
         replication = {"replication": (current.replication, spec.replication)}
         steps.append(TopicStep(action="conflict", spec=spec, changes=replication, reason=reason))
     return steps
+
+
+def _compare_settings(spec: TopicSpec, current: TopicSpec) -> dict[str, tuple[Any, Any]]:
+    return {
+        name: (_to_json_value(getattr(current, name)), _to_json_value(getattr(spec, name)))
+        for name in _SETTINGS
+        if getattr(current, name) != getattr(spec, name)
+    }
 
 
 def _describe_stopped(readers: Sequence[AnyFunction]) -> str:

@@ -413,7 +413,8 @@ async def create_topics(
     """Creates the topics that `functions` and `events` need and `bus` lacks, with the settings in `declared`.
 
     Existing topics are not changed, and changelogs are created at their first use. Raises BusRejectedError if this user
-    may not see a topic that a function uses, or may not create a missing one.
+    may not see a topic that a function uses, or may not create a missing one. Raises TopicRejectedError if the
+    cluster's rules forbid one, or a changelog.
     """
     functions = key_by.expand(functions)
     settings = {spec.name: spec for spec in declared}
@@ -430,6 +431,7 @@ async def create_topics(
         structlog.get_logger().info(
             "created a topic", action="topic.created", topic=spec.name, partitions=spec.partitions
         )
+    await topic_checks.check_new_changelogs(bus, functions, required | existing)
 
 
 async def create_client_topics(bus: Bus, functions: Sequence[AnyFunction], catalog: Catalog) -> None:

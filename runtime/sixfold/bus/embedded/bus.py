@@ -8,6 +8,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+import msgspec
+
 from sixfold import clock as clocks
 from sixfold.bus import changes, validation
 from sixfold.bus.base import (
@@ -90,11 +92,14 @@ class EmbeddedBus:
         return
 
     async def create_topics(self, specs: Sequence[TopicSpec]) -> None:
-        await self._connection.call(protocol.CreateTopics(specs=list(specs)), protocol.Done)
+        await self._connection.call(protocol.CreateTopics(specs=list(map(_to_stored_spec, specs))), protocol.Done)
         await self._topic_cache.refresh()
 
+    async def validate_topic(self, spec: TopicSpec) -> TopicSpec:
+        return spec
+
     async def alter_topic(self, spec: TopicSpec) -> None:
-        await self._connection.call(protocol.AlterTopic(spec=spec), protocol.Done)
+        await self._connection.call(protocol.AlterTopic(spec=_to_stored_spec(spec)), protocol.Done)
         await self._topic_cache.refresh()
 
     async def topics(self, names: Collection[str] | None = None) -> dict[str, TopicSpec]:
@@ -297,3 +302,7 @@ class EmbeddedBus:
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Channel:
         return EmbeddedChannel(self._topic_cache, self.assign([partition], start=LATEST), partition, offset)
+
+
+def _to_stored_spec(spec: TopicSpec) -> TopicSpec:
+    return msgspec.structs.replace(spec, is_retention_declared=msgspec.UNSET)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
 import structlog
 from aiokafka import TopicPartition as KafkaPartition
 from aiokafka import errors as kafka
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
-from aiokafka.protocol.admin import DeleteRecordsRequest
+from aiokafka.protocol.admin import AlterConfigsRequest, DeleteRecordsRequest
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
@@ -26,9 +28,19 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.bus.kafka import aiokafka_internals, auth, connection, error_codes, pacing, topic_config, topic_versions
+from sixfold.bus.kafka import (
+    aiokafka_internals,
+    auth,
+    connection,
+    error_codes,
+    pacing,
+    topic_config,
+    topic_requests,
+    topic_versions,
+)
 from sixfold.bus.kafka.connector import Connector
 from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
+from sixfold.bus.kafka.topic_requests import REPLICAS, Result, TopicRequest
 from sixfold.concurrency.waits import Wait
 
 _T = TypeVar("_T")
@@ -38,7 +50,7 @@ METADATA_PROPAGATION_S = 0.5
 _SETTING_POLL_S = 0.02
 _RECREATE_POLL_S = 0.1
 TOPIC_CHANGE_TIMEOUT_S = 15.0
-"""How long a new topic may take to get leaders, and a deleted one to disappear."""
+"""How long it may take until one more of the new topics has leaders, or until a deleted topic disappears."""
 POLL_INTERVAL_S = 0.02
 STOP_TIMEOUT_S = 5.0
 """Timeout of disconnecting."""
@@ -68,6 +80,7 @@ class TopicAdmin:
         self._bootstrap = servers
         self._clock = clock
         self._settings = settings
+        self._logged_preferences: set[str] = set()
         self.connector = Connector(servers, clock, settings)
         """Opens the connections of this client, and those of all others of its bus."""
         self._client: Any = None
@@ -293,9 +306,9 @@ class TopicAdmin:
     async def create(
         self, declared: Sequence[TopicSpec], overrides: Mapping[str, Mapping[str, str]] | None = None
     ) -> None:
-        """Creates missing topics and waits until they have leaders. Raises TopicConflictError.
+        """Creates missing topics and waits until they have leaders. Raises TopicConflictError and TopicRejectedError.
 
-        A topic that is in `overrides` gets exactly these Kafka settings, instead of those of its spec.
+        A topic that is in `overrides` gets these Kafka settings, instead of those of its spec.
         """
         for spec in declared:
             validation.check_topic(spec)
@@ -311,46 +324,70 @@ class TopicAdmin:
         if not missing:
             return
         racks = await self.fetch_racks() if any(spec.replica_zones for spec in missing) else {}
-        new_topics = [self._new_topic(spec, topic_config.assign_replicas(spec, racks)) for spec in missing]
-        for new_topic in new_topics:
-            new_topic.topic_configs = (overrides or {}).get(new_topic.name, new_topic.topic_configs)
+        # All are created at once. A second request would wait, without visible progress, for the logs of the first.
+        requests = await self.negotiate(missing, racks, overrides or {})
+        pending = requests
         deadline = self._clock.monotonic() + TOPIC_CHANGE_TIMEOUT_S
-        while (new_topics := await self._request_topics(new_topics)) and self._clock.monotonic() < deadline:
+        while (pending := await self._request_topics(pending, racks)) and self._clock.monotonic() < deadline:
             await self._clock.sleep(_RECREATE_POLL_S)
+        self.log_rejected_preferences(requests)
         await self._await_leaders(missing)
 
-    async def _request_topics(self, new_topics: Sequence[Any]) -> list[Any]:
-        """Creates topics. Returns those that the cluster reports as existing, but does not describe.
+    async def negotiate(
+        self, specs: Sequence[TopicSpec], racks: Mapping[int, str], overrides: Mapping[str, Mapping[str, str]]
+    ) -> list[TopicRequest]:
+        """Returns requests for new topics that the cluster's rules allow. Raises TopicRejectedError."""
+        requests = []
+        for spec in specs:
+            entries = dict(overrides.get(spec.name, topic_config.to_configs(spec, self._settings)))
+            if spec.replication is not None or topic_config.assign_replicas(spec, racks):
+                entries[REPLICAS] = str(spec.replication or 1)
+            requests.append(topic_requests.build_request(spec, entries))
+        await topic_requests.negotiate(requests, functools.partial(self._send_topics, racks=racks, validate_only=True))
+        return requests
+
+    def log_rejected_preferences(self, requests: Sequence[TopicRequest]) -> None:
+        """Logs the settings that the cluster has rejected, each only once."""
+        names = {name for request in requests for name in request.rejected} - self._logged_preferences
+        if not names:
+            return
+        self._logged_preferences |= names
+        topics = [request.spec.name for request in requests if request.rejected & names]
+        structlog.get_logger().warning(
+            "the cluster rejects preferred settings of topics; using values that it allows",
+            action="topics.restricted",
+            settings=", ".join(sorted(names)),
+            topics=len(topics),
+            example=topics[0],
+        )
+
+    async def _request_topics(self, requests: Sequence[TopicRequest], racks: Mapping[int, str]) -> list[TopicRequest]:
+        """Creates topics. Returns those that the cluster reports as existing or in progress, but does not describe.
 
         With ZooKeeper, a deleted topic disappears from the metadata before its name is free.
         """
-        response = await self.call("creating topics", lambda client: client.create_topics(new_topics))
-        for name, code, *message in response.topic_errors:
-            error = error_codes.get_class(code)
+        results = await self._send_topics(requests, racks, validate_only=False)
+        for name, result in results.items():
+            error = error_codes.get_class(result.code)
             if error in (kafka.TopicAuthorizationFailedError, kafka.ClusterAuthorizationFailedError):
                 raise BusRejectedError(
                     f"topic {name!r} does not exist, and this user may not create it; run `sixfold topics apply` with "
                     "the application's --app, as an administrator"
                 )
-            if error not in (kafka.NoError, kafka.TopicAlreadyExistsError):
-                detail = message[0] if message and message[0] else error.__name__
-                raise errors.UsageError(f"topic {name!r} cannot be created: {detail}")
-        used_names = {name for name, code, *_ in response.topic_errors if code}
+            if error not in (kafka.NoError, kafka.TopicAlreadyExistsError, kafka.RequestTimedOutError):
+                raise errors.UsageError(f"topic {name!r} cannot be created: {result.reason}")
+        used_names = {name for name, result in results.items() if result.code}
         described = await self.describe(sorted(used_names), skip_denied=True) if used_names else {}
-        return [topic for topic in new_topics if topic.name in used_names and topic.name not in described]
+        return [request for request in requests if request.spec.name in used_names - described.keys()]
 
-    def _new_topic(self, spec: TopicSpec, assignments: dict[int, list[int]]) -> Any:
-        entries = topic_config.to_configs(spec, self._settings)
-        if assignments:
-            if len(assignments[0]) == 1:
-                entries["min.insync.replicas"] = "1"
-            return NewTopic(spec.name, -1, -1, replica_assignments=assignments, topic_configs=entries)
-        if spec.replication == 1:
-            entries["min.insync.replicas"] = "1"
-        new_topic = NewTopic(spec.name, spec.partitions, spec.replication or 1, topic_configs=entries)
-        if spec.replication is None:
-            new_topic.replication_factor = -1  # the cluster's default, which aiokafka's constructor does not support
-        return new_topic
+    async def _send_topics(
+        self, requests: Sequence[TopicRequest], racks: Mapping[int, str], *, validate_only: bool
+    ) -> dict[str, Result]:
+        new_topics = [_to_new_topic(request, racks) for request in requests]
+        response = await self.call(
+            "creating topics", lambda client: client.create_topics(new_topics, validate_only=validate_only)
+        )
+        return {name: Result(code, message) for name, code, message in response.topic_errors}
 
     async def fetch_racks(self) -> dict[int, str]:
         """The brokers' zones by node id."""
@@ -366,6 +403,7 @@ class TopicAdmin:
 
     async def _await_leaders(self, created: Sequence[TopicSpec]) -> None:
         declared = {spec.name: spec for spec in created}
+        waiting_min = len(declared)
         deadline = self._clock.monotonic() + TOPIC_CHANGE_TIMEOUT_S
         while True:
             waiting: set[str] = set()
@@ -379,6 +417,9 @@ class TopicAdmin:
                         raise topic_config.conflict_error(declared[name], len(entry["partitions"]))
             if not waiting:
                 return
+            if len(waiting) < waiting_min:
+                waiting_min = len(waiting)
+                deadline = self._clock.monotonic() + TOPIC_CHANGE_TIMEOUT_S
             if self._clock.monotonic() >= deadline:
                 raise connection.unavailable_error(
                     self._bootstrap, f"waiting for leaders of {', '.join(sorted(waiting))}"
@@ -462,6 +503,20 @@ class TopicAdmin:
         return await self.call("reading committed offsets", fetch_offsets)
 
 
+def _to_new_topic(request: TopicRequest, racks: Mapping[int, str]) -> Any:
+    spec = request.spec
+    entries = dict(request.settings)
+    replication = int(entries.pop(REPLICAS, -1))
+    assignments = topic_config.assign_replicas(spec, racks) if REPLICAS in request.settings else {}
+    if (len(assignments[0]) if assignments else replication) == 1:
+        entries.setdefault("min.insync.replicas", "1")
+    if assignments:
+        return NewTopic(spec.name, -1, -1, replica_assignments=assignments, topic_configs=entries)
+    new_topic = NewTopic(spec.name, spec.partitions, 1, topic_configs=entries)
+    new_topic.replication_factor = replication  # aiokafka's constructor rejects -1, the cluster's default
+    return new_topic
+
+
 async def fetch_committed_offsets(client: Any, group: str, node: int) -> dict[TopicPartition, CommittedOffset]:
     """Asks the broker `node`, the coordinator of `group`, for the group's committed offsets.
 
@@ -512,9 +567,13 @@ async def alter(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings) -> 
             f"topic {spec.name!r} has {count} partitions, but {spec.partitions} were declared; partitions "
             "cannot be removed: declare the existing number, or use another name"
         )
-    await _configure(admin, spec, settings)
+    change = await _negotiate_change(admin, spec, settings)
+    await _replace_settings(admin, spec.name, change.overrides)
+    admin.log_rejected_preferences([change.request])
     if spec.partitions > count:
         assignments = topic_config.assign_replicas(spec, await admin.fetch_racks() if spec.replica_zones else {})
+        if assignments and len(assignments[0]) < len(description["partitions"][0]["replicas"]):
+            assignments = {}  # the topic has the cluster's replicas
         assigned = [assignments[partition] for partition in range(count, spec.partitions)] if assignments else None
         new_partitions = {spec.name: NewPartitions(spec.partitions, assigned)}
         try:
@@ -527,17 +586,47 @@ async def alter(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings) -> 
     admin.forget(spec.name)
 
 
-async def _configure(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings) -> None:
-    """Changes the Kafka settings of a topic that `spec` defines.
+async def validate(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings) -> TopicSpec:
+    """Implements `Bus.validate_topic`."""
+    if not await admin.describe([spec.name], skip_denied=True):
+        await admin.negotiate([spec], {}, {})
+        return spec
+    if not await admin.describe_configs([spec.name], topic_config.SPEC_SETTINGS):  # this user may not read them
+        return spec
+    allowed = (await _negotiate_change(admin, spec, settings)).allowed
+    return msgspec.structs.replace(
+        spec,
+        retention_ms=allowed.retention_ms,
+        retention_bytes=allowed.retention_bytes,
+        record_bytes_max=allowed.record_bytes_max,
+    )
 
-    Kafka's AlterConfigs request replaces all settings, so the unchanged ones are sent, too.
-    """
+
+class _Change(NamedTuple):
+    request: TopicRequest
+    overrides: dict[str, str]
+    """Kafka's AlterConfigs request replaces all settings of a topic, so these include the unchanged ones."""
+    allowed: TopicSpec
+    """The topic's settings after the change."""
+
+
+async def _negotiate_change(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings) -> _Change:
+    """Returns a change of a topic's settings to `spec` that the cluster's rules allow. Raises TopicRejectedError."""
     entries, overrides = await _describe_settings(admin, spec.name)
     before = topic_config.to_configs(topic_config.to_spec(spec.name, spec.partitions, 1, entries), settings)
     after = topic_config.to_configs(spec, settings)
     retained = {name: value for name, value in overrides.items() if name in after or name not in before}
     changes = {name: value for name, value in after.items() if before.get(name) != value}
-    await _replace_settings(admin, spec.name, {**retained, **changes})
+
+    async def validate_change(requests: Sequence[TopicRequest]) -> dict[str, Result]:
+        [probe] = requests
+        return {spec.name: await _send_settings(admin, spec.name, retained | probe.settings, validate_only=True)}
+
+    request = topic_requests.build_request(spec, changes, entries)
+    if changes:
+        await topic_requests.negotiate([request], validate_change)
+    allowed = topic_config.to_spec(spec.name, spec.partitions, 1, entries | request.settings)
+    return _Change(request, retained | request.settings, allowed)
 
 
 def _check(topic: str, code: int, message: str | None) -> None:
@@ -586,10 +675,16 @@ async def _describe_settings(admin: TopicAdmin, topic: str) -> tuple[dict[str, s
 
 
 async def _replace_settings(admin: TopicAdmin, topic: str, overrides: dict[str, str]) -> None:
-    resource = ConfigResource(ConfigResourceType.TOPIC, topic, configs=overrides)
-    for response in await admin.call("changing topic settings", lambda client: client.alter_configs([resource])):
-        for code, message, *_ in response.resources:
-            _check(topic, code, message)
+    _check(topic, *await _send_settings(admin, topic, overrides, validate_only=False))
+
+
+async def _send_settings(admin: TopicAdmin, topic: str, overrides: dict[str, str], *, validate_only: bool) -> Result:
+    request = AlterConfigsRequest([(ConfigResourceType.TOPIC, topic, list(overrides.items()))], validate_only)
+    response = await admin.call(
+        "changing topic settings", lambda client: aiokafka_internals.send_request(client, request)
+    )
+    [(code, message, *_)] = response.resources
+    return Result(code, message)
 
 
 def _is_topic_override(response: Any, entry: Any) -> bool:

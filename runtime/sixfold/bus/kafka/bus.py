@@ -100,6 +100,9 @@ class KafkaBus:
     async def create_topics(self, specs: Sequence[TopicSpec]) -> None:
         await self._admin.create(specs)
 
+    async def validate_topic(self, spec: TopicSpec) -> TopicSpec:
+        return await admin.validate(self._admin, spec, self._settings)
+
     async def alter_topic(self, spec: TopicSpec) -> None:
         await admin.alter(self._admin, spec, self._settings)
 

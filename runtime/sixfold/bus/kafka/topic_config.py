@@ -8,6 +8,8 @@ from sixfold.bus import changelog_topics
 from sixfold.bus.base import Cleanup, TopicConflictError, TopicSpec
 from sixfold.bus.kafka.settings import KafkaSettings
 
+DEFAULT_BATCH_BYTES_MAX = 1_048_588
+"""Kafka's default for `max.message.bytes`."""
 OVERHEAD_BYTES_MIN = 256
 OVERHEAD_BYTES_MAX = 48_588
 """Range of what a broker may count in addition to key, value and headers: the frames of the batch, the record and each
@@ -77,7 +79,7 @@ def _parse_cleanup(policy: str) -> Cleanup:
 
 def record_bytes_max(entries: Mapping[str, str]) -> int:
     """Returns the maximum size of a record (key, value and headers) in a topic with the Kafka settings `entries`."""
-    batch_bytes = int(entries.get("max.message.bytes", "1048588"))
+    batch_bytes = int(entries.get("max.message.bytes", DEFAULT_BATCH_BYTES_MAX))
     proportional_bytes = ((batch_bytes - OVERHEAD_BYTES_MIN + 1) * OVERHEAD_DIVISOR - 1) // (OVERHEAD_DIVISOR + 1)
     return max(1, proportional_bytes, batch_bytes - OVERHEAD_BYTES_MAX)
 

@@ -25,7 +25,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, changes
-from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicSpec
+from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicRejectedError, TopicSpec
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import (
     admin,
@@ -167,7 +167,7 @@ class KafkaImporter:
         }
 
     async def _create_topics(self, bus: KafkaBus, context: ClientContext, journal: _Journal) -> dict[str, TopicSpec]:
-        """Creates the topics, with retention and compaction turned off. Returns their settings for after the import."""
+        """Creates the topics, without retention and, if possible, compaction. Returns their final settings."""
         brokers = len(await context.admin.fetch_brokers())
         specs = {
             topic.spec.name: msgspec.structs.replace(topic.spec, replication=min(topic.spec.replication or 1, brokers))
@@ -198,10 +198,18 @@ class KafkaImporter:
             )
             for name, spec in specs.items()
         }
+        for cleanup in (Cleanup.COMPACT, Cleanup.COMPACT_DELETE):
+            names = [name for name, spec in specs.items() if spec.cleanup is cleanup]
+            if names and await _is_cleanup_fixed(bus, unlimited[names[0]], cleanup, journal):
+                unlimited |= {name: msgspec.structs.replace(unlimited[name], cleanup=cleanup) for name in names}
         missing = [spec for name, spec in unlimited.items() if name not in prepared]
         await context.admin.create(missing, journal.prepared_settings)
         for name in specs.keys() & journal.prepared_settings.keys():
             await bus.alter_topic(unlimited[name])
+        for name, created in (await bus.topics(specs)).items():
+            needed_bytes = min(specs[name].record_bytes_max, unlimited[name].record_bytes_max)
+            if created.record_bytes_max < needed_bytes:  # the cluster has rejected the higher limit
+                await bus.alter_topic(msgspec.structs.replace(unlimited[name], record_bytes_max=needed_bytes))
         return specs
 
     async def _write_partitions(
@@ -259,6 +267,24 @@ class KafkaImporter:
                 groups.setdefault(commit.group, {})[partition] = admin.CommittedOffset(commit.offset, metadata)
         for group, entries in groups.items():
             await offset_reset.commit_without_member(context, group, entries)
+
+
+async def _is_cleanup_fixed(bus: KafkaBus, spec: TopicSpec, cleanup: Cleanup, journal: _Journal) -> bool:
+    """Whether the cluster forbids a change between the policies `delete` and `cleanup`, as managed clusters may.
+
+    Only an existing topic can tell. So a missing topic of `spec` is created, and deleted again if its policy is fixed.
+    """
+    is_missing = not await bus.count_partitions([spec.name])
+    if is_missing:
+        await bus.build_context().admin.create([spec], journal.prepared_settings)
+    try:
+        for policy in (Cleanup.DELETE, cleanup):
+            await bus.validate_topic(msgspec.structs.replace(spec, cleanup=policy))
+    except TopicRejectedError:
+        if is_missing:
+            await bus.delete_topic(spec.name)
+        return True
+    return False
 
 
 async def _fetch_ends(context: ClientContext, partitions: list[TopicPartition]) -> dict[TopicPartition, int]:
@@ -406,7 +432,8 @@ class _PartitionWriter:
         builder = sender.create_batch()
         append_record = aiokafka_internals.get_record_appender(builder)
         count = 0
-        while count < count_max and append_record(count, timestamp_ms, None, None, []) is not None:
+        # A compacted topic needs a key. An aborted record replaces no other record.
+        while count < count_max and append_record(count, timestamp_ms, b"", None, []) is not None:
             count += 1
         aiokafka_internals.close_batch(builder, count)
         record_metadata = await (
