@@ -17,7 +17,7 @@ from tests.runtime.cli import commands
 from tests.support import buses, managed_kafka, naming, tree
 from tests.support.managed_kafka import CONFLUENT_CLOUD, MSK_SERVERLESS, REDPANDA_SERVERLESS, ManagedKafka
 from tests.support.shifted_clock import ShiftedClock
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, eventually_sync
 
 from sixfold import topics
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, open_bus
@@ -240,7 +240,8 @@ def test_run_up_and_apply_work_under_a_providers_rules(
         cluster.set_rules(*rules)
         options = ["--bus", cluster.url, "--app", str(sixfold.app)]
         with commands.running(sixfold, "--bus", cluster.url, "run", str(sixfold.app), ready="partitions assigned"):
-            run("invoke", "count", "--data", '{"k": "a"}')
+            run("publish", "pay", "--data", '{"k": "a"}')
+            eventually_sync(lambda: run("tail", "paid", "--json"), "the function emits")
         with tree.run_detached(sixfold, "--bus", cluster.url):
             run("volume", "append", "--data", "hello", "--timeout", str(tree.COMMAND_TIMEOUT_S))
         asyncio.run(add_storage_node())
