@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 import structlog.testing
@@ -22,7 +23,7 @@ from tests.support.waiting import eventually, eventually_sync
 from sixfold import topics
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, open_bus
 from sixfold.bus.base import FAILURE_BYTES, TopicRejectedError
-from sixfold.bus.kafka import topic_config
+from sixfold.bus.kafka import admin, topic_config
 from sixfold.process import Process
 from sixfold.topics import plan
 from sixfold_functions.backup import volumes
@@ -79,7 +80,7 @@ async def system(
 
 
 def list_topic_problems(sixfold: commands.Sixfold, *options: str) -> list[str]:
-    results = json.loads(sixfold.spawn(*options, "doctor", "--only", "git", "--json").stdout)
+    results = json.loads(sixfold.spawn(*options, "doctor", "--only", "volume", "--json").stdout)
     [problems] = [result["problems"] for result in results if result["check"] == "topics"]
     return [problem["description"] for problem in problems]
 
@@ -171,6 +172,24 @@ async def test_no_topic_is_created_if_one_would_lose_records_or_their_times(
     with pytest.raises(TopicRejectedError, match=rule):
         await bus.create_topics(specs)
     assert await bus.topics([spec.name for spec in specs]) == {}
+
+
+async def test_a_creation_waits_while_further_topics_get_leaders(
+    managed: ManagedKafka, names: naming.Names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fetch_one_more(topic_admin: admin.TopicAdmin, created: Sequence[str]) -> list[dict[str, Any]]:
+        visible.append(created[len(visible)])
+        await eventually(lambda: topic_admin.describe(visible[-1:]), "the broker knows the topic")
+        clock.ahead_s += admin.TOPIC_CHANGE_TIMEOUT_S * 0.6
+        return await fetch_views(topic_admin, visible)
+
+    clock = ShiftedClock()
+    visible: list[str] = []
+    fetch_views = admin.TopicAdmin._fetch_broker_views
+    monkeypatch.setattr(admin.TopicAdmin, "_fetch_broker_views", fetch_one_more)
+    async with open_bus(managed.url, data_dir=tmp_path, clock=clock) as bus:
+        await bus.create_topics([replace(SPEC, name=names(letter)) for letter in "abcd"])
+    assert len(visible) == 4
 
 
 @pytest.mark.integrity
