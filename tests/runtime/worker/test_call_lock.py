@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import operator
 
 import pytest
 
-from sixfold import Context, Event, Run, function, workflow
+from sixfold import Context, Event, Run, Tumbling, function, workflow
 from sixfold.concurrency.call_lock import CallLock
 from sixfold.testing import Harness, simulation
 
@@ -62,5 +63,32 @@ def test_a_running_call_that_needs_another_one_causes_no_deadlock() -> None:
         replying = asyncio.create_task(reply())
         async with asyncio.timeout(60), lock.hold(simulation.VirtualClock()):
             replying.result()
+
+    simulation.run(run(), seed=0)
+
+
+def test_no_window_closes_while_the_lock_is_held() -> None:
+    """Its `result=` is the user's code, and could end the process."""
+    closed: list[object] = []
+    minutes = Tumbling(
+        name="minutes", size_s=60, grace_s=0, idle_s=60, initial=0, add=operator.add, result=closed.append
+    )
+
+    class Scanned(Event, key="name"):
+        name: str
+
+    @function(on=ScanRequested, windows=minutes, emits=Scanned)
+    async def count(event: ScanRequested, ctx: Context) -> None:
+        await ctx.window(minutes).add(event.name, 0, 1)
+
+    async def run() -> None:
+        async with Harness(count) as harness:
+            await harness.publish(ScanRequested(name="first"))
+            await harness.until_idle()
+            async with harness.process.call_lock.hold(harness.process.clock):
+                await asyncio.sleep(300)
+                assert not closed
+            await asyncio.sleep(60)
+            assert len(closed) == 1
 
     simulation.run(run(), seed=0)

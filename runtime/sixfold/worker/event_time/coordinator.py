@@ -348,6 +348,18 @@ class TimeCoordinator:
             self._work_changed.set()
             await asyncio.sleep(0)
 
+    async def _fire(self, sequencer: Sequencer, due_ms: int) -> None:
+        """A window's `result=` could end the process, so nothing fires while a record runs alone. Step again afterwards."""
+        call_lock = self._process.call_lock
+        if call_lock.is_locked:
+            await call_lock.wait_until_unlocked()
+            return
+        call_lock.add(self)
+        try:
+            await self._triggers.fire(sequencer, due_ms)
+        finally:
+            call_lock.discard(self)
+
     async def _step(self, sequencer: Sequencer) -> None:
         """Does the next thing for one partition number: releases records, or does what is due before the next one."""
         if sequencer.backlog_records:
@@ -369,7 +381,7 @@ class TimeCoordinator:
         first_key = sequencer.buffer.first_key
         horizon = limit if first_key is None else min(limit, first_key)
         if due_ms is not None and origin.format_time(due_ms * 1000) <= horizon:
-            await self._triggers.fire(sequencer, due_ms)
+            await self._fire(sequencer, due_ms)
             self.wake()
         elif horizon < limit:
             self._release(sequencer, limit)
