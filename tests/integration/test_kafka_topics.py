@@ -30,6 +30,7 @@ from tests.support.waiting import eventually_sync
 
 from sixfold import Context, Event, function
 from sixfold.bus import Bus, NewRecord, TopicPartition, open_bus, reader
+from sixfold.bus.kafka.topic_versions import TopicVersionsRequest
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
 from sixfold.publisher import create_record
@@ -397,4 +398,5 @@ async def test_a_function_requests_nothing_about_foreign_topics(
     monkeypatch.undo()
     assert not [type(request).__name__ for request in requests if foreign in repr(vars(request))]
     lists_all = any(isinstance(request, MetadataRequest) and request._topics is None for request in requests)
+    lists_all |= any(isinstance(request, TopicVersionsRequest) and request._names is None for request in requests)
     assert lists_all == has_pattern
