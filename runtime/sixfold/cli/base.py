@@ -168,7 +168,7 @@ def serve(coroutine: Coroutine[Any, Any, T]) -> T:
         if not structlog.is_configured():
             logs.to_terminal(level=logging.WARNING, include_stdlib=False)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(coroutine)
+            return _run_to_completion(runner, coroutine)
     except BrokenPipeError:
         output.exit_on_broken_pipe()
     except Exception as error:
@@ -178,6 +178,23 @@ def serve(coroutine: Coroutine[Any, Any, T]) -> T:
         output.fail(failure)
     finally:
         coroutine.close()  # prevents a warning if an interrupt came before its start
+
+
+def _run_to_completion(runner: asyncio.Runner, coroutine: Coroutine[Any, Any, T]) -> T:
+    """asyncio stops its loop at `sys.exit` in any task. This resumes it, so that the task's caller gets the SystemExit."""
+    main_task: asyncio.Task[T] | None = None
+
+    async def run_main() -> T:
+        nonlocal main_task
+        main_task = asyncio.current_task()
+        return await coroutine
+
+    while True:
+        try:
+            return runner.run(run_main()) if main_task is None else runner.get_loop().run_until_complete(main_task)
+        except SystemExit:
+            if main_task is None or main_task.done():
+                raise
 
 
 def serve_program(coroutine: Coroutine[Any, Any, object]) -> None:

@@ -132,6 +132,7 @@ def list_dead_letters(sixfold: Sixfold) -> list[tuple[str, int]]:
         pytest.param("os._exit(3)", 1, 60, id="exit"),
         pytest.param("os.kill(os.getpid(), signal.SIGKILL)", 4, 60, id="kill"),
         pytest.param("threading.Event().wait()", 2, 3, id="hang"),
+        pytest.param("await asyncio.gather(asyncio.to_thread(os.sys.exit, 3))", 1, 60, id="exit in a task"),
     ],
 )
 def test_only_the_event_that_ends_a_shared_process_becomes_a_dead_letter(

@@ -141,5 +141,6 @@ async def _find_rejected_preference(request: TopicRequest, result: Result, valid
     required = [f"{request.spec.partitions} partitions", *(f"{name}={value}" for name, value in probe.settings.items())]
     raise TopicRejectedError(
         f"the cluster rejects topic {request.spec.name!r}: {result.reason}. The topic needs {', '.join(required)}; "
-        "change its declaration, or ask the cluster's administrator to allow that"
+        "change its declaration, or ask the cluster's administrator to allow that. If you have declared no retention "
+        "and accept a shorter one, create the topic yourself"
     )
