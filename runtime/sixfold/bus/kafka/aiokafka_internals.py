@@ -853,6 +853,8 @@ async def fetch_high_watermarks(
     """Returns end offsets that include open transactions. The public `end_offsets` would need a second consumer."""
     fetcher = copy.copy(consumer._fetcher)
     fetcher._isolation_level = READ_UNCOMMITTED
+    del fetcher._proc_offset_request  # this patch is bound to the original, and would use its isolation level
+    _name_errors(fetcher, "_proc_offset_request")
     offsets: Mapping[TopicPartition, int] = await fetcher.end_offsets(partitions, consumer._request_timeout_ms)
     return offsets
 
