@@ -128,6 +128,7 @@ class Pacer:
             await asyncio.sleep(min(delay_s, CHECK_INTERVAL_S))
 
     async def _receive(self, request: Any, responding: Awaitable[Any], sent_s: float) -> Any:
+        late_s = sent_s + aiokafka_internals.get_fetch_wait_ms(request) / 1000 + CHECK_INTERVAL_S / 4
         timer: asyncio.TimerHandle
 
         def check() -> None:
@@ -137,15 +138,14 @@ class Pacer:
             if received_bytes and received_bytes != self._received_bytes:
                 self._receiving_s = now_s
             self._received_bytes = received_bytes
-            is_late = now_s - sent_s >= aiokafka_internals.get_fetch_wait_ms(request) / 1000 + CHECK_INTERVAL_S / 4
-            if is_late and self.received_s <= max(sent_s, now_s - CHECK_INTERVAL_S):
+            if now_s >= late_s and self.received_s <= max(sent_s, now_s - CHECK_INTERVAL_S):
                 self.on_stall()
             progress_s = max(sent_s, self._responded_s, self.throttled_until_s, self.active_s)
             remaining_s = progress_s + self._timeout_s - now_s
             if remaining_s > 0:
                 timer = self._loop.call_later(min(remaining_s, CHECK_INTERVAL_S), check)
             else:
-                scope.reschedule(now_s)
+                scope.reschedule(now_s)  # noqa: F821 - the timer is cancelled before the name is deleted
 
         timer = self._loop.call_later(min(self._timeout_s, CHECK_INTERVAL_S), check)
         try:
@@ -153,6 +153,7 @@ class Pacer:
                 response = await responding
         finally:
             timer.cancel()
+            del scope  # `check` is in a reference cycle, which would keep the task and its response in memory
         self._on_response(request, response, sent_s)
         return response
 

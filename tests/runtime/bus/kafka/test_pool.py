@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import gc
 import math
 import random
+import weakref
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,6 +24,12 @@ from sixfold.testing import simulation
 
 TIMEOUT_S = 15.0
 CONNECT_S = 0.01
+
+
+@dataclasses.dataclass(eq=False)
+class Response:
+    throttle_time_ms: int
+    topics = ()
 
 
 class Connection:
@@ -60,7 +68,8 @@ class Connection:
         if (request := self.pending.pop(response, None)) is not None:
             self.broker.handled.append(request)
             if not response.done():
-                response.set_result(SimpleNamespace(throttle_time_ms=request.throttle_ms, topics=[]))
+                response.set_result(Response(request.throttle_ms))
+                self.broker.responses.add(response.result())
 
     def close(self, reason: CloseReason | None = None) -> asyncio.Future[Any]:
         if self.connected():
@@ -78,6 +87,7 @@ class Broker:
         self.connections_max = connections_max
         self.connections: list[Connection] = []
         self.handled: list[Any] = []
+        self.responses = weakref.WeakSet[Response]()
         self.failure_count = 0
         self.pool = pool.ConnectionPool(self.accept, TIMEOUT_S)
 
@@ -183,3 +193,18 @@ def test_a_quota_delays_the_client_that_has_exceeded_it() -> None:
         assert round(await send(producer, "produce")) == 10
 
     simulation.run(scenario())
+
+
+def test_a_response_is_freed_without_the_garbage_collector() -> None:
+    async def scenario() -> None:
+        broker = Broker()
+        await send(broker.add_client(), "fetch")
+        await asyncio.sleep(1)
+        assert len(broker.handled) == 1
+        assert not broker.responses
+
+    gc.disable()
+    try:
+        simulation.run(scenario())
+    finally:
+        gc.enable()
