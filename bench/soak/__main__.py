@@ -227,14 +227,14 @@ async def read_topic(bus: Bus, topic: str, partition_count: int = 1) -> list[Rec
 async def count_table_errors(bus: Bus, directory: Path, url: str) -> int:
     """By how many orders the rows of all tables differ from the topic.
 
-    The producer in JavaScript may store an order twice. Only the delivery `effectively-once` skips the second one.
+    The producer in JavaScript may store an order twice. Only the delivery `at-least-once` counts the second one.
     """
     registry = TypeRegistry([app.Order])
     records = await read_topic(bus, TOPICS[0].name, TOPICS[0].partitions)
     orders: list[Any] = [registry.decode(record.value, record.headers) for record in records]
     errors = 0
     for function in app.app.functions:
-        handled = set(orders) if function.delivery == "effectively-once" else orders
+        handled = set(orders) if function.skips_duplicates else orders
         expected = collections.Counter(order.customer for order in handled if not app.is_bad(order.number))
         for table in function.tables:
             result = json.loads(await run_command(directory, url, "tables", "scan", function.name, table, "--json"))

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import httpx
 import pytest
 from tests.runtime.cli.commands import Sixfold
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold import bus
@@ -191,7 +192,7 @@ def test_a_halted_function_stops_no_other_one_even_if_their_process_is_replaced(
 def test_each_worker_runs_all_functions_and_the_port_reports_them(sixfold: Sixfold) -> None:
     start(sixfold, NEIGHBORS, "run", "--shared-process", "--workers", "2", "--port", "0", "--public-metrics")
     url = sixfold.json("status")["gateway_url"]
-    with httpx.Client(base_url=url, trust_env=False, timeout=60) as client:
+    with httpx.Client(base_url=url, trust_env=False, timeout=HANG_TIMEOUT_S) as client:
         eventually_sync(lambda: client.get("/readyz").is_success, "both processes are ready")
         metrics = client.get("/metrics").text
     assert 'function="single"' in metrics

@@ -8,7 +8,7 @@ import operator
 import pytest
 
 from sixfold import Context, Event, Run, Tumbling, function, workflow
-from sixfold.concurrency.call_lock import CallLock
+from sixfold.concurrency.call_lock import WAIT_S, CallLock
 from sixfold.testing import Harness, simulation
 
 
@@ -61,7 +61,7 @@ def test_a_running_call_that_needs_another_one_causes_no_deadlock() -> None:
             lock.discard("caller")
 
         replying = asyncio.create_task(reply())
-        async with asyncio.timeout(60), lock.hold(simulation.VirtualClock()):
+        async with asyncio.timeout(2 * WAIT_S), lock.hold(simulation.VirtualClock()):
             replying.result()
 
     simulation.run(run(), seed=0)
