@@ -256,13 +256,16 @@ def build_world(appends: int = 150) -> World:
 
 
 def node_snapshot(world: World, node: str = "a1") -> tuple[object, list[index.IndexRow], int]:
-    """All that a node knows, without what differs from start to start and what is only hearsay."""
+    """All that a node knows, without what differs from start to start and what is only hearsay.
+
+    The index rows of deleted segments do not count, because they are removed later, many at once.
+    """
     storage_node = world.nodes[node]
     state = storage_node.acceptor.state()
     state = msgspec.structs.replace(state, incarnation=0, prefix=msgspec.structs.replace(state.prefix, seen_lsn=0))
     return (
-        (state, storage_node.acceptor.membership),
-        list(storage_node._index.between(1, 1 << 40)),
+        (state, storage_node.acceptor.membership, storage_node.compacted_lsn),
+        list(storage_node._index.between(storage_node.compacted_lsn + 1, 1 << 40)),
         storage_node.position,
     )
 
@@ -288,7 +291,7 @@ def test_a_start_reads_the_newest_segment_only_even_after_a_loss_of_power(seed: 
     assert len(payloads(world)) == record_count
 
 
-@pytest.mark.parametrize("seed", seeds(5))
+@pytest.mark.parametrize("seed", [*seeds(5), 290282886])
 def test_a_node_from_its_checkpoint_is_the_same_as_one_from_its_whole_log(seed: int) -> None:
     """Whatever happened to it."""
     simulation = Simulation(Plan(seed, steps=400))
