@@ -26,8 +26,8 @@ import asyncio, copy, importlib, logging, pathlib, pkgutil, sys
 
 def import_all(name):
     package = importlib.import_module(name)
-    found = pkgutil.walk_packages(package.__path__, f"{name}.")
-    return [package, *(importlib.import_module(module.name) for module in found)]
+    submodules = pkgutil.walk_packages(package.__path__, f"{name}.")
+    return [package, *(importlib.import_module(module.name) for module in submodules)]
 
 def take_snapshot():
     members = {}
