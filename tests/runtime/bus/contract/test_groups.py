@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from unittest import mock
 
+import msgspec
 import pytest
 from tests.support import buses, members, naming, waiting
 from tests.support.listener import Recorder
@@ -224,6 +225,23 @@ async def test_a_static_member_may_return_with_another_placement_and_other_topic
         ) as second:
             await wait_for_numbers((survivor, {0, 1, 2}), (second, {3}))
             assert {numbers for _, numbers in listener.calls} == {frozenset({3})}
+
+
+@pytest.mark.parametrize("is_added_before", [True, False], ids=["before", "after"])
+async def test_partitions_are_assigned_that_are_added_around_the_restart_of_a_static_member(
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names, is_added_before: bool
+) -> None:
+    topic = await create_topic(bus, names("t"), 2)
+    grown = msgspec.structs.replace((await bus.topics())[topic], partitions=3)
+    async with members.join_group(bus_location, names("g"), [topic], member="host.f.0") as first:
+        await first.wait_for_assignment(2)
+    if is_added_before:
+        await bus.alter_topic(grown)
+    async with bus.subscribe(names("g"), [topic], member="host.f.0") as second:
+        if not is_added_before:
+            await wait_for_numbers((second, {0, 1}))
+            await bus.alter_topic(grown)
+        await wait_for_numbers((second, {0, 1, 2}))
 
 
 async def test_closing_a_consumer_ends_its_fetch_and_calls_no_listener(bus: Bus, names: naming.Names) -> None:
