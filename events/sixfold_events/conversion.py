@@ -237,7 +237,12 @@ class Converter:
     def to_datum(self, value: Any) -> Any:
         """Converts a Struct or a model. Only a 32-bit float is rounded; any other loss is an error."""
         datum = self._write(value, type(value), self.schema, "")
-        self.read(datum, type(value))  # checks the constraints of the class
+        read = self.read(datum, type(value))  # checks the constraints of the class
+        if models.has_models(type(value)):
+            try:
+                models.check_unchanged(value, read)
+            except msgspec.ValidationError as error:
+                raise _field_error(error, "") from None
         return datum
 
     def _write(self, value: Any, hint: Any, schema: Any, path: str) -> Any:

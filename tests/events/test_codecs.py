@@ -7,6 +7,7 @@ data, which no codec has computed.
 from __future__ import annotations
 
 import base64
+import copy
 import dataclasses
 import datetime
 import enum
@@ -446,6 +447,89 @@ def test_a_class_has_one_meaning_in_all_codecs(example: Example) -> None:
             check_computed_default(example, old, new)
             later = Version(new_record, kind, index=1, now=1)
             assert avro.codec(later.cls).id == avro.codec(new.cls).id, "the schema depends on the time of the import"
+
+
+def is_record(value: Any) -> bool:
+    return hasattr(value, "a0")
+
+
+def list_parts(value: Any) -> dict[Any, Any]:
+    if is_record(value):
+        return {name: getattr(value, name) for name in ("a0", "a1", "a2", "choice") if hasattr(value, name)}
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else {}
+
+
+def list_places(value: Any) -> list[tuple[Any, Any]]:
+    """Returns each object within `value` that can be changed, with each of its names, keys or indexes."""
+    parts = list_parts(value)
+    places = [] if isinstance(value, tuple) else [(value, step) for step in parts]
+    return places + [place for part in parts.values() for place in list_places(part)]
+
+
+def to_comparable(value: Any) -> Any:
+    """Returns plain data, without a call of a record's `__eq__`."""
+    parts = {step: to_comparable(part) for step, part in list_parts(value).items()}
+    if is_record(value):
+        return type(value), parts
+    if isinstance(value, list | tuple | dict):
+        return parts if isinstance(value, dict) else list(parts.values())
+    if isinstance(value, float) and math.isnan(value):
+        return "not a number"
+    return value.value if isinstance(value, Color) else value
+
+
+def change(data: st.DataObject, value: Any) -> None:
+    """Replaces one part of `value`, without validation."""
+    places = list_places(value)
+    owner, step = places[data.draw(st.integers(0, len(places) - 1))]
+    old = list_parts(owner)[step]
+    candidates = [None, -1, 1.9, math.nan, "1", "red", b"\xff", Decimal("1.005"), TIMES[1].replace(tzinfo=None)]
+    candidates += [scalar.values[-1] for scalar in SCALARS]
+    candidates += [[old], {1: old}, list_parts(old)]
+    new = candidates[data.draw(st.integers(0, len(candidates) - 1))]
+    if is_record(old) and not isinstance(old, msgspec.Struct) and data.draw(st.booleans()):
+        new = copy.copy(old)
+        object.__setattr__(new, "__class__", type("Subclass", (type(old),), {"__slots__": (), "__module__": __name__}))
+    if isinstance(owner, msgspec.Struct):
+        msgspec.structs.force_setattr(owner, step, new)
+    elif is_record(owner):
+        object.__setattr__(owner, step, new)
+    else:
+        owner[step] = new
+
+
+@examples(150)
+@given(st.data())
+def test_a_model_that_was_changed_after_its_validation_is_rejected_or_read_back_unchanged(data: st.DataObject) -> None:
+    draw: Any = data.draw
+    record = draw_record(draw, "Odd")
+    if draw(st.booleans()):  # Avro has another encoder for unions
+        record.members.append(Member("choice", Scalar(int | str, [1, "a"])))
+    version = Version(record, draw(st.sampled_from([kind for kind in EVENT_KINDS if kind != "event"])))
+    value = version.construct(record, draw_value(draw, record))
+    for owner, _ in list_places(value):
+        if is_record(owner):
+            type(owner).__eq__ = lambda self, other: is_record(other)  # as in a class that compares only ids
+    change(data, value)
+    expected = to_comparable(value)
+    for name in ("avro", "json", "row"):
+        try:
+            encoded = CODECS[name].write(version, value)
+        except (DecodeError, row_codec.RowValueError, ValueError, TypeError):
+            continue
+        assert to_comparable(CODECS[name].read(version, encoded)) == expected, name
+
+
+@pytest.mark.parametrize(
+    ("event_format", "hint"), [("avro", int), ("avro", int | str), ("json", int), ("connect-json", int)]
+)
+def test_each_format_rejects_a_value_that_a_validator_would_change_again(event_format: Any, hint: Any) -> None:
+    cents: Any = Annotated[int, pydantic.AfterValidator(lambda amount: amount * 100)]
+    cls: Any = event_type(format=event_format)(pydantic.create_model("Odd", cents=cents, other=hint))
+    with pytest.raises(DecodeError, match=r"cents.*would be read back"):
+        cloudevents.encode(cls(cents=1, other=1), ATTRIBUTES)
 
 
 @pytest.mark.parametrize("kind", EVENT_KINDS)
