@@ -432,12 +432,8 @@ class Codec:
         )
         self._unencrypted_struct: Any = _define_struct(cls.__name__, unencrypted) if self._encrypted else cls
         """A struct with only the fields that are not encrypted."""
-        self._fitted_fields = {
-            info.encode_name: field["type"]
-            for info, field in zip(infos, self.schema["fields"], strict=True)
-            if info.name not in self._encrypted and models.contains(info.type, *_FITTED)
-        }
-        """The Avro types of the fields that need `_fit`, by their names in records."""
+        self._fitted_fields = {name: self._find_fitted_fields(record) for record, name in self._classes.items()}
+        """By the name of a record: the Avro types of its fields that need `_fit`."""
         self._omits_defaults = models.omits_defaults(cls)
         self._has_own_defaults = any(
             _has_own_default(record, info) for record in self._classes for info in models.list_fields(record)
@@ -453,6 +449,15 @@ class Codec:
             self._flat = False
         is_plain = not (self._has_models or self._encrypted or self._converter)
         self._flat_codec = flat_avro.create_codec(cls) if is_plain else None
+
+    def _find_fitted_fields(self, record: type) -> dict[str, Any]:
+        fields = self._named_schemas[self._classes[record]]["fields"]
+        encrypted = self._encrypted if record is self.cls else {}
+        return {
+            info.encode_name: field["type"]
+            for info, field in zip(models.list_fields(record), fields, strict=True)
+            if info.name not in encrypted and models.contains(info.type, *_FITTED)
+        }
 
     def encode(self, event: Event, prefix: bytes | None = None) -> bytes:
         """Encodes an event as `prefix` followed by the Avro data.
@@ -475,7 +480,7 @@ class Codec:
         else:
             datum = msgspec.structs.asdict(event) if self._flat else msgspec.to_builtins(event, builtin_types=_BUILTIN)
             msgspec.convert(datum, self._unencrypted_struct, builtin_types=_BUILTIN)
-        for name, avro_type in self._fitted_fields.items():
+        for name, avro_type in self._fitted_fields[self._parsed["name"]].items():
             datum[name] = self._fit(datum.get(name), avro_type, f"$.{name}")
         for name, encoded in self._encrypted.items():
             value = getattr(event, name)
@@ -507,10 +512,14 @@ class Codec:
         if isinstance(datum, decimal.Decimal) and "scale" in avro_type:
             return _fit_decimal(datum, avro_type["precision"], avro_type["scale"], path)
         if isinstance(datum, dict):
-            field_types = {field["name"]: field["type"] for field in avro_type.get("fields", ())}
-            value_type = avro_type.get("values")
-            return {
-                key: self._fit(item, field_types.get(key, value_type), f"{path}.{key}") for key, item in datum.items()
+            is_record = "fields" in avro_type
+            part_types = (
+                self._fitted_fields[avro_type["name"]] if is_record else dict.fromkeys(datum, avro_type.get("values"))
+            )
+            return datum | {
+                key: self._fit(datum[key], part_type, f"{path}.{key}")
+                for key, part_type in part_types.items()
+                if key in datum
             }
         if isinstance(datum, list | tuple):
             return [self._fit(item, avro_type.get("items"), f"{path}[{index}]") for index, item in enumerate(datum)]
