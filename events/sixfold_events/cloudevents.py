@@ -8,6 +8,7 @@ written, too, as the specification allows. Source: CloudEvents Kafka Protocol Bi
 
 from __future__ import annotations
 
+import builtins
 import datetime
 import functools
 import hashlib
@@ -20,7 +21,7 @@ import msgspec
 from sixfold_events import embedded_schema, json_format, keys, models, protobuf_format
 from sixfold_events.avro import SchemaIdPrefix, codec
 from sixfold_events.errors import DecodeError, EventDataError, to_data_error
-from sixfold_events.event import Event, EventDefinitionError, Format, PlaintextError, Tombstone
+from sixfold_events.event import Declaration, Event, EventDefinitionError, Format, PlaintextError, Tombstone, get_key
 
 Header = tuple[str, bytes | None]
 """Name and value. Kafka allows headers without a value."""
@@ -65,6 +66,23 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     timestamp_ms: int
 
 
+class Payload(msgspec.Struct, frozen=True, gc=False):
+    """The encoded key and fields of an event, without its attributes. Later changes of the event do not reach it."""
+
+    type: builtins.type[Any]
+    key: bytes | None
+    """As in the record."""
+    key_text: bytes | None
+    """The result of `get_key`."""
+    value: bytes
+    schema_headers: tuple[Header, ...]
+
+    @property
+    def __event__(self) -> Declaration:
+        declaration: Declaration = self.type.__event__
+        return declaration
+
+
 class StructuredEvent(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A CloudEvent as one JSON object with its attributes and its data ("structured mode" in CloudEvents 1.0.2)."""
 
@@ -87,11 +105,21 @@ class Encoder:
     def __init__(self, cls: type[Event]) -> None:
         self._format = cls.__event__.format
         self._avro = codec(cls) if self._format == "avro" else None
-        self.schema_headers = embedded_schema.build_headers(cls)
-        """Headers that all records of the class have."""
+        self._key_field = cls.__event__.key
+        self._has_record_key = cls.__event__.has_record_key
+        self._schema_headers = embedded_schema.build_headers(cls)
 
-    def encode_value(self, event: Event, schema_prefix: SchemaIdPrefix | None) -> bytes:
-        """Returns the fields of `event` after the schema id. See the function `encode`."""
+    def encode(self, event: Event, schema_prefix: SchemaIdPrefix | None) -> Payload:
+        """Encodes the key and the fields of `event`. See the function `encode`."""
+        value_prefix = None if self._format == "cloudevents" else schema_prefix
+        value = self._encode_value(event, value_prefix)
+        schema_headers = self._schema_headers if value_prefix is None else self._schema_headers + value_prefix.headers
+        key_text = get_key(event, self._key_field)
+        may_be_record = self._has_record_key or schema_prefix is not None
+        key = keys.encode_key(event, schema_prefix) if may_be_record else key_text
+        return Payload(type(event), key, key_text, value, schema_headers)
+
+    def _encode_value(self, event: Event, schema_prefix: SchemaIdPrefix | None) -> bytes:
         try:
             if schema_prefix is not None and schema_prefix.converter is not None:
                 return schema_prefix.prefix + schema_prefix.converter.encode_avro(event)
@@ -111,7 +139,9 @@ class Encoder:
 get_encoder: Callable[[Any], Encoder] = functools.cache(Encoder)
 
 
-def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: SchemaIdPrefix | None = None) -> Message:
+def encode(
+    event: Event | Tombstone | Payload, attributes: Attributes, schema_prefix: SchemaIdPrefix | None = None
+) -> Message:
     """Encodes `event` with `attributes` as a record.
 
     `schema_prefix` contains the schema id from a registry server. Without `schema_prefix`, an Avro record gets the
@@ -122,14 +152,10 @@ def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: Sche
     headers = to_headers(attributes, declaration.format)
     if isinstance(event, Tombstone):
         return Message(declaration.topic, keys.encode_key(event, schema_prefix), None, headers, attributes.time_ms)
-    encoder = get_encoder(type(event))
-    if declaration.format == "cloudevents":
-        value = _encode_structured(attributes, encoder.encode_value(event, None))
-    else:
-        value = encoder.encode_value(event, schema_prefix)
-        headers += encoder.schema_headers
-        headers += () if schema_prefix is None else schema_prefix.headers
-    return Message(declaration.topic, keys.encode_key(event, schema_prefix), value, headers, attributes.time_ms)
+    payload = event if isinstance(event, Payload) else get_encoder(type(event)).encode(event, schema_prefix)
+    value = _encode_structured(attributes, payload.value) if declaration.format == "cloudevents" else payload.value
+    headers += payload.schema_headers
+    return Message(declaration.topic, payload.key, value, headers, attributes.time_ms)
 
 
 def _advise_json(error: EventDataError, event: Event) -> EventDataError:

@@ -89,7 +89,7 @@ class RecordEncoder:
 
 
 def to_record(
-    event: Event | Tombstone,
+    event: Event | Tombstone | cloudevents.Payload,
     attributes: cloudevents.Attributes,
     *,
     topic: str | None = None,

@@ -1,5 +1,6 @@
 """Functions, clients and commands take pydantic models and dataclasses wherever they take an `Event`."""
 
+import contextlib
 import dataclasses
 import datetime
 from decimal import Decimal
@@ -8,12 +9,14 @@ from typing import Annotated, Any
 import msgspec
 import pydantic
 import pytest
+from opentelemetry.sdk.trace import TracerProvider
 from pydantic import BaseModel
 
 from sixfold import Batch, BatchContext, ClosedWindow, Context, Event, Field, Tombstone, Tumbling, event_type, function
 from sixfold.bus import NewRecord
 from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.devtools.invoke import invoke
+from sixfold.telemetry import tracing
 from sixfold.testing import Harness
 from sixfold.worker.handler_call import ResultError
 from sixfold_events import EventDefinitionError
@@ -85,6 +88,58 @@ async def test_a_change_after_emit_schedule_or_reply_does_not_reach_the_event() 
         assert await harness.client.request(Order(orderId="o-1")) == Shipment("o-1", ["replied"])
         await harness.advance(5)
         assert [shipment.steps for shipment in await harness.emitted(Shipment)] == [["emitted"], ["scheduled"]]
+
+
+@pytest.mark.parametrize("has_tracing", [False, True])
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_a_value_is_encoded_once_and_never_copied(is_batch: bool, has_tracing: bool) -> None:
+    calls: list[str] = []
+
+    @event_type(format="json")
+    class Note(BaseModel):
+        text: str
+
+        @pydantic.field_serializer("text")
+        def serialize_text(self, text: str) -> str:
+            calls.append(text)
+            return text
+
+        def __deepcopy__(self, memo: Any = None) -> Any:
+            calls.append("copy")
+            return self
+
+    async def write_notes(orders: Any, contexts: Any) -> None:
+        ctx = contexts[0] if is_batch else contexts
+        ctx.emit(Note(text="emit"))
+        ctx.table("notes").put("o-1", Note(text="put"))
+        ctx.schedule(datetime.timedelta(seconds=5), Note(text="schedule"))
+        ctx.reply(Note(text="reply"))
+
+    options: dict[str, Any] = {"batch": Batch(size=1), "delivery": "exactly-once"} if is_batch else {}
+    writer = function(on=Order, emits=Note, replies=Note, timers=True, tables={"notes": Note}, **options)(write_notes)
+    async with Harness(writer) as harness:
+        if has_tracing:
+            harness.process.tracing = tracing.Tracing(TracerProvider())
+        assert await harness.client.request(Order(orderId="o-1")) == Note(text="reply")
+        await harness.advance(5)
+        assert sorted(note.text for note in await harness.emitted(Note)) == ["emit", "schedule"]
+    assert calls == ["emit", "put", "schedule", "reply"]
+
+
+async def test_an_invalid_output_fails_only_its_record_whatever_the_handler_does_afterwards() -> None:
+    @function(emits=Shipment, batch=Batch(size=2), delivery="at-least-once")
+    async def ship(orders: list[Order], ctx: BatchContext) -> None:
+        for index, order in enumerate(orders):
+            steps: list[Any] = [None if order.order_id == "o-1" else "packed"]
+            with contextlib.suppress(Exception):
+                ctx[index].emit(Shipment(order.order_id, steps))
+            steps.clear()
+
+    async with Harness(ship) as harness:
+        await harness.publish(Order(orderId="o-1"), Order(orderId="o-2"))
+        await harness.advance(60)
+        assert await harness.emitted(Shipment) == [Shipment("o-2", ["packed"])]
+        assert len(await harness.dead_letters(ship)) == 1
 
 
 async def test_a_retry_gets_the_event_without_the_changes_of_the_failed_attempt() -> None:

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -159,7 +159,7 @@ class DryRun:
             if record.topic == self.function.retry_topic
             else retry.RetriedRecord(record, 1)
         )
-        effects = Effects(self.function, retried.record, self._process, self.rows, retried.attempt)
+        effects = Effects(self.function, retried.record, self._process, self.rows, retried.attempt, keeps_objects=True)
         ctx = Context(effects)
         result: Any = None
         error: BaseException | None = None
@@ -217,7 +217,9 @@ class DryRun:
         records = [record for _, record, _ in deliverable]
         record_partitions = [partitions[record.topic, record.partition] for record in records]
         owners = [await self._create_owner(record, event) for _, record, event in deliverable]
-        effects = BatchEffects(self.function, records, record_partitions, self._process, attempts, owners.__getitem__)
+        effects = BatchEffects(
+            self.function, records, record_partitions, self._process, attempts, owners.__getitem__, keeps_objects=True
+        )
         ctx = BatchContext(effects)
         result: Any = None
         error: BaseException | None = None
@@ -290,7 +292,7 @@ class DryRun:
     async def _build_result(self, effects: Effects, result: Any, duration_s: float) -> DryRunResult:
         if effects.timers:
             await self._timer_check.admit(is_named=bool(effects.list_timer_names()))
-        emitted = tuple(entry.event for entry in effects.emitted)
+        emitted = tuple(cast("Event | Tombstone", entry.event) for entry in effects.emitted)
         rows = dict(effects.encode_writes())
         for changes in effects.windows:
             rows.update(changes.encode())
@@ -301,7 +303,7 @@ class DryRun:
             outputs=effects.encode_outputs()[: len(emitted)],  # a reply comes last
             rows=rows,
             timers=dict(effects.timers),
-            reply=effects.reply,
+            reply=cast("Event | None", effects.reply),
             result=result,
             duration_s=duration_s,
         )
@@ -374,7 +376,8 @@ def _serialize_timer(key: str, entry: Scheduled) -> dict[str, Any]:
     name = key.removeprefix(timers.NAMED_PREFIX) if key.startswith(timers.NAMED_PREFIX) else None
     if entry is None:
         return {"name": name, "at": None}
-    return {"name": name, "at": cloudevents.format_rfc3339(entry.due_ms).decode(), **_serialize_event(entry.event)}
+    event = cast("Event", entry.event)
+    return {"name": name, "at": cloudevents.format_rfc3339(entry.due_ms).decode(), **_serialize_event(event)}
 
 
 def _serialize_event(event: Event) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import datetime
 import random
 import uuid
@@ -183,7 +182,7 @@ class Run:
         self._check_caller()
         if type(event) not in self._workflow.emits:
             self._reject_undeclared("event", type(event).__name__, "emits", _list_names(self._workflow.emits))
-        snapshot = cast("Event", copy.deepcopy(event))
+        snapshot: Event = models.snapshot(event)  # a replay compares it, and does not encode it
         self._operations.issue("emit", snapshot.__event__.type, checksums=compute_checksums(snapshot), event=snapshot)
 
     def again(self, event: AnyEvent) -> NoReturn:
