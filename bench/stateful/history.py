@@ -1,4 +1,4 @@
-"""Publishes the input of a job as Sixfold's events, with their times as origins. Prints the prefix of a bid's value."""
+"""Publishes the input of a job as Sixfold's events, with their times as origins. Prints the prefix of its values."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import datetime
 import itertools
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
-from bench.stateful import work
+from bench.stateful import orders, work
 from bench.stateful.events import JOB, Auction, Bid
 from sixfold import Publisher, origin
 from sixfold.bus import Bus, open_bus
@@ -41,7 +42,8 @@ async def main() -> None:
         with tempfile.TemporaryDirectory() as directory:
             async with open_bus(f"kafka://{JOB.bootstrap}", data_dir=Path(directory)) as bus:
                 await publish(bus)
-    print(avro.codec(Bid).prefix.hex())
+    input_type: Any = orders.Order if JOB.workload in work.ORDERS else Bid
+    print(avro.codec(input_type).prefix.hex())
 
 
 if __name__ == "__main__":

@@ -33,8 +33,6 @@ TOPIC_CONFIG = {"retention.bytes": str(32 * 2**20), "segment.bytes": str(16 * 2*
 @contextlib.contextmanager
 def _open_trial(lab: Lab, side: Side) -> Iterator[Trial]:
     job = lab.create_job("total")
-    if not lab.bid_prefix:
-        lab.publish_history(job)
     with contextlib.ExitStack() as stack:
         trial = Trial(lab, side, job, stack, TOPIC_CONFIG)
         lab.create_topics(job.bids, config=TOPIC_CONFIG)

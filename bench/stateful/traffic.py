@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import io
 import json
 import time
-import uuid
 
-import fastavro
-
-from bench.stateful import schemas, work
+from bench.stateful import work
 from bench.stateful.lab import Trial
 from bench.stateful.workers import WorkerError
 
@@ -58,21 +54,8 @@ class Traffic:
         topic = self._trial.job.bids
         if self._trial.side.kind == "quix":
             lab.producer.produce(topic, json.dumps(bid), bid["auction"])
-            return
-        value = io.BytesIO()
-        value.write(lab.bid_prefix)
-        fastavro.schemaless_writer(value, schemas.BID, bid)
-        event_id = uuid.uuid4().hex
-        headers: dict[str, str | bytes | None] = {
-            "ce_specversion": "1.0",
-            "ce_id": event_id,
-            "ce_type": "bid",
-            "ce_source": "/bench",
-            "ce_time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-            "content-type": "application/avro",
-            "ce_correlationid": event_id,
-        }
-        lab.producer.produce(topic, value.getvalue(), bid["auction"], headers=headers)
+        else:
+            lab.produce_bid(topic, bid)
 
     def receive(self) -> list[float]:
         """Checks the next results. Returns the delays of the new ones in milliseconds. Raises WorkerError."""

@@ -1,0 +1,53 @@
+"""One worker handles many events with ids in one partition: whether the last ones cost more than the first."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import sys
+from typing import NamedTuple
+
+from bench.stateful import backlog, work
+from bench.stateful.lab import Lab, Trial
+from bench.stateful.workers import Side
+
+
+class Progress(NamedTuple):
+    result_count: int
+    cpu_s: float
+
+
+def measure(lab: Lab, side: Side, event_count: int) -> dict[str, float]:
+    """Measures the CPU time for an event of `total` in each tenth. The first tenth includes the work of the start."""
+    prefix = lab.load_numbered_bids(event_count)
+    job = lab.create_job("total")._replace(input_prefix=prefix, bid_partitions=1)
+    is_answered = bytearray(event_count)
+    result_count = 0
+    with contextlib.ExitStack() as stack:
+        trial = Trial(lab, side, job, stack)
+        worker = trial.start_worker()
+        worker.wait_until_ready()
+        samples = [Progress(0, worker.read_usage().cpu_s)]
+        for batch in backlog.read_batches(trial, worker, event_count):
+            result_count += len(batch)
+            if result_count * 10 >= event_count * len(samples):
+                samples.append(Progress(result_count, worker.read_usage().cpu_s))
+            for result in batch:
+                number = result.at_ms - work.FIRST_MS
+                if 0 <= number < event_count and result == work.compute_numbered_total(number):
+                    is_answered[number] = True
+        pss_mb = worker.read_usage().pss_mb
+        right_count = sum(is_answered)
+        wrong_count = (event_count - right_count) + (result_count - right_count)
+        if wrong_count:
+            print(worker.read_log_tail(), file=sys.stderr)
+
+    figures = {"pss_mb": pss_mb, "wrong": wrong_count}
+    costs_us = [
+        (end.cpu_s - start.cpu_s) * 1e6 / (end.result_count - start.result_count)
+        for start, end in itertools.pairwise(samples)
+    ]
+    if len(costs_us) == 10 and all(costs_us):  # a short run can have several tenths in one batch
+        figures |= {f"tenth_{number}_us": cost_us for number, cost_us in enumerate(costs_us, 1)}
+        figures["growth"] = costs_us[-1] / costs_us[1]
+    return figures
