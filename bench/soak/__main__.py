@@ -37,6 +37,7 @@ from tests.support import npm
 from bench.__main__ import ROOT
 from bench.soak import app
 from bench.soak.cluster import ADMIN, APPLICATION, Cluster
+from bench.workflows.load import list_descendants
 from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import Bus, TopicPartition, TopicSpec, open_bus, reader
@@ -53,7 +54,7 @@ VERSIONS = ("1,1", "2,1", "2,2", "1,2")
 EVENTS_PER_S = 6
 CUSTOMERS = 40
 OVERLAP_S = 20.0
-"""How long two versions run side by side. A start without a broker fails sooner."""
+"""How long two versions run side by side."""
 KILL_S = 8.0
 OPERATION_PAUSE_S = 30.0
 LOW_QUOTAS = {"producer_byte_rate": 1_024, "consumer_byte_rate": 4_096}
@@ -84,11 +85,16 @@ class Application:
                 env={**os.environ, **APPLICATION.environment, **variables},
             )  # fmt: skip
         await asyncio.sleep(OVERLAP_S)
+        while started.returncode is None and not self._has_workers(started):  # noqa: ASYNC110 (nothing signals it)
+            await asyncio.sleep(1)
         if started.returncode is not None and self._running is not None:
             print("that version did not start, as without a broker; the last one continues", flush=True)
             return
         await self.stop()
         self._running = started
+
+    def _has_workers(self, process: asyncio.subprocess.Process) -> bool:
+        return not set(list_descendants(process.pid)).isdisjoint(function_processes(self._directory))
 
     async def stop(self) -> None:
         """Ask it to end; nobody waits for that."""
