@@ -48,7 +48,8 @@ def encode_outputs(seed: int, directory: Path, *, reads_cause: bool) -> list[out
     rng = random.Random(seed)
     names = ["ce_id", "ce_id", "ce_source", "ce_correlationid", "traceparent"]
     values = [None, b"", b"a", b"bb", b"ccc", b"dddd", "é".encode(), b"\xff"]
-    headers = [(name, rng.choice(values)) for name in names if rng.random() < 0.8]
+    share = rng.choice([0, 0.8, 0.8, 0.8])
+    headers = [(name, rng.choice(values)) for name in names if rng.random() < share]
     record = Record("shop.orders", 1, 2, 3, b"key", b"value", headers)
     registry = TypeRegistry(CLASSES)
     for cls in CLASSES:
