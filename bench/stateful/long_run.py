@@ -19,26 +19,28 @@ class Progress(NamedTuple):
 
 def measure(lab: Lab, side: Side, event_count: int) -> dict[str, float]:
     """Measures the CPU time for an event of `total` in each tenth. The first tenth includes the work of the start."""
-    prefix = lab.load_numbered_bids(event_count)
+    # Results lag behind the work. Without further events, the last tenth would seem cheaper than it is.
+    input_count = event_count + event_count // 20
+    prefix = lab.load_numbered_bids(input_count)
     job = lab.create_job("total")._replace(input_prefix=prefix, bid_partitions=1)
-    is_answered = bytearray(event_count)
+    is_answered = bytearray(input_count)
     result_count = 0
     with contextlib.ExitStack() as stack:
         trial = Trial(lab, side, job, stack)
         worker = trial.start_worker()
         worker.wait_until_ready()
         samples = [Progress(0, worker.read_usage().cpu_s)]
-        for batch in backlog.read_batches(trial, worker, event_count):
+        for batch in backlog.read_batches(trial, worker, input_count):
             result_count += len(batch)
             if result_count * 10 >= event_count * len(samples):
                 samples.append(Progress(result_count, worker.read_usage().cpu_s))
             for result in batch:
                 number = result.at_ms - work.FIRST_MS
-                if 0 <= number < event_count and result == work.compute_numbered_total(number):
+                if 0 <= number < input_count and result == work.compute_numbered_total(number):
                     is_answered[number] = True
         pss_mb = worker.read_usage().pss_mb
         right_count = sum(is_answered)
-        wrong_count = (event_count - right_count) + (result_count - right_count)
+        wrong_count = (input_count - right_count) + (result_count - right_count)
         if wrong_count:
             print(worker.read_log_tail(), file=sys.stderr)
 

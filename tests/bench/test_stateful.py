@@ -6,12 +6,13 @@ import collections
 from pathlib import Path
 
 import pytest
-from bench.stateful import backlog, live, work
+from bench.stateful import backlog, live, long_run, work
 from bench.stateful.__main__ import Samples, summarize
 from bench.stateful.lab import open_lab
 from bench.stateful.workers import BARE, SIXFOLD, Side
 
 EVENTS = 3_000
+ORDERS = 300
 
 
 def test_missing_changed_and_repeated_results_are_wrong() -> None:
@@ -29,7 +30,11 @@ def test_the_summary_has_medians_of_ratios_and_keeps_a_single_wrong_round() -> N
     for workload in work.WORKLOADS:
         samples[workload, "cpu_us", "sixfold"] = [10, 20, 10]
         samples[workload, "cpu_us", "quix"] = [1, 1, 1] if workload == "session" else [20, 40, 90]
+        samples[workload, "pss_mb", "sixfold"] = [90, 90, 90]
+        samples[workload, "pss_mb", "quix"] = [60, 60, 60] if workload == "join" else [100, 100, 100]
     results = summarize(samples)
+    assert results["map_cpu_us_ratio_quix"] == 0.5
+    assert results["pss_mb_ratio_quix_max"] == 1.5
     assert results["total_eos_vs_quix"] == results["geometric_mean_vs_quix"] == 2
     assert results["wrong"] == results["restart_rebalances_sixfold"] == 1
     del samples["map", "cpu_us", "quix"]
@@ -44,6 +49,9 @@ def test_each_workload_has_right_results(side: Side, kafka_bootstrap: str, tmp_p
     with open_lab(kafka_bootstrap, tmp_path) as lab:
         wrong = {workload: backlog.measure(lab, side, workload, EVENTS)["wrong"] for workload in work.WORKLOADS}
         wrong["steady"] = live.measure_steady(lab, side, rate=100, duration_s=1)["wrong"]
+        if side == SIXFOLD:
+            wrong |= {workload: backlog.measure(lab, side, workload, ORDERS)["wrong"] for workload in work.ORDERS}
+            wrong["long"] = long_run.measure(lab, side, EVENTS)["wrong"]
     assert wrong == dict.fromkeys(wrong, 0)
 
 
