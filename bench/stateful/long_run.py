@@ -23,7 +23,7 @@ def measure(lab: Lab, side: Side, event_count: int) -> dict[str, float]:
     input_count = event_count + event_count // 20
     prefix = lab.load_numbered_bids(input_count)
     job = lab.create_job("total")._replace(input_prefix=prefix, bid_partitions=1)
-    is_answered = bytearray(input_count)
+    has_result = bytearray(input_count)
     result_count = 0
     with contextlib.ExitStack() as stack:
         trial = Trial(lab, side, job, stack)
@@ -37,9 +37,9 @@ def measure(lab: Lab, side: Side, event_count: int) -> dict[str, float]:
             for result in batch:
                 number = result.at_ms - work.FIRST_MS
                 if 0 <= number < input_count and result == work.compute_numbered_total(number):
-                    is_answered[number] = True
+                    has_result[number] = True
         pss_mb = worker.read_usage().pss_mb
-        right_count = sum(is_answered)
+        right_count = sum(has_result)
         wrong_count = (input_count - right_count) + (result_count - right_count)
         if wrong_count:
             print(worker.read_log_tail(), file=sys.stderr)
