@@ -105,6 +105,7 @@ class Encoder:
     def __init__(self, cls: type[Event]) -> None:
         self._format = cls.__event__.format
         self._avro = codec(cls) if self._format == "avro" else None
+        self.has_validators = models.has_validators(cls)
         self._key_field = cls.__event__.key
         self._has_record_key = cls.__event__.has_record_key
         self._schema_headers = embedded_schema.build_headers(cls)

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import datetime
+import decimal
 from decimal import Decimal
 from typing import Annotated, Any
 
@@ -19,7 +20,7 @@ from sixfold.devtools.invoke import invoke
 from sixfold.telemetry import tracing
 from sixfold.testing import Harness
 from sixfold.worker.handler_call import ResultError
-from sixfold_events import EventDefinitionError
+from sixfold_events import EventDefinitionError, models
 from sixfold_events.errors import EventDataError
 
 
@@ -140,6 +141,36 @@ async def test_an_invalid_output_fails_only_its_record_whatever_the_handler_does
         await harness.advance(60)
         assert await harness.emitted(Shipment) == [Shipment("o-2", ["packed"])]
         assert len(await harness.dead_letters(ship)) == 1
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_an_output_is_read_back_without_the_context_variables_of_its_handler(is_batch: bool) -> None:
+    @event_type(format="json")
+    class Rate(BaseModel):
+        value: Annotated[Decimal, pydantic.AfterValidator(lambda value: value.normalize())]
+
+    async def divide(orders: Any, contexts: Any) -> None:
+        with decimal.localcontext(prec=50):
+            ctx = contexts[0] if is_batch else contexts
+            ctx.emit(Rate(value=Decimal(1) / 3))
+
+    divider = function(on=Order, emits=Rate, batch=Batch(size=1) if is_batch else None, delivery="at-least-once")(
+        divide
+    )
+    async with Harness(divider) as harness:
+        await harness.publish(Order(orderId="o-1"))
+        await harness.advance(60)
+        assert await harness.emitted(Rate) == []
+        assert len(await harness.dead_letters(divider)) == 1
+
+
+@pytest.mark.parametrize("hint", [Any, object])
+def test_a_change_does_not_reach_the_snapshot_of_an_untyped_field(hint: Any) -> None:
+    cls: Any = type("Untyped", (Event,), {"__annotations__": {"content": hint}}, format="json")
+    shipment = Shipment("o-1", [])
+    snapshot = models.snapshot(cls(content=shipment))
+    shipment.steps.append("packed")
+    assert snapshot.content == Shipment("o-1", [])
 
 
 async def test_a_retry_gets_the_event_without_the_changes_of_the_failed_attempt() -> None:
