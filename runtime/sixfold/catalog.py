@@ -72,6 +72,7 @@ LAMBDA = Capability(
     routes="sixfold.aws_lambda.routes:routes",
 )
 BUILT_IN = (SYSTEM, LAMBDA)
+_OWN_PACKAGE = "sixfold_functions."
 
 
 class Catalog:
@@ -156,13 +157,26 @@ class Catalog:
                 providers[name] = capability.name
         return services
 
+    def narrow_to(self, names: Iterable[str] = ()) -> Catalog:
+        """Returns a copy that has the same functions and services for `names` and for the names of the user's functions.
+
+        The handlers of Sixfold's own capabilities take 20 MB. Their names start with that of their capability, so the
+        copy omits those that cannot match. A plug-in may use any name.
+        """
+        prefixes = {name.partition(".")[0] for name in (*names, *(function.name for function in self.user_functions))}
+        capabilities = []
+        for capability in self.capabilities:
+            is_unused = (capability.handlers or "").startswith(_OWN_PACKAGE) and capability.name not in prefixes
+            capabilities.append(dataclasses.replace(capability, handlers=None) if is_unused else capability)
+        return Catalog(capabilities, self.user_functions, self.client_events)
+
     def find_service(self, name: str) -> Service | None:
         """Returns the service `name`, or None.
 
         Looks first in the capability that the name starts with, so that a service's process imports no other handlers.
         """
         prefix = name.partition(".")[0]
-        for capability in sorted(self.capabilities, key=lambda capability: capability.name != prefix):
+        for capability in sorted(self.narrow_to([name]).capabilities, key=lambda capability: capability.name != prefix):
             if service := Catalog([capability], self.user_functions).services.get(name):
                 return service
         return None

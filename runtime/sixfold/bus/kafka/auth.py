@@ -8,9 +8,8 @@ import shlex
 import ssl
 import subprocess
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import httpx
 import structlog
 from aiokafka import abc, conn
 from aiokafka import errors as kafka
@@ -22,6 +21,9 @@ from sixfold.bus.kafka import aiokafka_internals, settings
 from sixfold.bus.kafka.connection import probe_broker
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.concurrency import commands
+
+if TYPE_CHECKING:
+    import httpx
 
 # Tokens for OAUTHBEARER: from a command, a file, or the token endpoint of an OpenID provider.
 # aiokafka requests a token for each connection. It does not support re-authentication (KIP-368): a broker closes the
@@ -75,6 +77,8 @@ class TokenProvider(abc.AbstractTokenProvider):  # type: ignore[misc]  # aiokafk
         return token
 
     async def _fetch_from_endpoint(self) -> str:
+        import httpx  # only here: it takes 4 MB
+
         # A process opens dozens of connections at once, so the token is cached until shortly before its expiry.
         if self._clock.monotonic() < self._cached_until_s:
             return self._cached_token
