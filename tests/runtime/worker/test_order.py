@@ -66,6 +66,26 @@ async def test_a_retry_delays_no_other_partition_and_the_records_behind_it_have_
     assert handled[0] == 200
 
 
+async def test_paused_partitions_do_not_each_hold_a_full_backlog() -> None:
+    clock = ManualClock()
+    partition_count = 12
+
+    @function(on=Order, retry=Retry(backoff_s=10))
+    async def blocked(order: Order, ctx: Context) -> None:
+        if not clock.monotonic():
+            raise TemporaryError
+
+    topics = [TopicSpec(name="shop.orders", partitions=partition_count)]
+    limits = dataclasses.replace(LIMITS, backlog_records_max=100, fetch_records_max=10)
+    async with Harness(blocked, topics=topics, limits=limits, clock=clock) as harness:
+        for number in range(partition_count):
+            await harness.publish_records(*records_in_partition(number, 120))
+            backlog = harness.worker(blocked).count_backlog
+            await eventually(lambda: backlog().get(FIRST._replace(partition=number)), "it is read")  # noqa: B023 - awaited here
+        assert sum(backlog().values()) <= 4 * limits.backlog_records_max
+        await harness.until_idle()
+
+
 async def test_records_finished_before_a_stop_or_a_crash_are_not_repeated() -> None:
     handled: Counter[int] = Counter()
     clock = ManualClock()

@@ -27,6 +27,7 @@ from sixfold.bus.base import (
     Start,
     State,
     TopicPartition,
+    compute_fetch_share_bytes,
 )
 from sixfold.bus.embedded import Settings, connection, protocol, record_batch
 from sixfold.bus.embedded.client import TopicCache
@@ -323,13 +324,16 @@ class BaseConsumer:
         """
         if not self._consumer_id:
             return
-        share_bytes = self._settings.fetch_bytes_max // 2 // max(len(self._round_robin), 1)
+        partition_count = max(len(self._round_robin), 1)
+        share_bytes = self._settings.fetch_bytes_max // 2 // partition_count
         positions = {
             buffer.id: buffer.next_offset
             for buffer in self._round_robin
             if buffer.active and not buffer.paused and buffer.bytes <= share_bytes
         }
-        fetch = self._fetch_state.build_fetch(self._consumer_id, positions, self._settings.fetch_bytes_max)
+        # One partition may get the whole response.
+        bytes_max = min(self._settings.fetch_bytes_max, compute_fetch_share_bytes(partition_count))
+        fetch = self._fetch_state.build_fetch(self._consumer_id, positions, bytes_max)
         if fetch is not None:
             self._connection.post(fetch)
 

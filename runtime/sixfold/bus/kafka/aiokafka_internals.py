@@ -837,13 +837,18 @@ def get_position(consumer: AIOKafkaConsumer, partition: TopicPartition) -> int:
     return int(assignment.state_value(partition).position)
 
 
-def set_fetch_limits(
-    consumer: AIOKafkaConsumer, *, wait_ms: int, prefetch_backoff_s: float, partition_bytes: int
-) -> None:
-    """Changes the limits of a started consumer's fetches. aiokafka has no way to change them after the start."""
+_PREFETCH_BACKOFF_S = 86_400.0
+
+
+def set_fetch_limits(consumer: AIOKafkaConsumer, *, wait_ms: int, response_bytes: int, partition_bytes: int) -> None:
+    """Changes the limits of a started consumer's fetches. aiokafka has no way to change them after the start.
+
+    The consumer also keeps only one unread response of each broker. By default, it fetches one for each partition.
+    """
     fetcher = consumer._fetcher
     fetcher._fetch_max_wait_ms = wait_ms
-    fetcher._prefetch_backoff = prefetch_backoff_s
+    fetcher._prefetch_backoff = _PREFETCH_BACKOFF_S
+    fetcher._fetch_max_bytes = response_bytes
     fetcher._max_partition_fetch_bytes = partition_bytes
 
 
@@ -1046,22 +1051,6 @@ def defer_decoding(consumer: AIOKafkaConsumer, build_record: RecordBuilder) -> N
     no partitions yet.
     """
     consumer._fetcher._records = _FetchResults(build_record)
-
-
-def take_fetched(consumer: AIOKafkaConsumer) -> dict[TopicPartition, list[PartitionRecords]]:
-    """Returns the further results that have arrived, up to the first error. Call it directly after `getmany`.
-
-    A second `getmany` could wait for a rebalance or raise an error, and the first one's records would be lost.
-    """
-    results = consumer._fetcher._records
-    fetched = {}
-    for partition, result in list(results.items()):
-        if not isinstance(result, FetchResult):
-            break
-        del results[partition]
-        if records := result.getall():
-            fetched[partition] = records
-    return fetched
 
 
 class _FetchResults(OrderedDict[TopicPartition, FetchResult | FetchError]):

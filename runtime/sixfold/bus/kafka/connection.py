@@ -358,9 +358,8 @@ HEARTBEAT_MAX_S = 2.0
 IDLE_HEARTBEATS_PER_SESSION = 6
 FULL_FETCH_CONSUMERS_MAX = 4
 """Up to this number of consumers, each fetches the configured size per partition. More consumers share this total."""
-PREFETCH_BACKOFF_S = 0.1
-"""While a consumer has unread records, it delays its next fetch by this time, aiokafka's default. With many consumers,
-the delay is as long as an empty fetch, so that one request fills all partitions again."""
+FULL_PARTITIONS_PER_FETCH = 2
+"""A response has room for this many partitions of the full size. aiokafka's default is 50 MiB."""
 
 
 class FetchTuner:
@@ -402,12 +401,12 @@ class FetchTuner:
             * FULL_FETCH_CONSUMERS_MAX
             // max(FULL_FETCH_CONSUMERS_MAX, len(self._consumers))
         )
+        # Brokers return a larger batch only for the first partition of a request, so those of our producer should fit.
+        partition_bytes = max(partition_bytes, self._settings.batch_bytes)
         for consumer in self._consumers:
             aiokafka_internals.set_fetch_limits(
                 consumer,
                 wait_ms=max(self._settings.fetch_wait_ms, scaled_wait_ms),
-                prefetch_backoff_s=max(PREFETCH_BACKOFF_S, scaled_wait_ms / 1000),
-                # At least one batch of our own producer must fit: brokers return a larger one only for the first
-                # partition of a request.
-                partition_bytes=max(partition_bytes, self._settings.batch_bytes),
+                response_bytes=FULL_PARTITIONS_PER_FETCH * partition_bytes,
+                partition_bytes=partition_bytes,
             )

@@ -22,6 +22,8 @@ class FetchedBatches(NamedTuple):
     """The consumer's partitions when the response was read. The same object until the assignment changes."""
 
 
+DECODED_BYTES_MAX = 1024 * 1024
+"""One call stops decoding at this size of values. The size of compressed batches says little about that."""
 _LOG_APPEND_TIME = 1
 """Kafka's flag in a batch's attributes."""
 
@@ -128,12 +130,17 @@ class RecordBuffer:
 
     def _take(self, records_max: int) -> dict[TopicPartition, list[Record]]:
         records_by_partition: dict[TopicPartition, list[Record]] = {}
+        room_bytes = DECODED_BYTES_MAX
         for batches in list(self._fetched):
             if batches.partition in self._paused:
                 continue
             records: list[Record] = []
             try:
-                records.extend(itertools.islice(batches.records, records_max))  # keeps the records before an error
+                for record in itertools.islice(batches.records, records_max):
+                    records.append(record)
+                    room_bytes -= len(record.value or b"")
+                    if room_bytes <= 0:
+                        break
             except Exception as error:
                 self._fetched.remove(batches)
                 self._decode_failure = (batches, error)
@@ -141,7 +148,7 @@ class RecordBuffer:
             records_max -= len(records)
             if records:
                 records_by_partition[batches.partition] = records_by_partition.get(batches.partition, []) + records
-            if not records_max:
+            if not records_max or room_bytes <= 0:
                 self._rotate(batches)
                 break
             self._fetched.remove(batches)

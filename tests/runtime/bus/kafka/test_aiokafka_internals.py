@@ -90,6 +90,7 @@ async def test_every_private_member_that_the_adapter_uses_exists(
         (batch, "_drain_waiter"),
         (consumer, "_client _coordinator _fetcher _group_id _request_timeout_ms _subscription"),
         (consumer._coordinator, "_coordination_task _do_heartbeat _session_timeout_ms _heartbeat_task _send_req"),
+        (consumer._fetcher, "_fetch_max_bytes"),
         (consumer._fetcher, "_fetch_max_wait_ms _max_partition_fetch_bytes _pending_tasks _prefetch_backoff"),
         (consumer._fetcher, "_fetch_task _isolation_level _records _set_error _update_preferred_read_replica"),
         (consumer._fetcher, "_get_actions_per_node _in_flight _notify _select_read_replica _wait_consume_future"),
