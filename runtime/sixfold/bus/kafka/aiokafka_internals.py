@@ -1089,9 +1089,10 @@ class _BatchQueue(deque[Any]):
 def _take_undecoded(result: FetchResult, next_offset: int, records_max: int | None = None) -> list[PartitionRecords]:
     """Returns all records of a response as one list item, and advances the position. Replaces `FetchResult.getall`."""
     partition = result._topic_partition
-    if not result.check_assignment(partition) or not result.has_more():
-        return []
     records = result._partition_records
+    if not result.check_assignment(partition):
+        records._records.clear()  # `records` is in a reference cycle, which would keep the batches in memory
+        return []
     result._partition_records = None
     result._assignment.state_value(partition).consumed_to(next_offset)
     return [records]

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import random
 import tracemalloc
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,6 +21,20 @@ pytestmark = pytest.mark.slow
 MB = 1_000_000
 
 
+@contextlib.contextmanager
+def limit_memory(bytes_max: int) -> Iterator[None]:
+    """Fails if the block needs more memory. The garbage collector is off, because it seldom runs in a worker."""
+    gc.disable()
+    tracemalloc.start()
+    try:
+        yield
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert peak_bytes < bytes_max
+
+
 async def test_paused_partitions_hold_a_small_part_of_their_backlog(bus: Bus, names: naming.Names) -> None:
     topic = await create_topic(bus, names("t"), 48)
     partitions = [TopicPartition(topic, number) for number in range(48)]
@@ -25,17 +42,28 @@ async def test_paused_partitions_hold_a_small_part_of_their_backlog(bus: Bus, na
     for _ in range(10):
         await bus.publish([NewRecord(topic, value, partition=number) for _, number in partitions])
     unread = set(partitions)
-    tracemalloc.start()
-    try:
+    with limit_memory(24 * MB):
         async with bus.assign(partitions) as consumer:
             while unread:
                 fetched = await consumer.fetch(records_max=1)
                 consumer.pause(list(fetched))
                 unread.difference_update(fetched)
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak_bytes < 24 * MB
+
+
+async def test_repeated_pauses_leave_no_batches_to_the_garbage_collector(bus: Bus, names: naming.Names) -> None:
+    topic = await create_topic(bus, names("t"), 2)
+    partitions = [TopicPartition(topic, number) for number in range(2)]
+    value = random.Random(0).randbytes(900_000)
+    for _ in range(20):
+        await bus.publish([NewRecord(topic, value, partition=number) for _, number in partitions])
+    with limit_memory(16 * MB):
+        async with bus.assign(partitions) as consumer:
+            for paused in partitions * 19:
+                consumer.pause([paused])
+                while not await consumer.fetch(records_max=1):
+                    pass
+                consumer.resume([paused])
+                await bus.offsets(paused)  # meanwhile, the consumer fetches ahead
 
 
 async def test_records_that_exceed_a_fetch_are_read_between_others(bus: Bus, names: naming.Names) -> None:
