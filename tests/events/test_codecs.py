@@ -485,7 +485,17 @@ def change(data: st.DataObject, value: Any) -> None:
     places = list_places(value)
     owner, step = places[data.draw(st.integers(0, len(places) - 1))]
     old = list_parts(owner)[step]
-    candidates = [None, -1, 1.9, math.nan, "1", "red", b"\xff", Decimal("1.005"), TIMES[1].replace(tzinfo=None)]
+    candidates: list[Any] = [
+        None,
+        -1,
+        1.9,
+        math.nan,
+        "1",
+        "red",
+        b"\xff",
+        Decimal("1.005"),
+        TIMES[1].replace(tzinfo=None),
+    ]
     candidates += [scalar.values[-1] for scalar in SCALARS]
     candidates += [[old], {1: old}, list_parts(old)]
     new = candidates[data.draw(st.integers(0, len(candidates) - 1))]
@@ -511,7 +521,7 @@ def test_a_model_that_was_changed_after_its_validation_is_rejected_or_read_back_
     value = version.construct(record, draw_value(draw, record))
     for owner, _ in list_places(value):
         if is_record(owner):
-            type(owner).__eq__ = lambda self, other: is_record(other)  # as in a class that compares only ids
+            owner.__class__.__eq__ = lambda self, other: is_record(other)  # as in a class that compares only ids
     change(data, value)
     expected = to_comparable(value)
     for name in ("avro", "json", "row"):
