@@ -542,6 +542,19 @@ def test_each_format_rejects_a_value_that_a_validator_would_change_again(event_f
         cloudevents.encode(cls(cents=1, other=1), ATTRIBUTES)
 
 
+def test_an_extra_value_cannot_replace_a_field() -> None:
+    @event_type(format="json")
+    class Charge(pydantic.BaseModel, extra="allow"):
+        amount_cents: int = pydantic.Field(alias="amountCents")
+
+    assigned: Any = Charge(amountCents=100)
+    assigned.amountCents = 5
+    parsed: Any = Charge.model_validate({"amountCents": 100, "amount_cents": 5})
+    for charge in (assigned, parsed):
+        with pytest.raises(DecodeError, match="extra value"):
+            cloudevents.encode(charge, ATTRIBUTES)
+
+
 @pytest.mark.parametrize("kind", EVENT_KINDS)
 def test_a_format_names_the_field_whose_value_it_does_not_have(kind: str) -> None:
     extremes: list[tuple[Scalar, Any, str]] = [(INTEGER, 2**63, "avro")]
