@@ -178,7 +178,8 @@ def test_an_event_of_any_class_is_read_as_it_was_written_or_rejected_with_a_reas
             except EventDataError:
                 continue
             decoded = registry.decode_as(cls, message.value, message.headers)
-            assert decoded == event or repr(decoded) == repr(event)
+            # NaN does not equal itself. `fold` has no meaning in a zone with a fixed offset.
+            assert decoded == event or repr(decoded) == repr(event).replace(", fold=1", "")
 
 
 class Written(NamedTuple):
