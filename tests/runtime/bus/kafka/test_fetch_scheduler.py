@@ -55,11 +55,11 @@ class Broker:
         return SimpleNamespace(topics=[("in", [(0, 0, records)])])
 
 
-def test_a_hundred_events_a_second_take_twenty_fetches_and_wait_at_most_50_ms() -> None:
+def test_a_hundred_events_a_second_take_twenty_fetches_and_wait_at_most_one_interval() -> None:
     broker = Broker(number / 100 for number in range(1_000))
     simulation.run(broker.read_all())
     assert broker.fetch_count <= 200 + fetch_scheduler.QUICK_FETCHES_MAX
-    assert max(broker.delays_s) <= 0.05 + ROUND_TRIP_S
+    assert max(broker.delays_s) <= INTERVAL_S + ROUND_TRIP_S
 
 
 @pytest.mark.parametrize("pause_s", [0.12, 60.0])
