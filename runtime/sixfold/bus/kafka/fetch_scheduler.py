@@ -16,7 +16,7 @@ SMALL_FETCH_BYTES = FETCH_SHARE_BYTES_MIN // 2
 """A response with fewer bytes of records shows that the consumer has no backlog at that broker."""
 QUICK_FETCHES_MAX = 8
 """This many small responses may follow each other without a delay."""
-BACKOFF_FETCHES = 250
+BACKOFF_FETCHES = 400
 """Replaces it after `USELESS_DELAYS_MAX` delays in a row have collected only one batch each."""
 USELESS_DELAYS_MAX = 2
 _BATCH_LENGTH = slice(8, 12)
