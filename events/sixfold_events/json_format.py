@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events import connect_json, models
+from sixfold_events import connect_json, models, round_trip
 from sixfold_events.avro import build_schema, get_aliases
 from sixfold_events.errors import EventDataError, parse_validation_error, to_data_error
 from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fields
@@ -27,6 +27,7 @@ _ENVELOPE_PREFIX = b'{"schema"'
 _ERROR_POSITION = re.compile(r"\(byte (\d+)\)")
 _NON_FINITE = re.compile(rb"NaN|-?Infinity")
 _encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
+_encode_fields = msgspec.json.Encoder(enc_hook=vars).encode
 
 
 class JsonError(EventDataError):
@@ -123,11 +124,14 @@ class ValueCodec:
         """Raises TypeError if msgspec cannot decode the type `hint`."""
         self._has_models = models.contains_model(hint)
         self.decode = models.build_json_decoder(hint)
+        self._is_proven = round_trip.build_predicate(hint)
 
     def encode(self, value: Any) -> bytes:
         """Raises msgspec.ValidationError if a part of `value` has the wrong type, or would be lost."""
         try:
             if self._has_models:
+                if self._is_proven(value):
+                    return _encode_fields(value)
                 data = _encode(models.dump(value))
                 models.check_unchanged(value, self.decode(data))
                 return data
