@@ -81,6 +81,8 @@ class Settings:
     """The user's own apps, each `module:attribute` or a file; `--app` or SIXFOLD_APP."""
     only: tuple[str, ...] = ()
     """Names of the capabilities to use, with those that they need; empty for all."""
+    started_ms: int | None = None
+    """When the command began, before it imported the user's code, in Unix milliseconds."""
 
 
 def resolve_settings(data_dir: Path | None, bus_url: str | None, apps: Sequence[str] = ()) -> Settings:
@@ -89,7 +91,7 @@ def resolve_settings(data_dir: Path | None, bus_url: str | None, apps: Sequence[
     For an option that is None, uses the running system's value or the default.
     """
     directory, bus_url = system_file.locate(data_dir, bus_url)
-    return Settings(directory, bus_url, tuple(apps))
+    return Settings(directory, bus_url, tuple(apps), started_ms=clocks.now_ms(clocks.SystemClock()))
 
 
 def get_settings(ctx: typer.Context) -> Settings:

@@ -388,6 +388,7 @@ def up(
         only=_add_embedded_registry(cli_settings.only),
         apps=tuple(_to_absolute(app) for app in cli_settings.apps),
         shared_process=shared_process,
+        started_ms=cli_settings.started_ms,
     )
     if shared_process and not settings.apps:
         raise UsageError("--shared-process is for the functions of --app, and none is given; add --app, or omit it")

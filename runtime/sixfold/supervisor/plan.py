@@ -66,6 +66,12 @@ class Settings:
     """Whether the user's functions run in one process, instead of one each."""
     home: bool = True
     """False in a zone other than the home zone; see `adapt_outside_home`."""
+    started_ms: int | None = None
+    """When the user's command began, in Unix milliseconds."""
+
+    def get_elapsed_ms(self, now_ms: int) -> range:
+        """Returns the times from the user's command until `now_ms`."""
+        return range(now_ms if self.started_ms is None else self.started_ms, now_ms)
 
 
 def adapt_outside_home(settings: Settings, capabilities: Iterable[Capability]) -> Settings:

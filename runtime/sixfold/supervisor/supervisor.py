@@ -287,7 +287,8 @@ class Supervisor:
                     "running there, or omit --bus to use the embedded bus"
                 ) from None
             await connection.create_topics(self._catalog.list_topics_to_create(await connection.topics()))
-            await start_offsets.save(connection, data_dir, self._catalog.user_functions)
+            elapsed_ms = self._settings.get_elapsed_ms(clocks.now_ms(self._clock))
+            await start_offsets.save(connection, data_dir, self._catalog.user_functions, elapsed_ms)
             yield connection
 
     async def _wait_for_previous_processes(self) -> None:

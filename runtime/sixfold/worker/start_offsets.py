@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import fnmatch
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import msgspec
+import structlog
 
 from sixfold import topics
 from sixfold.bus.base import LATEST, Bus, TopicPartition
@@ -17,6 +19,8 @@ from sixfold.state import journal
 
 StartOffsets = tuple[tuple[TopicPartition, int], ...]
 """The first offset to read in each partition. A partition that is not named is read from its beginning."""
+CLOCK_SKEW_MS = 5_000
+"""A record whose timestamp is further in the future can have any age."""
 
 
 def list_patterns(function: AnyFunction) -> tuple[str, ...]:
@@ -53,13 +57,37 @@ async def commit_ends(bus: Bus, group: str, patterns: Collection[str]) -> None:
         await bus.reset_offsets(group, missing)
 
 
-async def save(bus: Bus, data_dir: Path, functions: Iterable[AnyFunction]) -> None:
-    """Stores the current ends for `functions`, before a supervisor starts each in its own process. Raises BusError."""
+async def save(bus: Bus, data_dir: Path, functions: Iterable[AnyFunction], elapsed_ms: range = range(0)) -> None:
+    """Stores the ends for `functions`, before a supervisor starts each in its own process. Raises BusError.
+
+    `elapsed_ms` has the Unix times from the user's command until now. The topics are known only after the import of the
+    user's code, so the records from that period are found by their timestamps.
+    """
     for function in key_by.expand(functions):
         if patterns := list_patterns(function):
+            ends = await read_ends(bus, patterns)
+            starts = await asyncio.gather(*(_find_start(bus, partition, end, elapsed_ms) for partition, end in ends))
             path = _get_path(data_dir, function)
             private_files.make_directory(path.parent)
-            private_files.replace(path, msgspec.msgpack.encode(await read_ends(bus, patterns)))
+            private_files.replace(path, msgspec.msgpack.encode(starts))
+
+
+async def _find_start(bus: Bus, partition: TopicPartition, end: int, elapsed_ms: range) -> tuple[TopicPartition, int]:
+    if not end or not elapsed_ms:
+        return partition, end
+    first = await bus.offset_at(partition, elapsed_ms.start)
+    if first >= end:
+        return partition, end
+    if first < await bus.offset_at(partition, elapsed_ms.stop + CLOCK_SKEW_MS):
+        return partition, first
+    structlog.get_logger().warning(
+        'timestamps do not show which records followed this command, so start="latest" means now for a new function',
+        action="start.uncertain",
+        topic=partition.topic,
+        partition=partition.partition,
+        offset=end,
+    )
+    return partition, end
 
 
 def load(data_dir: Path, function: AnyFunction) -> StartOffsets | None:

@@ -431,6 +431,22 @@ async def test_an_event_that_kills_its_process_becomes_a_dead_letter(
     assert re.search(r"topic=image|image:0:2", output)
 
 
+@pytest.mark.slow
+def test_latest_includes_the_events_from_the_import_of_the_app(sixfold: Sixfold, app: list[str]) -> None:
+    gate = sixfold.app.with_name("gate")
+    slow_app = sixfold.app.with_name("slow_orders.py")
+    slow_app.write_text(
+        ORDERS.replace("on=OrderPlaced", 'on=OrderPlaced, start="latest"')
+        + f"import os, time\nprint('importing', flush=True)\nwhile not os.path.exists('{gate}'): time.sleep(0.01)"
+    )
+    sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
+    with running(sixfold, "run", str(slow_app), ready="importing") as process:
+        sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER.replace("o-1", "o-2"))
+        gate.touch()
+        read_until(process, "waiting for events")
+        assert wait_for_accepted(sixfold, 1) == ["o-2"]
+
+
 def test_an_app_that_exits_at_its_import_is_an_error(sixfold: Sixfold) -> None:
     sixfold.rewrite("import sys\nsys.exit(0)\n")
     assert "SystemExit" in sixfold.run_failing("run", str(sixfold.app), code=2)
