@@ -1,0 +1,109 @@
+"""A model with a proof gets the same bytes as one that is read back, and passes that check too."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import uuid
+from decimal import Decimal
+from types import GenericAlias
+from typing import Annotated, Any, Literal
+from unittest import mock
+
+import pydantic
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import BaseModel, Field, create_model
+from tests.support.examples import examples
+
+from sixfold import row_codec
+from sixfold_events import json_format, round_trip
+
+
+class Color(enum.StrEnum):
+    RED = "red"
+
+
+class Part(BaseModel):
+    name: str = ""
+
+
+class WiderPart(Part):
+    size: int = 0
+
+
+ZONED_TIMES = st.datetimes(timezones=st.timezones())
+OFFSETS = st.sampled_from(["", "Z", "+05:45", "-00:30"])
+PARSED_TIMES = st.builds("{}{}".format, st.datetimes(), OFFSETS).map(
+    pydantic.TypeAdapter(datetime.datetime).validate_python
+)
+TIMES = PARSED_TIMES | ZONED_TIMES | st.datetimes(timezones=st.sampled_from([None, datetime.UTC]))
+KINDS: list[tuple[Any, st.SearchStrategy[Any]]] = [
+    (bool, st.booleans()),
+    (int, st.integers(-(2**63), 2**63)),
+    (pydantic.PositiveInt, st.integers(-1, 2)),
+    (float, st.floats()),
+    (str, st.text()),
+    (Annotated[str, Field(pattern="^a", max_length=2)], st.text("ab", max_size=3)),
+    (Annotated[list[int], Field(min_length=1)], st.lists(st.just(1), max_size=1)),
+    (Literal["red"], st.sampled_from(["red", "blue"])),
+    (Color, st.just(Color.RED)),
+    (Decimal, st.decimals() | st.sampled_from([Decimal("1E+3"), Decimal("-0.0")])),
+    (uuid.UUID, st.uuids()),
+    (datetime.date, st.dates()),
+    (datetime.datetime, TIMES),
+    (pydantic.AwareDatetime, TIMES),
+    (Part, st.sampled_from([Part(), WiderPart(), Part().model_copy(update={"other": 1})])),
+]
+
+
+def encode(value: BaseModel) -> tuple[bytes, bytes]:
+    return json_format.ValueCodec(type(value)).encode(value), row_codec.Codec(type(value)).encode(value)
+
+
+@pytest.mark.parametrize(("hint", "values"), KINDS, ids=map(str, range(len(KINDS))))
+@examples(30)
+@given(data=st.data())
+def test_a_proof_never_changes_the_result(hint: Any, values: st.SearchStrategy[Any], data: st.DataObject) -> None:
+    _, other_values = data.draw(st.sampled_from(KINDS))
+    value = data.draw(values if data.draw(st.integers(0, 3)) < 3 else other_values | st.none())
+    for _ in range(data.draw(st.integers(0, 2))):
+        key = data.draw(st.sampled_from(["a", "", 1]))
+        wrapped = [
+            (hint | None, value),
+            (GenericAlias(list, hint), [value]),
+            (GenericAlias(dict, (str, hint)), {key: value}),
+        ]
+        hint, value = data.draw(st.sampled_from(wrapped))
+    config = pydantic.ConfigDict(strict=data.draw(st.booleans()))
+    model = create_model("Model", value=hint, __config__=config).model_construct(value=value)
+    if round_trip.build_predicate(type(model))(model):
+        with mock.patch.object(round_trip, "build_predicate", return_value=lambda value: False):
+            expected = encode(model)
+        assert encode(model) == expected
+
+
+def test_a_plain_nested_model_has_a_proof() -> None:
+    cls = create_model("Model", first=Part | None, others=list[Part], count=pydantic.PositiveInt, at=datetime.datetime)
+    model = cls.model_validate_json('{"first": null, "others": [{}], "count": 1, "at": "2026-01-01T10:00:00+01:00"}')
+    assert round_trip.build_predicate(cls)(model)
+
+
+@pytest.mark.parametrize(
+    "feature",
+    [
+        pydantic.AfterValidator(str.upper),
+        pydantic.PlainSerializer(lambda value: "other"),
+        pydantic.StringConstraints(strip_whitespace=True),
+        Field(alias="other"),
+        Field(exclude=True),
+        pydantic.Json(),
+        pydantic.ConfigDict(str_to_upper=True),
+        pydantic.ConfigDict(extra="allow"),
+    ],
+)
+def test_a_feature_that_can_change_a_value_prevents_a_proof(feature: Any) -> None:
+    config: Any = feature if isinstance(feature, dict) else {}
+    cls = create_model("Model", value=(Annotated[str, feature], "a"), __config__=config)
+    assert not round_trip.build_predicate(cls)(cls.model_construct())
