@@ -27,7 +27,6 @@ _ENVELOPE_PREFIX = b'{"schema"'
 _ERROR_POSITION = re.compile(r"\(byte (\d+)\)")
 _NON_FINITE = re.compile(rb"NaN|-?Infinity")
 _encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
-_encode_fields = msgspec.json.Encoder(enc_hook=vars).encode
 
 
 class JsonError(EventDataError):
@@ -125,13 +124,15 @@ class ValueCodec:
         self._has_models = models.contains_model(hint)
         self.decode = models.build_json_decoder(hint)
         self._is_proven = round_trip.build_predicate(hint)
+        # pydantic writes exponents differently. A duplicate of an event must have the same bytes in each version.
+        self._encode_proven = _encode_model if self._has_models and models.contains(hint, float) else models.to_json
 
     def encode(self, value: Any) -> bytes:
         """Raises msgspec.ValidationError if a part of `value` has the wrong type, or would be lost."""
         try:
             if self._has_models:
                 if self._is_proven(value):
-                    return _encode_fields(value)
+                    return self._encode_proven(value)
                 data = _encode(models.dump(value))
                 models.check_unchanged(value, self.decode(data))
                 return data
@@ -144,6 +145,10 @@ class ValueCodec:
         # Some differences are harmless: behind `Any`, a tuple is read as a list, and an object as a dict.
         _check_parts(value)
         return _encode(models.dump(value))
+
+
+def _encode_model(model: Any) -> bytes:
+    return _encode(models.enc_hook(model))
 
 
 def _check_parts(value: Any) -> None:

@@ -1,4 +1,4 @@
-"""Proves that a pydantic model would be read back unchanged, for a third of the cost of reading it back.
+"""Proves that a pydantic model would be read back unchanged, which is faster than reading it back.
 
 The proof has two parts. The class has no validator, serializer, alias or setting that could change a value. And each
 value has exactly its declared type, and meets its constraints. The first part reads pydantic's core schema

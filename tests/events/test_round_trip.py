@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import enum
 import uuid
@@ -107,3 +108,21 @@ def test_a_feature_that_can_change_a_value_prevents_a_proof(feature: Any) -> Non
     config: Any = feature if isinstance(feature, dict) else {}
     cls = create_model("Model", value=(Annotated[str, feature], "a"), __config__=config)
     assert not round_trip.build_predicate(cls)(cls.model_construct())
+
+
+def test_json_of_a_proven_model_does_not_depend_on_its_base_classes() -> None:
+    @dataclasses.dataclass
+    class Audited:
+        author: str = ""
+
+    class Size(enum.StrEnum):
+        def __new__(cls, value: str, label: str) -> Size:
+            member = str.__new__(cls, label)
+            member._value_ = value
+            return member
+
+        SMALL = "s", "Small"
+
+    cls: Any = create_model("Model", __base__=(BaseModel, Audited), size=Size)
+    text, _ = encode(cls(size=Size.SMALL))
+    assert text == b'{"author":"","size":"s"}'
