@@ -26,6 +26,8 @@ _TOO_DEEP = "nested too deeply; expected an event's fields, a few levels deep"
 _ENVELOPE_PREFIX = b'{"schema"'
 _ERROR_POSITION = re.compile(r"\(byte (\d+)\)")
 _NON_FINITE = re.compile(rb"NaN|-?Infinity")
+_HUGE_NUMBER = b"0" * 4_000
+_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
 _encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
 
 
@@ -131,8 +133,8 @@ class ValueCodec:
         """Raises msgspec.ValidationError if a part of `value` has the wrong type, or would be lost."""
         try:
             if self._has_models:
-                if self._is_proven(value):
-                    return self._encode_proven(value)
+                if self._is_proven(value) and not _has_huge_number(data := self._encode_proven(value)):
+                    return data
                 data = _encode(models.dump(value))
                 models.check_unchanged(value, self.decode(data))
                 return data
@@ -149,6 +151,11 @@ class ValueCodec:
 
 def _encode_model(model: Any) -> bytes:
     return _encode(models.enc_hook(model))
+
+
+def _has_huge_number(data: bytes) -> bool:
+    """pydantic writes an integer of any length, but rejects one of more than 4,300 characters."""
+    return len(data) > len(_HUGE_NUMBER) and _HUGE_NUMBER in data.translate(_DIGITS_TO_ZERO)
 
 
 def _check_parts(value: Any) -> None:

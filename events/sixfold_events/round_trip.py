@@ -27,7 +27,7 @@ _KNOWN_KEYS = _CONSTRAINTS | {
     *("cls", "config", "fields", "model_name", "generic_origin", "frozen", "strict", "expected", "members", "sub_type"),
     *("default", "default_factory", "default_factory_takes_data", "microseconds_precision"),
 }
-_UNUSED_FEATURES = (("custom_init", False), ("root_model", False), ("computed_fields", []))
+_UNUSED_FEATURES: list[tuple[str, object]] = [("custom_init", False), ("root_model", False), ("computed_fields", [])]
 _KNOWN_SETTINGS = {"title", "strict", "from_attributes", "extra_fields_behavior", "hide_input_in_errors"}
 _MINUTE = datetime.timedelta(minutes=1)
 

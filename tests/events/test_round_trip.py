@@ -126,3 +126,9 @@ def test_json_of_a_proven_model_does_not_depend_on_its_base_classes() -> None:
     cls: Any = create_model("Model", __base__=(BaseModel, Audited), size=Size)
     text, _ = encode(cls(size=Size.SMALL))
     assert text == b'{"author":"","size":"s"}'
+
+
+def test_an_integer_that_no_reader_accepts_is_rejected() -> None:
+    cls = create_model("Model", value=int)
+    with pytest.raises(ValueError, match="digits"):
+        json_format.ValueCodec(cls).encode(cls(value=10**5000))

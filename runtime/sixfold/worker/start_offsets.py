@@ -75,13 +75,15 @@ async def save(bus: Bus, data_dir: Path, functions: Iterable[AnyFunction], elaps
 async def _find_start(bus: Bus, partition: TopicPartition, end: int, elapsed_ms: range) -> tuple[TopicPartition, int]:
     if not end or not elapsed_ms:
         return partition, end
+    stable_end = (await bus.offsets(partition)).end  # a search by time does not look into open transactions
     first = await bus.offset_at(partition, elapsed_ms.start)
     if first >= end:
         return partition, end
-    if first < await bus.offset_at(partition, elapsed_ms.stop + CLOCK_SKEW_MS):
+    if first < stable_end <= await bus.offset_at(partition, elapsed_ms.stop + CLOCK_SKEW_MS):
         return partition, first
     structlog.get_logger().warning(
-        'timestamps do not show which records followed this command, so start="latest" means now for a new function',
+        'a partition has timestamps in the future or an open transaction; for a new function, start="latest" there '
+        "means now, and not the start of this command",
         action="start.uncertain",
         topic=partition.topic,
         partition=partition.partition,

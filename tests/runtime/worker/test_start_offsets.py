@@ -39,7 +39,9 @@ async def test_events_between_the_command_and_the_first_worker_are_handled(*, is
     assert handled == [1]
 
 
-@pytest.mark.parametrize(("ages_s", "start"), [([60, 5, 1], 1), ([60, 30], 2), ([60, -3600, 30, 5], 4)])
+@pytest.mark.parametrize(
+    ("ages_s", "start"), [([60, 5, 1], 1), ([60, 30], 2), ([60, -3600, 30, 5], 4), ([60, 5, 30, -3600], 4)]
+)
 async def test_timestamps_show_the_events_since_the_command_unless_they_are_in_the_future(
     ages_s: list[int], start: int
 ) -> None:
