@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from sixfold_events import embedded_schema, json_format, keys, models, protobuf_format
+from sixfold_events import embedded_schema, json_format, keys, models, protobuf_format, round_trip
 from sixfold_events.avro import SchemaIdPrefix, codec
 from sixfold_events.errors import DecodeError, EventDataError, to_data_error
 from sixfold_events.event import Declaration, Event, EventDefinitionError, Format, PlaintextError, Tombstone, get_key
@@ -105,7 +105,7 @@ class Encoder:
     def __init__(self, cls: type[Event]) -> None:
         self._format = cls.__event__.format
         self._avro = codec(cls) if self._format == "avro" else None
-        self.has_validators = models.has_validators(cls)
+        self.may_run_user_code = round_trip.may_run_user_code(cls)
         self._key_field = cls.__event__.key
         self._has_record_key = cls.__event__.has_record_key
         self._schema_headers = embedded_schema.build_headers(cls)

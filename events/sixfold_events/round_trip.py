@@ -10,7 +10,6 @@ from __future__ import annotations
 import datetime
 import decimal
 import math
-import operator
 import uuid
 from collections.abc import Callable, Mapping
 from types import NoneType
@@ -51,13 +50,22 @@ class _Rule(NamedTuple):
 
 def build_predicate(hint: Any) -> Predicate:
     """Returns a function that is True only for values of the type `hint` that JSON and table rows store unchanged."""
-    try:
-        rule = _build_rule(hint.__pydantic_core_schema__, {}) if models.is_pydantic(hint) else None
-    except _UnprovableError:
-        rule = None
+    rule = _find_rule(hint)
     if rule is None or (predicate := rule.predicate) is None:
         return lambda value: False
     return lambda value: type(value) is hint and predicate(value)
+
+
+def may_run_user_code(hint: Any) -> bool:
+    """Whether decoding a value of the type `hint` can call a validator or a default factory of a model."""
+    return models.has_validators(hint) and (_find_rule(hint) is None or models.has_factories(hint))
+
+
+def _find_rule(hint: Any) -> _Rule | None:
+    try:
+        return _build_rule(hint.__pydantic_core_schema__, {}) if models.is_pydantic(hint) else None
+    except _UnprovableError:
+        return None
 
 
 def _build_rule(schema: Schema, definitions: Mapping[str, Schema]) -> _Rule:
@@ -96,28 +104,32 @@ def _build_model_rule(schema: Schema, definitions: Mapping[str, Schema]) -> _Rul
     has_known_settings = _KNOWN_SETTINGS.issuperset(schema.get("config", ()))
     if schema["schema"]["type"] != "model-fields" or not has_known_settings or models.list_slots(schema["cls"]):
         raise _UnprovableError
-    rules = {name: _build_rule(field, definitions) for name, field in schema["schema"]["fields"].items()}
-    names = list(rules)
-    field_types = [rule.types for rule in rules.values()]
-    predicates = [(name, rule.predicate) for name, rule in rules.items() if rule.predicate is not None]
+    fields = [(name, *_build_rule(field, definitions)) for name, field in schema["schema"]["fields"].items()]
 
     def has_exact_fields(model: Any) -> bool:
         values = model.__dict__
-        if list(values) != names or model.__pydantic_extra__ is not None:
+        try:
+            for name, types, predicate in fields:
+                value = values[name]
+                if type(value) not in types or (predicate is not None and not predicate(value)):
+                    return False
+        except KeyError:
             return False
-        if not all(map(operator.contains, field_types, map(type, values.values()))):
-            return False
-        for name, predicate in predicates:  # noqa: SIM110 (a generator takes twice the time)
-            if not predicate(values[name]):
-                return False
-        return True
+        return len(values) == len(fields) and model.__pydantic_extra__ is None
 
     return _Rule({schema["cls"]}, has_exact_fields)
 
 
 def _for_all(rule: _Rule) -> Predicate:
     types, predicate = rule
-    return lambda values: types.issuperset(map(type, values)) and (predicate is None or all(map(predicate, values)))
+
+    def has_exact_elements(values: Any) -> bool:
+        for value in values:  # noqa: SIM110 (a generator takes twice the time)
+            if type(value) not in types or (predicate is not None and not predicate(value)):
+                return False
+        return True
+
+    return has_exact_elements
 
 
 def _has_plain_zone(value: datetime.datetime) -> bool:

@@ -89,6 +89,8 @@ def test_a_plain_nested_model_has_a_proof() -> None:
     cls = create_model("Model", first=Part | None, others=list[Part], count=pydantic.PositiveInt, at=datetime.datetime)
     model = cls.model_validate_json('{"first": null, "others": [{}], "count": 1, "at": "2026-01-01T10:00:00+01:00"}')
     assert round_trip.build_predicate(cls)(model)
+    assert not round_trip.may_run_user_code(cls)
+    assert round_trip.may_run_user_code(create_model("Other", id=(uuid.UUID, Field(default_factory=uuid.uuid4))))
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.retry import BreakerState, CircuitBreaker
 from sixfold.worker.run import NO_RESULTS, Results, Run
 from sixfold.worker.settings import WorkerSettings
-from sixfold_events import DecodeError, cloudevents, models
+from sixfold_events import DecodeError, cloudevents, round_trip
 
 HALF_OPEN_WAIT_S = 0.1
 """Interval between checks whether the trial call of a half-open circuit breaker has ended."""
@@ -117,7 +117,7 @@ class Processor(abc.ABC):
         record_decoder = decoder.create_decoder(function, process.registry)
         self._decode = outputs.copartitioning.wrap_decoder(record_decoder.decode)
         self._encode_nowait: Callable[[Effects], Results] = self._encode_effects
-        if any(map(models.has_validators, function.event_classes)):
+        if any(map(round_trip.may_run_user_code, function.event_classes)):
             self._decode = isolate(self._decode)
             self._encode_nowait = isolate(self._encode_effects)
         self._decrypts_input = not function.raw_topics and encryption.has_encrypted_fields(function.on)
