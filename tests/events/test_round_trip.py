@@ -60,7 +60,7 @@ KINDS: list[tuple[Any, st.SearchStrategy[Any]]] = [
 
 
 def encode(value: BaseModel) -> tuple[bytes, bytes]:
-    return json_format.ValueCodec(type(value)).encode(value), row_codec.Codec(type(value)).encode(value)
+    return json_format.ValueCodec(type(value)).encode(value), row_codec.Codec[Any](type(value)).encode(value)
 
 
 @pytest.mark.parametrize(("hint", "values"), KINDS, ids=map(str, range(len(KINDS))))
@@ -101,7 +101,7 @@ def test_a_plain_nested_model_has_a_proof() -> None:
         pydantic.StringConstraints(strip_whitespace=True),
         Field(alias="other"),
         Field(exclude=True),
-        pydantic.Json(),
+        pydantic.Json,
         pydantic.ConfigDict(str_to_upper=True),
         pydantic.ConfigDict(extra="allow"),
     ],
