@@ -200,6 +200,7 @@ class Scenario:
         latest = {state.deployment_id: state async for state in deploy.read(self.process, DeploymentChanged)}
         for group in (await catalog.read(self.process)).groups.values():
             states = [state for state in latest.values() if state.group_id == group.id]
+            states.sort(key=lambda state: state.number)  # compaction removes the first record of a deployment
             good = [state for state in states if state.status == model.SUCCEEDED and not model.is_repair(state)]
             running = [state for state in states if state.status not in model.ENDED]
             previous = [
