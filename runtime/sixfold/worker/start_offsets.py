@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import fnmatch
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 import msgspec
 import structlog
 
-from sixfold import topics
+from sixfold import times, topics
 from sixfold.bus.base import LATEST, Bus, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
@@ -61,15 +61,32 @@ async def save(bus: Bus, data_dir: Path, functions: Iterable[AnyFunction], elaps
     """Stores the ends for `functions`, before a supervisor starts each in its own process. Raises BusError.
 
     `elapsed_ms` has the Unix times from the user's command until now. The topics are known only after the import of the
-    user's code, so the records from that period are found by their timestamps.
+    user's code, so the records from that period are found by their timestamps. A backdated record looks like an older
+    one, so a warning names the offsets below which a new function skips records.
     """
     for function in key_by.expand(functions):
         if patterns := list_patterns(function):
             ends = await read_ends(bus, patterns)
-            starts = await asyncio.gather(*(_find_start(bus, partition, end, elapsed_ms) for partition, end in ends))
+            committed = await bus.committed(function.name)
+            searches = [_find_start(bus, tp, end, elapsed_ms) for tp, end in ends if tp not in committed]
+            new_starts = dict(await asyncio.gather(*searches))
+            if elapsed_ms and any(new_starts.values()):
+                _log_skipped(function, new_starts, elapsed_ms.start)
+            starts = [(partition, new_starts.get(partition, end)) for partition, end in ends]
             path = _get_path(data_dir, function)
             private_files.make_directory(path.parent)
             private_files.replace(path, msgspec.msgpack.encode(starts))
+
+
+def _log_skipped(function: AnyFunction, starts: Mapping[TopicPartition, int], started_ms: int) -> None:
+    structlog.get_logger().warning(
+        'with start="latest", a new function skips the records before these offsets; that includes records with a '
+        "timestamp before this command that arrived during its import; `sixfold rewind` goes back",
+        action="start.skipped",
+        function=function.name,
+        command_time=times.format_time(started_ms),
+        offsets=" ".join(f"{tp.topic}:{tp.partition}:{offset}" for tp, offset in starts.items() if offset),
+    )
 
 
 async def _find_start(bus: Bus, partition: TopicPartition, end: int, elapsed_ms: range) -> tuple[TopicPartition, int]:

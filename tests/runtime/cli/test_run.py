@@ -432,7 +432,8 @@ async def test_an_event_that_kills_its_process_becomes_a_dead_letter(
 
 
 @pytest.mark.slow
-def test_latest_includes_the_events_from_the_import_of_the_app(sixfold: Sixfold, app: list[str]) -> None:
+@pytest.mark.parametrize("command", ["run", "up --only iam --port 0 --app"])
+def test_latest_includes_the_events_from_the_import_of_the_app(sixfold: Sixfold, app: list[str], command: str) -> None:
     gate = sixfold.app.with_name("gate")
     slow_app = sixfold.app.with_name("slow_orders.py")
     slow_app.write_text(
@@ -440,11 +441,12 @@ def test_latest_includes_the_events_from_the_import_of_the_app(sixfold: Sixfold,
         + f"import os, time\nprint('importing', flush=True)\nwhile not os.path.exists('{gate}'): time.sleep(0.01)"
     )
     sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
-    with running(sixfold, "run", str(slow_app), ready="importing") as process:
+    with running(sixfold, *command.split(), str(slow_app), ready="importing") as process:
         sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER.replace("o-1", "o-2"))
         gate.touch()
-        read_until(process, "waiting for events")
         assert wait_for_accepted(sixfold, 1) == ["o-2"]
+        log = terminate(process) if command == "run" else (sixfold.data_dir / "logs" / "supervisor.log").read_text()
+    assert "skips the records before these offsets" in log
 
 
 def test_an_app_that_exits_at_its_import_is_an_error(sixfold: Sixfold) -> None:
