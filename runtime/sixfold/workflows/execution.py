@@ -58,7 +58,6 @@ class Execution:
         self._is_cancel_requested = False
         self._closing_tasks: list[asyncio.Task[Any]] = []
         """The tasks that close async generators."""
-        self._unfinished_steps: list[str] = []
         self._changed_values: dict[bytes, str] = {}
         """Default values that an emitted event has in this replay and did not have before, each with its field."""
         self._new_defaults: dict[int, checksum.FieldChecksums] = {}
@@ -132,7 +131,7 @@ class Execution:
         entry.has_replied = bool(self._operations.replies)
         if (new_checksum := self._operations.compute_random_checksum()) != random_checksum:
             entry.random_checksum = new_checksum
-        entry.unfinished_steps = tuple(self._unfinished_steps[:_UNFINISHED_STEPS_MAX])
+        entry.unfinished_steps = tuple(self._operations.unfinished_steps.values())[:_UNFINISHED_STEPS_MAX]
         for task, error in self._loop.take_new_unretrieved_errors():
             self._run.log.warning(
                 "a task has failed, and the body has not retrieved its error; await the task, or use a TaskGroup",
@@ -190,7 +189,7 @@ class Execution:
         self._run.history_length += 1
         self._operations.received = []
         self._operations.replies = {}
-        self._unfinished_steps = []
+        self._operations.unfinished_steps = {}
         self._loop.now_ms = max(self._loop.now_ms, entry.time_ms)
         self._deliver(entry)
         try:
@@ -292,7 +291,7 @@ class Execution:
             is_undoing = any(task.is_being_cancelled or task in self._closing_tasks for task in self._loop.tasks)
             if is_undoing or self._operations.compensations:
                 return
-            self._unfinished_steps += self._operations.list_steps_in_progress()
+            self._operations.add_unfinished_steps(self._operations.open)
             for task in self._loop.tasks:
                 task.cancel()
             if not self._loop.tasks:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 import msgspec
@@ -61,6 +61,10 @@ class Operations:
         """The values of `run.set_state`."""
         self.random: random.Random | None = None
         """The generator of `run.random`, after its first use."""
+        self.is_ending = False
+        """Whether `run.again` was called. A `TaskGroup` then cancels its steps before the body has ended."""
+        self.unfinished_steps: dict[int, str] = {}
+        """The names of the steps that the end of the body has interrupted after the current entry, by number."""
         self.is_replaying = False
         self._completions: dict[int, _Completion] = {}
         self._waiters: dict[Future, tuple[str, ...]] = {}
@@ -144,10 +148,12 @@ class Operations:
                     return self.signals.pop(position)
             await self._wait(event_types)
 
-    def list_steps_in_progress(self) -> list[str]:
-        """Returns the names of the open steps that were not cancelled."""
-        commands = (action.command for number, action in self.open.items() if number not in self.cancelling)
-        return [command.name for command in commands if command.kind == "step"]
+    def add_unfinished_steps(self, numbers: Iterable[int]) -> None:
+        """Notes those of these open commands that are steps, and were not cancelled."""
+        for number in numbers:
+            command = self.open[number].command
+            if command.kind == "step" and number not in self.cancelling:
+                self.unfinished_steps[number] = command.name
 
     def compute_random_checksum(self) -> int:
         """Returns a number that tells how far the random generator has advanced; 0 before its first use."""
@@ -170,6 +176,8 @@ class Operations:
         """Returns whether the step or child has ended at once, because it was never started."""
         if number in self.cancelling and not self.loop.is_closing:
             return False
+        if self.is_ending:
+            self.add_unfinished_steps([number])
         if self.loop.is_closing or self._new_actions.pop(number, None) is not None:
             del self.open[number], self._completions[number]
             self.cancelling.pop(number, None)

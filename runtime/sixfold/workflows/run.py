@@ -194,6 +194,7 @@ class Run:
         run_id, data = self._encode_start(self._workflow, event)
         if run_id != self.id:
             self._loop.fail(f"run.again got an event for the run {run_id!r}, expected {self.id!r}; or use run.child")
+        self._operations.is_ending = True
         raise Again(data)
 
     def now(self) -> datetime.datetime:

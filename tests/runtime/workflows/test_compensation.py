@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import datetime
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -225,4 +226,32 @@ async def test_a_run_that_ends_during_a_step_says_so(*, is_terminated: bool) -> 
             await (handle.terminate() if is_terminated else harness.advance(1))
             await harness.until_idle()
             assert timeline.build_spans(await handle.read())[-1].error.endswith("in progress: notify")
+    assert [log["steps"] for log in logs if log.get("action") == "run.unfinished_steps"] == [["notify"]]
+
+
+@pytest.mark.parametrize("is_in_task", [False, True])
+async def test_again_in_a_task_group_names_the_step_whose_result_is_dropped(*, is_in_task: bool) -> None:
+    @step(retry=Retry(backoff_s=1000, backoff_max_s=1000))
+    async def notify() -> None:
+        raise ConnectionError
+
+    @workflow(steps=[notify])
+    async def repeat(order: Order, run: Run) -> None:
+        if run.now() > started_at + datetime.timedelta(seconds=5):
+            return
+
+        async def start_again() -> None:
+            await asyncio.sleep(10)
+            run.again(order)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(run.step(notify))
+            await (group.create_task(start_again()) if is_in_task else start_again())
+
+    with capture_logs() as logs:
+        async with Harness(repeat) as harness:
+            started_at = datetime.datetime.fromtimestamp(harness.clock.now(), datetime.UTC)
+            handle = await harness.client.start(repeat, Order())
+            await handle.describe()
+            await harness.advance(11)
     assert [log["steps"] for log in logs if log.get("action") == "run.unfinished_steps"] == [["notify"]]
