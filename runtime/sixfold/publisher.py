@@ -229,7 +229,7 @@ class Publisher:
         Raises UsageError if it has no time zone or lies in the future.
 
         `event_id` is the id of a single event: 1 to 200 printable ASCII characters. A function that skips duplicates
-        handles an event with the same source and id once within its `dedupe_s`.
+        handles it once within its `dedupe_s`, also if the client of another app repeats it.
         """
         if event_id is not None:
             _check_event_id(event_id, len(events))

@@ -96,6 +96,8 @@ async def release(
     The memory limit, the role, the variables and the pod template carry over from the live version. Exits with 1 if
     the release is rejected, rolled back or untested.
 
+    The checks call no handler. They open its resources, which are real.
+
     Example:  sixfold release app.py --canary 10m
     """
     code = _locate_code(file, image, pod_template)

@@ -205,6 +205,8 @@ def check(function: AnyFunction, payload: bytes, process: Process, request_id: s
     if isinstance(function, LambdaFunction):
         parse_json(payload)
         return
+    if function.background is not None:
+        raise NotInvocableError(f"{function.name} is the relay of an outbox, and takes no event; add one to the outbox")
     if function.tables:
         raise NotInvocableError(
             f"{function.name} has tables, which belong to partitions of its topics; publish its event instead"
@@ -309,7 +311,7 @@ def _describe_exit(code: int) -> str:
 async def _call_typed_function(function: AnyFunction, payload: bytes, process: Process, request_id: str) -> Outcome:
     event = _to_cloudevent(payload, request_id)
     try:
-        invocation = await invoke.invoke(function, event, process=process, emit=True, allows_timers=False)
+        invocation = await invoke.invoke(function, event, process=process, emit=True, is_delivery=True)
     except ResourceError as error:
         return _build_error_outcome(request_id, type(error).__name__, str(error), [], retry.Rule.RETRY.value)
     if invocation.error is None:

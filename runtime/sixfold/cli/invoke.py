@@ -1,4 +1,4 @@
-"""`sixfold invoke`: calls a function once, without side effects unless `--emit` is given."""
+"""`sixfold invoke`: calls a function once. It publishes the outputs only with `--emit`."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from rich.text import Text
 from sixfold import user_code
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.aws_lambda.invoke import invoke_for_cli
-from sixfold.cli import base, completion, topics
+from sixfold.cli import base, completion, output, topics
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
+from sixfold.invocation.dry_run_mode import has_inbox
 from sixfold.process import Process
 from sixfold.telemetry import logs
 from sixfold.worker import runner
@@ -61,6 +62,8 @@ async def invoke(
 
     Exit code 1 if it fails. A batch function gets all records of --count in one call.
 
+    The transaction of an inbox is rolled back. The handler's other resources are real.
+
     Example:  sixfold invoke app.py:check_limit --data '{"customer": "ada", "amount_cents": 40000}'
 
     Example:  sixfold events sample git.pushed | sixfold invoke pipeline.source --event -
@@ -89,6 +92,7 @@ async def _invoke(
     ctx: typer.Context, name: str, text: str | None, file: str, event_type: str | None, *, emit: bool
 ) -> local_invoke.Invocation:
     function = resolve_function(ctx, name)
+    print_resources_note(function, rolls_back=not emit)
     data = _read(file) if text is None else text.encode(errors="surrogateescape")
     async with _process(ctx, emit=emit) as process:
         if emit:
@@ -102,6 +106,7 @@ async def _invoke_from(
     ctx: typer.Context, name: str, position: str, count: int, *, emit: bool
 ) -> list[local_invoke.Invocation]:
     function = resolve_function(ctx, name)
+    print_resources_note(function, rolls_back=not emit)
     start = topics.parse_position(position)
     async with base.process(ctx) as process:
         bus = process.require_bus()
@@ -109,6 +114,17 @@ async def _invoke_from(
         if emit:
             await runner.create_topics(bus, [function], base.get_catalog(ctx).topic_settings.values())
         return await local_invoke.invoke_from(function, records, process=process, emit=emit)
+
+
+def print_resources_note(function: AnyFunction, *, rolls_back: bool = False) -> None:
+    """Says what a dry run does not prevent. A handler can have side effects without declaring a resource."""
+    note = "the handler's resources are real, such as its databases and HTTP calls"
+    if rolls_back and has_inbox(function):
+        note = (
+            "each call sees the inbox's database as it is now, with the writes of real deliveries, and is rolled back; "
+            "the handler's other resources are real"
+        )
+    output.errors.print(f"note: {note}", style="dim", highlight=False, soft_wrap=True)
 
 
 def resolve_function(ctx: typer.Context, name: str) -> AnyFunction:

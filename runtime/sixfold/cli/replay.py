@@ -159,8 +159,10 @@ async def replay(
 ) -> Result:
     """Run a function against recorded events and compare outputs, rows and timers.
 
-    Exit code 1 on a difference. Nothing is published or stored. A bus is needed only to decrypt fields, with your
+    Exit code 1 on a difference. Nothing is written to the bus. It is needed only to decrypt fields, with your
     permissions. `ctx.clock` shows the time of the records.
+
+    The handler's resources are real. A function with an inbox is rejected.
 
     Example:  sixfold replay pushes.ndjson pipeline.source
 
@@ -179,6 +181,7 @@ async def _replay(
 ) -> tuple[list[local_replay.Difference], dict[str, Any]]:
     function = invoke.resolve_function(ctx, name)
     recorded = recording.read(file)
+    invoke.print_resources_note(function)
     registry = load_catalog([function, *base.get_catalog(ctx).user_functions]).registry
     async with contextlib.AsyncExitStack() as stack:
         keys = None
@@ -233,7 +236,7 @@ def format_difference(difference: local_replay.Difference) -> Text:
     return text
 
 
-# `sixfold shadow`: runs a new version of a function on live traffic, without side effects, and compares the outputs.
+# `sixfold shadow`: runs a new version of a function on live traffic, and compares the outputs.
 
 IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
@@ -253,7 +256,9 @@ def shadow(
 ) -> Result:
     """Run a new version of a function on live traffic and report where its outputs would differ.
 
-    It publishes, stores and commits nothing. Runs until --count, --duration-s or Ctrl-C. Exit code 1 on a difference.
+    It writes nothing to the bus. Runs until --count, --duration-s or Ctrl-C. Exit code 1 on a difference.
+
+    The handler's resources are real. A function with an inbox is rejected.
 
     Example:  sixfold shadow examples/01-minimal/orders.py:accept --against accept --count 1000
     """
@@ -262,6 +267,7 @@ def shadow(
     if identifier is not None and not IDENTIFIER.fullmatch(identifier):
         raise UsageError(f"--id {identifier!r}: expected up to 64 letters, digits, - and _")
     version = invoke.resolve_function(ctx, new)
+    invoke.print_resources_note(version)
     report = base.run(_run_shadow(ctx, version, against, count, seconds, identifier, as_json=as_json))
     counts = {name: getattr(report, name) for name in ("handled", "compared", "skipped", "differing", "waiting")}
     data = {"function": against, **counts, "differences": report.differences}

@@ -2,7 +2,7 @@
 
 Used by the commands `sixfold invoke`, `replay` and `shadow`. A call sees the table rows of earlier calls if their
 results were passed to the method `DryRun.commit`. External side effects of a handler (files, calls to other systems) do
-happen, and failed attempts are not retried.
+happen, and failed attempts are not retried. An inbox commits only for Lambda's Invoke, which is a real delivery.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation.context import BatchContext, Context
+from sixfold.invocation.dry_run_mode import MODE, DryRunError, Mode, has_inbox, inbox_error
 from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
 from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows as state_rows
 from sixfold.state import timers
-from sixfold.state.deduplication import compute_digest
+from sixfold.state.deduplication import compute_identity_digests
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner, Ownership
 from sixfold.state.table import TableReader
@@ -113,13 +114,26 @@ class OverlayTables:
 class DryRun:
     """Calls one function with records, without side effects on the bus."""
 
-    def __init__(self, function: AnyFunction, process: Process, reader: TableReader | None = None) -> None:
-        """Prepares a dry run of `function`. `reader` has the tables' initial rows; without it, they are empty."""
+    def __init__(
+        self, function: AnyFunction, process: Process, reader: TableReader | None = None, *, mode: Mode = Mode.REJECT
+    ) -> None:
+        """Prepares a dry run of `function`. `reader` has the tables' initial rows; without it, they are empty.
+
+        Raises DryRunError for a relay, and for an inbox that `mode` rejects.
+        """
+        if function.background is not None:
+            raise DryRunError(
+                f"expected a function with a handler, found the relay {function.name}, which would change its outbox; "
+                "start it with `sixfold run`"
+            )
+        if mode is Mode.REJECT and has_inbox(function):
+            raise inbox_error(function.name)
+        self._mode = mode
         self.function = function
         self.rows = OverlayTables(reader)
         self._process = process
         self._decoder = create_decoder(function, process.registry)
-        self._handled_digests: set[int | None] = set()
+        self._handled_digests: set[int] = set()
         self._ownerships: dict[int, Ownership] = {}
         self._timer_check = TimerCheck(function, process.bus)
 
@@ -128,17 +142,21 @@ class DryRun:
 
         If the records are already decoded, pass them as `events`. In that case, the function's filters are not applied.
         The function's resources are opened first, and stay open until the process closes them. If one cannot be opened,
-        raises ResourceError.
+        raises ResourceError. Raises DryRunError if the handler uses an inbox or an outbox against the mode.
         """
         resources = await self._process.resources.get(FunctionResources)
         await resources.open([self.function], settings.DEFAULT.open_s)
         if not self.function.raw_topics:
             records = [binding.verify(record) for record in records]
         if self.function.batch is not None:
-            return await self._call_batch(records, events)
-        results = []
-        for index, record in enumerate(records):
-            results.append(await self._call_single(record, None if events is None else events[index]))
+            results = await self._call_batch(records, events)
+        else:
+            results = []
+            for index, record in enumerate(records):
+                results.append(await self._call_single(record, None if events is None else events[index]))
+        for result in results:
+            if isinstance(result.error, DryRunError):
+                raise result.error
         return results
 
     def commit(self, results: Iterable[DryRunResult]) -> None:
@@ -151,7 +169,7 @@ class DryRun:
             if result.error is None:
                 self.rows.apply_writes(result.rows)
                 if self.function.skips_duplicates:
-                    self._handled_digests.add(compute_digest(result.record))
+                    self._handled_digests.update(compute_identity_digests(result.record))
 
     async def _call_single(self, record: Record, event: Any) -> DryRunResult:
         retried = (
@@ -259,10 +277,8 @@ class DryRun:
 
     async def _decode(self, record: Record) -> Any:
         """Decodes `record`; None if it must be skipped. Raises DecodeError."""
-        if self.function.skips_duplicates:
-            digest = compute_digest(record)
-            if digest is not None and digest in self._handled_digests:
-                return None
+        if self.function.skips_duplicates and self._handled_digests.intersection(compute_identity_digests(record)):
+            return None
         event = await resolver.decode_with_lookup(self._process, functools.partial(self._decoder.decode, record))
         if isinstance(event, SkipReason):
             return None
@@ -271,10 +287,12 @@ class DryRun:
     async def _call_handler(self, event: Any, effects: Effects | BatchEffects) -> Any:
         limit_s = self.function.timeout_s
         limit = asyncio.timeout(limit_s)
+        context = copy_context()
+        context.run(MODE.set, self._mode)
         try:
             async with limit:
                 call = handler_call.call_handler(event, effects, _get_thread_pool().submit)
-                return await await_in_steps(call, copy_context().run)  # as in a worker
+                return await await_in_steps(call, context.run)  # as in a worker
         except SystemExit as error:
             raise retry.to_handler_exited_error(error) from error
         except TimeoutError as error:

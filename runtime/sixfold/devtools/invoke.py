@@ -22,6 +22,7 @@ from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run
+from sixfold.invocation.dry_run_mode import Mode, timers_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state.table import TableReader
@@ -75,14 +76,14 @@ async def invoke(
     process: Process,
     event_type: str | None = None,
     emit: bool = False,
-    allows_timers: bool = True,
+    is_delivery: bool = False,
 ) -> Invocation:
     """Calls `function` with `event`: an event, JSON with its fields, or a CloudEvent in JSON format.
 
     `event_type` selects the type of plain JSON if the function consumes several. The initial table rows are those
     stored on the process's bus; without a bus, tables are empty. Raises EventDataError, which names the field, if the
     JSON does not fit the type. Raises UsageError for a type that the function does not consume, and for `emit` without
-    a bus. Without `allows_timers`, a call that sets or cancels a timer fails, and publishes nothing.
+    a bus. With `is_delivery`, an inbox commits, and a call that sets or cancels a timer fails and publishes nothing.
     """
     if emit and process.bus is None:
         raise errors.UsageError("publishing the outputs needs a bus; omit --emit, or start one")
@@ -90,12 +91,11 @@ async def invoke(
         await resolver.get_schema_prefix(process, cls)
     parsed, attributes = read_event(function, event, process=process, event_type=event_type)
     record = await _to_record(function, parsed, attributes, process)
+    mode = Mode.COMMIT if is_delivery else _select_mode(emit=emit)
     async with open_tables(function, [record], process) as rows:
-        (result,) = await dry_run.DryRun(function, process, rows).call([record], events=[parsed])
-        if result.timers and not allows_timers:
-            error = errors.PermanentError(
-                f"{function.name} uses timers, which belong to partitions of its topics; publish its event instead"
-            )
+        (result,) = await dry_run.DryRun(function, process, rows, mode=mode).call([record], events=[parsed])
+        if result.timers and is_delivery:
+            error = timers_error(function.name)
             result = dry_run.DryRunResult(
                 record=record, event_id=result.event_id, error=error, duration_s=result.duration_s
             )
@@ -143,13 +143,18 @@ async def invoke_from(
     return invocations
 
 
+def _select_mode(*, emit: bool) -> Mode:
+    """Events must not be published without the rows of their transaction."""
+    return Mode.REJECT if emit else Mode.ROLL_BACK
+
+
 async def _call(
     function: AnyFunction, records: Sequence[Record], process: Process, *, emit: bool, is_decoded: bool
 ) -> list[dry_run.DryRunResult]:
     """Calls `function` with `records` and its stored tables. Returns a result for each record."""
     all_results = []
     async with open_tables(function, records, process) as rows:
-        dry_runner = dry_run.DryRun(function, process, rows)
+        dry_runner = dry_run.DryRun(function, process, rows, mode=_select_mode(emit=emit))
         calls = [records] if function.batch is not None else [[record] for record in records]
         for call in calls:
             results = await dry_runner.call(call, events=call if is_decoded else None)

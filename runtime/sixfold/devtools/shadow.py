@@ -1,8 +1,8 @@
-"""Runs a new version of a function on live traffic without side effects, and compares the outputs.
+"""Runs a new version of a function on live traffic, and compares the outputs.
 
 The new version is called the shadow. It starts at the committed offsets of the running version, with a copy of the
 table rows of that moment. It updates this copy in memory. It handles each record once, and publishes, stores and
-commits nothing.
+commits nothing. Its resources are real.
 
 The outputs of the running version are read from its output topics. They are the events with source `/functions/NAME`
 that the record's event caused. A record is compared after the running version has committed it. If the results differ,
@@ -85,7 +85,7 @@ class Shadow:
         """Prepares the comparison of the `new` version of a function with the `running` one.
 
         `on_start` is called once when the comparison starts. `on_difference` is called for each difference.
-        Raises UsageError if a version is ordered by time.
+        Raises UsageError if a version is ordered by time, or if the new one has an inbox or is a relay.
         """
         if "time" in (new.ordering, running.ordering):
             raise errors.UsageError(
@@ -96,6 +96,7 @@ class Shadow:
         """Its consumer group, for which no offset is ever committed."""
         self.report = Report()
         self._new = new
+        self._dry_run = dry_run.DryRun(new, process)
         self._running = running
         self._process = process
         self._bus = process.require_bus()
@@ -130,8 +131,7 @@ class Shadow:
                 f"none of the topics that {self._running.name} consumes exists yet; start it first"
             )
         committed, rows = await recording.take_consistent_snapshot(self._bus, self._running, sources)
-        dry_runner = dry_run.DryRun(self._new, self._process)
-        dry_runner.rows.apply_writes(recording.group_rows(row for row in rows if row.table != timers.TABLE))
+        self._dry_run.rows.apply_writes(recording.group_rows(row for row in rows if row.table != timers.TABLE))
         async with (
             self._bus.assign(sources, group=self.group) as records,
             self._bus.assign(output_partitions or sources) as outputs,
@@ -144,7 +144,7 @@ class Shadow:
             self._on_start()
             while not stopping.is_set() and not self._has_compared_enough(count):
                 if len(self._pending) < PENDING_MAX:
-                    await self._handle_records(records, dry_runner)
+                    await self._handle_records(records)
                 else:
                     await self._process.clock.sleep(FETCH_WAIT_S)
                 handled = await self._bus.committed(self._running.name)
@@ -157,12 +157,12 @@ class Shadow:
     def _has_compared_enough(self, count: int | None) -> bool:
         return count is not None and self.report.compared >= count
 
-    async def _handle_records(self, consumer: Consumer, dry_runner: dry_run.DryRun) -> None:
+    async def _handle_records(self, consumer: Consumer) -> None:
         size = 1 if self._new.batch is None else self._new.batch.size
         for records in (await consumer.fetch(records_max=500, wait_s=FETCH_WAIT_S)).values():
             for start in range(0, len(records), size):
-                results = await dry_runner.call(records[start : start + size])
-                dry_runner.commit(results)
+                results = await self._dry_run.call(records[start : start + size])
+                self._dry_run.commit(results)
                 for result in results:
                     self.report.handled += 1
                     record = result.record

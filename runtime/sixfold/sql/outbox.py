@@ -38,6 +38,7 @@ from sixfold.concurrency.backoff import Backoff
 from sixfold.declaration.functions import AnyFunction, EventTypes, Opener, function
 from sixfold.files.lock import FileLock
 from sixfold.invocation.context import Context
+from sixfold.invocation.dry_run_mode import check_outbox_use
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.schema_registry.resolver import open_schemas
@@ -70,6 +71,7 @@ OpenDatabase = Callable[[AnyFunction, Process], AbstractAsyncContextManager[Begi
 
 def add(cursor: Cursor, events: Sequence[Any]) -> None:
     """Inserts `events`. If one raises EventDefinitionError or EventDataError, none is inserted."""
+    check_outbox_use()
     payloads = [stored_events.to_text(stored_events.store(event)) for event in events]
     now_ms = clocks.now_ms(clocks.SystemClock())
     for event, payload in zip(events, payloads, strict=True):
@@ -270,7 +272,7 @@ class Relay:
         if not records:
             return set()
         bus = self._process.require_bus()
-        by_identity = {cloudevents.get_identity(item.headers, item.value): row for row, item in records.items()}
+        by_identity = {row.event_id: row for row in records}  # without the source: a relay can be renamed
         since_ms = min(row.attempted_at_ms or claimed_ms for row in records) - CLOCK_SKEW_MS
         topics = await bus.topics({record.topic for record in records.values()})
         partitions = [partition for topic in topics for partition in await reader.list_partitions(bus, topic)]
@@ -282,7 +284,7 @@ class Relay:
         async with bus.assign(partitions, start=Start("timestamp", max(0, since_ms))) as consumer:
             async for fetched in reader.read_to_end(consumer, ends):
                 identities |= by_identity.keys() & {
-                    cloudevents.get_identity(item.headers, item.value) for item in fetched
+                    cloudevents.parse_attributes(item.headers, 0, item.value).id for item in fetched
                 }
         return {by_identity[identity] for identity in identities}
 

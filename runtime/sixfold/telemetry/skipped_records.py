@@ -31,7 +31,7 @@ class SkipReason(enum.Enum):
     DUPLICATE = "duplicate"
     """The event was handled before, within the last `dedupe_s` seconds."""
     CONFLICT = "conflict"
-    """The record has the source and id of a handled event, but another value, key or topic."""
+    """The record has the id of a handled event, but another value, key or topic."""
     FINISHED = "finished"
     """The previous owner of the partition had handled the record, but could not commit it yet."""
 
@@ -46,7 +46,7 @@ _LEVELS = {
 _HINTS = {
     SkipReason.UNKNOWN_TYPE: "no class has their type; if one should read them, give it that type=, or the name of "
     "their Avro record",
-    SkipReason.CONFLICT: "they have the ce_source and ce_id of handled events, but another value, key or topic; if they "
+    SkipReason.CONFLICT: "they have the ce_id of handled events, but another value, key or topic; if they "
     "are other events, their producer must give each its own ce_id, or remove the header that it has copied",
 }
 _GROWTH = 10

@@ -12,7 +12,7 @@ import asyncio
 import datetime
 import functools
 import random
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from typing import Any
 
 import structlog
@@ -258,14 +258,17 @@ class Processor(abc.ABC):
 
         `pending` has the digests of the earlier records of the same batch.
         """
-        if not item.digests:
+        if not self._has_any_digest(item, item.digests[:-1], pending):
             return None
-        identity_digest, content_digest = item.digests
-        if identity_digest not in pending and not self._run.has_digest(item.partition, item.record, identity_digest):
-            return None
-        if content_digest in pending or self._run.has_digest(item.partition, item.record, content_digest):
+        if self._has_any_digest(item, deduplication.list_content_digests(item.digests), pending):
             return SkipReason.DUPLICATE
         return SkipReason.CONFLICT
+
+    def _has_any_digest(self, item: queues.QueuedRecord, digests: Iterable[int], pending: Container[int]) -> bool:
+        for digest in digests:  # noqa: SIM110 (a generator costs more, and this runs for each record)
+            if digest in pending or self._run.has_digest(item.partition, item.record, digest):
+                return True
+        return False
 
     def _skip_if_overtaken(self, item: queues.QueuedRecord) -> bool:
         """Completes a handled record without its results if a duplicate has finished meanwhile. Returns whether it did."""

@@ -3,8 +3,10 @@
 Django's settings are global, so this needs a process of its own. It creates the app `ledger` in the current directory.
 """
 
+import asyncio
 import sys
 from pathlib import Path
+from typing import Any
 
 import django
 import pymysql
@@ -16,7 +18,8 @@ from django.db import connections, transaction
 from tests.runtime.sql.bank import Booked, Deposited
 
 from sixfold import Context, errors, function
-from sixfold.testing import Faults, SyncHarness
+from sixfold.devtools.invoke import invoke
+from sixfold.testing import Faults, Harness, SyncHarness
 
 MODELS = """
 from django.db import models
@@ -57,6 +60,23 @@ def migrate(url: sa.URL) -> None:
     call_command("migrate")
 
 
+async def check_dry_run(entries: Any) -> None:
+    from sixfold.sql.django import Inbox, Outbox
+
+    commits = []
+
+    @function()
+    @Inbox().transactional
+    def book(event: Deposited, ctx: Context) -> None:
+        entries.create(number=event.number)
+        Outbox().add(event)
+        transaction.on_commit(lambda: commits.append(event))
+
+    async with Harness(book) as harness:
+        invocation = await invoke(book, Deposited(account="ada", number=1), process=harness.process)
+    assert (invocation.error, commits) == (None, [])
+
+
 def main() -> None:
     migrate(sa.make_url(sys.argv[1]))
     from sixfold.sql.django import Inbox, Outbox
@@ -81,6 +101,9 @@ def main() -> None:
         harness.until_idle()
         assert [event.number for event in harness.emitted(Booked)] == list(range(20))
     assert list(entries.order_by("id").values_list("number", flat=True)) == list(range(20))
+    asyncio.run(check_dry_run(entries))
+    assert entries.count() == 20
+    assert not sys.modules["ledger.models"].Outgoing.objects.exists()
     connections.close_all()
 
 
