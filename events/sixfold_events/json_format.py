@@ -85,6 +85,14 @@ def convert(cls: type[Event], raw: Any) -> Event:
     return event
 
 
+def convert_older(cls: type[Event], raw: Any) -> Event:
+    """As `convert`, for JSON of an older version of `cls`, whose fields may have been renamed or removed since."""
+    try:
+        return _from_json_data(_resolve_aliases(raw, cls), cls)
+    except msgspec.ValidationError as error:
+        raise to_data_error(error) from None
+
+
 def _from_json_data(raw: Any, cls: type[Event]) -> Event:
     try:
         return models.from_json_data(raw, cls)

@@ -121,6 +121,8 @@ class Process:
     """Reports the state of the process's workers to the supervisor."""
     published_until_ms: int = 0
     """Set by a `Harness`: all outside events before this Unix time are on the bus, so time order need not wait for them."""
+    is_test: bool = False
+    """Set by a `Harness`."""
     finished: bool = False
     """Set by a service whose work is complete, so that the supervisor does not restart it."""
     replace: Callable[[str], None] | None = None

@@ -148,7 +148,7 @@ def _new_id() -> str:
 
 
 def create_record(
-    event: Event | Tombstone,
+    event: Event | Tombstone | cloudevents.Payload,
     *,
     source: str,
     clock: clocks.Clock,
@@ -157,6 +157,7 @@ def create_record(
     partition: int | None = None,
     correlation_id: str = "",
     causation_id: str = "",
+    traceparent: str = "",
     schema_prefix: avro.SchemaIdPrefix | None = None,
     headers: Headers | None = None,
 ) -> NewRecord:
@@ -173,6 +174,7 @@ def create_record(
         microsecond=microsecond,
         correlation_id=correlation_id,
         causation_id=causation_id,
+        traceparent=traceparent,
     )
     return to_record(event, attributes, topic=topic, partition=partition, schema_prefix=schema_prefix, headers=headers)
 

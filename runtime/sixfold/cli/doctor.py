@@ -51,6 +51,7 @@ RESTARTS_MAX = 3
 """A process that was restarted more often gets a warning."""
 REPORT_AGE_MS_MAX = 24 * 3600 * 1000
 """Older reports are ignored, because their function may have been removed."""
+STALL_REPORT_AGE_MS_MAX = 60_000
 CHECK_TIMEOUT_S = 60.0
 """Time limit of a check that waits for another process."""
 
@@ -358,7 +359,7 @@ class _SystemChecks:
             if self._settings.apps:
                 return
             raise _SkippedError("none runs, and there is no --app")
-        for name, status in (await _read_halted(self._bus) | await self._fetch_unhealthy()).items():
+        for name, status in (await _read_reported_faults(self._bus) | await self._fetch_unhealthy()).items():
             fix = "correct the cause, and start it again; its log has more"
             yield Problem(f"{name} is {status}", fix)
         process = Process(name="cli", data_dir=self._settings.data_dir, registry=TypeRegistry(()), bus=self._bus)
@@ -377,7 +378,7 @@ class _SystemChecks:
                 yield Problem(f"dead letters wait in {topic}", fix, is_warning=True)
 
     async def _fetch_unhealthy(self) -> dict[str, str]:
-        """Returns the gateway's status of each unhealthy function, by name. Only the gateway notices a stalled one."""
+        """Returns the gateway's status of each unhealthy function, by name. Only the gateway compares lags."""
         status = self._status
         if status is None or status.bus_url != self._settings.bus_url or not _has_gateway(status):
             return {}
@@ -469,8 +470,8 @@ def _has_gateway(status: control.SystemStatus) -> bool:
     )
 
 
-async def _read_halted(event_bus: bus.Bus) -> dict[str, str]:
-    """Returns the reason for each function that has halted according to its last metrics report, by function name.
+async def _read_reported_faults(event_bus: bus.Bus) -> dict[str, str]:
+    """Returns the reason for each function that is halted or stalled according to its last metrics report, by name.
 
     A function halts when it cannot run until a person acts. Usually its process has ended too.
     """
@@ -486,7 +487,14 @@ async def _read_halted(event_bus: bus.Bus) -> dict[str, str]:
     recent = [report for report in reports.values() if clocks.now_ms(clock) - report.reported_at_ms < REPORT_AGE_MS_MAX]
     recent.sort(key=lambda report: report.reported_at_ms)
     last = {function.function: function.halted for report in recent for function in report.functions}
-    return {name: f"halted: {reason}" for name, reason in last.items() if reason}
+    running = [report for report in recent if clocks.now_ms(clock) - report.reported_at_ms < STALL_REPORT_AGE_MS_MAX]
+    stalled = {
+        function.function: f"stalled: {function.problem}"
+        for report in running
+        for function in report.functions
+        if function.problem and function.retrying
+    }
+    return stalled | {name: f"halted: {reason}" for name, reason in last.items() if reason}
 
 
 # The commands: their options and their output.

@@ -28,6 +28,7 @@ from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
 from sixfold.supervisor import control, entrypoint, listener
+from sixfold.telemetry.metrics import NO_PROGRESS
 from sixfold.tls import settings as tls_settings
 
 LIVENESS_PATH = "/livez"
@@ -169,6 +170,8 @@ class Probes:
             for function in reports[status.pid].functions:
                 if function.halted:
                     return f"{function.function} is halted: {function.halted}"
+                if function.problem.startswith(NO_PROGRESS):
+                    return f"{function.function} is stalled: {function.problem}"
         return "" if processes else "no process was started yet"
 
     async def _start(self) -> None:

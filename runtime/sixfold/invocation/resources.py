@@ -10,16 +10,15 @@ import asyncio
 import contextlib
 import inspect
 import os
-import queue
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from concurrent import futures
 from typing import Any
 
 import structlog
 
 from sixfold import errors, tracebacks
+from sixfold.concurrency.daemon_thread import DaemonThread
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction, Opener, accepts_arguments, format_callable, is_async
 from sixfold.process import Process
@@ -133,7 +132,7 @@ class _Holder:
         self._opener_ended = asyncio.Event()
         """Set when the resource is open, or will never be."""
         self._closing = asyncio.Event()
-        self._thread = _Thread(f"resource {self._name}")
+        self._thread = DaemonThread(f"resource {self._name}")
         self._task = asyncio.create_task(self._hold(process), name=f"resource {self._name}")
 
     @property
@@ -254,31 +253,3 @@ def _describe(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return f"{type(error).__name__}: {errors.get_message(error)}"
-
-
-class _Thread:
-    """Runs calls in one daemon thread. A `ThreadPoolExecutor` would keep the process alive while a call hangs."""
-
-    def __init__(self, name: str) -> None:
-        self._calls: queue.SimpleQueue[tuple[futures.Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-
-    async def call(self, target: Callable[..., Any], *arguments: Any) -> Any:
-        if self._thread.ident is None:
-            self._thread.start()
-        future: futures.Future[Any] = futures.Future()
-        self._calls.put((future, lambda: target(*arguments)))
-        return await asyncio.wrap_future(future)
-
-    def stop(self) -> None:
-        self._calls.put(None)
-
-    def _run(self) -> None:
-        for future, call in iter(self._calls.get, None):
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(call())
-                except StopIteration:  # an asyncio future cannot hold it
-                    future.set_exception(RuntimeError("StopIteration was raised"))
-                except BaseException as error:
-                    future.set_exception(error)

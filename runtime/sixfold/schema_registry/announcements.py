@@ -49,6 +49,11 @@ async def announce(bus: Bus, classes: Iterable[type[Event]], clock: clocks.Clock
     announced_types.update(new_types)
 
 
+async def announce_schema(bus: Bus, event_type: str, schema: avro.Schema, clock: clocks.Clock) -> None:
+    """Stores another version of a type that `announce` has stored. Raises the errors of `Bus.publish`."""
+    await bus.publish([_build_record(event_type, schema, clocks.now_ms(clock))])
+
+
 def _index_schemas(cls: type[Event]) -> dict[str, avro.Schema]:
     """The schema of a key has a name of its own, because it is no version of the event type."""
     schemas = {cls.__event__.type: avro.codec(cls).schema}

@@ -7,6 +7,7 @@ use fingerprints as schema ids, so that its parts can communicate while a regist
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
@@ -61,6 +62,7 @@ class SchemaResolver:
         self._missing: dict[avro.Identifier, _MissingSchema] = {}
         self._plain_topics: set[str] = set()
         """The topics of JSON classes for which the registry has no schema."""
+        self._version_prefixes: dict[tuple[type[Event], str], avro.SchemaIdPrefix] = {}
         self._resolved: set[avro.Identifier] = set()
         self._announced = None if process.bus is None else announcements.AnnouncedSchemas(process.bus, process.clock)
         self._client: RegistryClient | None = None
@@ -197,6 +199,25 @@ class SchemaResolver:
         elif self._process.registry.get_schema_prefix(cls) is None and _filter_checked_types([cls]):
             await self._register(cls)
         return self._process.registry.get_schema_prefix(cls)
+
+    async def register_version(self, cls: type[Event], schema_text: str) -> avro.SchemaIdPrefix:
+        """As `get_schema_prefix`, for the Avro schema of an older or newer version of `cls`."""
+        if known := self._version_prefixes.get((cls, schema_text)):
+            return known
+        schema = json.loads(schema_text)
+        class_prefix = await self.get_schema_prefix(cls)
+        if self._client is not None:
+            subject = format_subject_name(self._settings.subjects, cls.__event__.topic, schema)
+            prefix = self._build_prefix(await self._register_once(cls, subject, schema))
+        else:
+            process = self._process
+            await announcements.announce_schema(process.require_bus(), cls.__event__.type, schema, process.clock)
+            prefix = avro.build_id_prefix(avro.fingerprint(schema))
+            if self._settings.identifier is Identifier.HEADER:
+                prefix = avro.build_guid_prefix(canonical.compute_guid(canonical.to_text(schema)))
+        prefix = prefix._replace(key=class_prefix.key if class_prefix else None)
+        self._version_prefixes[cls, schema_text] = prefix
+        return prefix
 
     async def _announce(self, classes: Sequence[type[Event]]) -> None:
         if self._process.bus is not None:

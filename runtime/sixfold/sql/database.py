@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from sixfold import errors
+from sixfold.concurrency.daemon_thread import DaemonThread
 
 T = TypeVar("T")
 
 OUTBOX_TABLE = "sixfold_outbox"
+BINDING_TABLE = "sixfold_outbox_binding"
 INBOX_TABLE = "sixfold_inbox"
 _DIALECTS = ("postgresql", "mysql", "sqlite")
 
@@ -61,6 +62,13 @@ def check_dialect(name: str) -> str:
     return dialect
 
 
+def format_insert_if_absent(values: str, cursor: Cursor) -> str:
+    """Returns an INSERT that does nothing if the key exists. `values` is the text after INTO."""
+    if cursor.dialect == "mysql":
+        return f"INSERT IGNORE INTO {values}"
+    return f"INSERT INTO {values} ON CONFLICT DO NOTHING"
+
+
 def no_transaction_error(advice: str) -> errors.DeclarationError:
     return errors.DeclarationError(
         f"expected an open transaction, found a connection that commits each statement; {advice}"
@@ -72,11 +80,11 @@ async def open_thread(
     begin: Callable[[], AbstractContextManager[Cursor]], close: Callable[[], None] = lambda: None
 ) -> AsyncIterator[Begin]:
     """Yields a `Begin` for a library that blocks. One thread runs all its transactions, and `close` at the end."""
-    thread = ThreadPoolExecutor(1, thread_name_prefix="database")
+    thread = DaemonThread("database")
 
     def call(target: Callable[..., T], *arguments: Any) -> Awaitable[T]:
         # Shielded: a cancellation must not drop the end of a transaction from the thread's queue.
-        return asyncio.shield(asyncio.wrap_future(thread.submit(target, *arguments)))
+        return asyncio.shield(thread.call(target, *arguments))
 
     @contextlib.asynccontextmanager
     async def begin_in_thread() -> AsyncIterator[Transaction]:
@@ -101,5 +109,5 @@ async def open_thread(
         yield begin_in_thread
     finally:
         closing = call(close)
-        thread.shutdown(wait=False)
+        thread.stop()
         await closing

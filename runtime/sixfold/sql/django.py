@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from django import db
 from django.db import models, transaction
 
+from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, EventTypes, FunctionDefinitionError, format_callable, is_async
 from sixfold.sql import database, inbox, outbox
 from sixfold.sql.database import Cursor, Parameters, Result
@@ -44,6 +45,7 @@ class OutboxEvent(models.Model):  # type: ignore[misc]  # Django has no types
     class Meta:
         abstract = True
         db_table = database.OUTBOX_TABLE
+        indexes = (models.Index(fields=["key_hash"], name="ix_sixfold_outbox_key_hash"),)
 
 
 class InboxEntry(models.Model):  # type: ignore[misc]
@@ -56,6 +58,32 @@ class InboxEntry(models.Model):  # type: ignore[misc]
     class Meta:
         abstract = True
         db_table = database.INBOX_TABLE
+
+
+class _Binding(models.Model):  # type: ignore[misc]
+    id = models.SmallIntegerField(primary_key=True)
+    bus_id = models.TextField()
+
+    class Meta:
+        abstract = True
+        db_table = database.BINDING_TABLE
+
+
+def _on_model_prepared(sender: Any, **_: object) -> None:
+    """Checks a subclass of the abstract models. Adds the model of the outbox's second table to its app."""
+    options = sender._meta  # noqa: SLF001 (public despite its name)
+    for base, table in ((OutboxEvent, database.OUTBOX_TABLE), (InboxEntry, database.INBOX_TABLE)):
+        if issubclass(sender, base) and options.db_table != table:
+            raise errors.DeclarationError(
+                f"expected the table {table} for {sender.__name__}, found {options.db_table}; derive its Meta from "
+                f"{base.__name__}.Meta, and set no db_table"
+            )
+    if issubclass(sender, OutboxEvent) and not options.proxy:
+        meta = type("Meta", (_Binding.Meta,), {"app_label": options.app_label, "managed": options.managed})
+        type(f"{sender.__name__}Binding", (_Binding,), {"__module__": sender.__module__, "Meta": meta})
+
+
+models.signals.class_prepared.connect(_on_model_prepared)
 
 
 class Outbox:

@@ -48,7 +48,7 @@ class Outbox:
             metadata,
             sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
             sa.Column("event_id", sa.String(32), nullable=False),
-            sa.Column("key_hash", sa.String(32), nullable=False),
+            sa.Column("key_hash", sa.String(32), nullable=False, index=True),
             sa.Column("payload", _LONG_TEXT, nullable=False),
             sa.Column("created_at_ms", sa.BigInteger, nullable=False),
             sa.Column("attempts", sa.BigInteger, nullable=False),
@@ -56,6 +56,12 @@ class Outbox:
             sa.Column("is_stopping_key", sa.SmallInteger, index=True),
             sa.Column("error", sa.Text),
             sqlite_autoincrement=True,  # otherwise the id of a deleted row returns
+        )
+        _define_table(
+            database.BINDING_TABLE,
+            metadata,
+            sa.Column("id", sa.SmallInteger, primary_key=True, autoincrement=False),
+            sa.Column("bus_id", sa.Text, nullable=False),
         )
 
     @overload
@@ -73,12 +79,12 @@ class Outbox:
         if hasattr(connection, "session_factory"):  # a scoped session
             connection = connection()
         if not hasattr(connection, "run_sync"):
-            _add(connection, events)
+            _add(connection, self.table, events)
             return None
         owner = connection.sync_session if hasattr(connection, "sync_session") else connection.sync_connection
         if owner not in _await_checks:
             _await_checks[owner] = _AwaitCheck(owner)
-        return _await_checks[owner].watch(functools.partial(connection.run_sync, _add, events))
+        return _await_checks[owner].watch(functools.partial(connection.run_sync, _add, self.table, events))
 
     def relay(self, *, name: str, events: EventTypes) -> AnyFunction:
         """Returns the function that publishes this outbox. `events` must have the classes of all its events."""
@@ -91,12 +97,12 @@ class Outbox:
         @contextlib.asynccontextmanager
         async def begin_async() -> AsyncIterator[Transaction]:
             async with pool.begin() as connection:
-                yield _create_transaction(connection)
+                yield lambda work, **_: connection.run_sync(lambda plain: work(_Cursor(_connect(plain, self.table))))
 
         @contextlib.contextmanager
         def begin_plain() -> Iterator[Cursor]:
             with pool.begin() as connection:
-                yield _Cursor(connection)
+                yield _Cursor(_connect(connection, self.table))
 
         if _is_async_pool(pool, self._opener):
             yield begin_async
@@ -169,8 +175,35 @@ class Inbox:
         return pool
 
 
-def _add(owner: Any, events: Sequence[AnyEvent | Tombstone]) -> None:
-    cursor = _Cursor(owner)
+def _connect(owner: Any, table: sa.Table) -> sa.Connection:
+    """Returns the connection on which a plain connection or session writes to `table`. Raises DeclarationError."""
+    if isinstance(owner, sa.Connection):
+        return owner
+    if not hasattr(owner, "get_bind"):
+        raise errors.DeclarationError(f"expected a connection or a session, found a {type(owner).__name__}")
+    connection: sa.Connection = owner.connection(bind_arguments={"bind": _find_bind(owner, table)})
+    return connection
+
+
+def _find_bind(session: Any, table: sa.Table) -> Any:
+    """A bind for a base class reaches only mapped tables, but its user expects it for the whole `MetaData`."""
+    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})  # public since SQLAlchemy 2.1
+    related = {key: bind for key, bind in binds.items() if getattr(key, "metadata", None) is table.metadata}
+    base_binds = {bind for key, bind in related.items() if isinstance(key, type) and "metadata" in vars(key)}
+    if table not in binds and len(base_binds) == 1 and base_binds == set(related.values()):
+        return base_binds.pop()
+    with contextlib.suppress(sa.exc.UnboundExecutionError):
+        bind = session.get_bind(clause=table.insert())
+        if table in binds or set(related.values()) <= {bind}:
+            return bind
+    raise errors.DeclarationError(
+        f"expected one database for {table.name} in the session, found none or several; add the `table` of the outbox "
+        "or the inbox to `binds=`, with the engine that its opener yields"
+    )
+
+
+def _add(owner: Any, table: sa.Table, events: Sequence[AnyEvent | Tombstone]) -> None:
+    cursor = _Cursor(_connect(owner, table))
     if not isinstance(owner, sa.Connection):
         try:
             owner.flush()  # its updates lock their rows first, so that concurrent events are in the order of the commits

@@ -1,18 +1,38 @@
-"""The form of an event in the user's database: JSON that an operator can read and correct."""
+"""The form of an event in the user's database: JSON that an operator can read and correct.
+
+It also has the event as its class encoded it. That is what gets published, so no later version of the class judges the
+event again. Only an event that an operator has changed, or that Sixfold 0.1.0 has stored, is built from its JSON.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
+import zlib
 from collections.abc import Iterable
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
-from sixfold import errors, publisher
-from sixfold_events import Event, Tombstone, avro, cloudevents, json_format, models
-from sixfold_events.errors import EventDataError
+from sixfold import errors
+from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, json_format, keys, models
+from sixfold_events.errors import DecodeError, EventDataError
 from sixfold_events.event import get_encrypted_fields, require_event
+
+
+class StoredRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The parts of `cloudevents.Payload`, without ids of a schema registry."""
+
+    checksum: int
+    """Of the parts of `StoredEvent` that an operator may change."""
+    format: str
+    key: bytes | None
+    key_text: bytes | None
+    value: bytes
+    schema: bytes = b""
+    """The Avro schema, compressed. An inbox needs none: its function has published it."""
 
 
 class StoredEvent(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -28,6 +48,8 @@ class StoredEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     """Of `avro`."""
     topic: str = ""
     """Empty if an earlier version of Sixfold has stored the event."""
+    record: StoredRecord | None = None
+    traceparent: str = ""
 
 
 def store(event: Any) -> StoredEvent:
@@ -40,38 +62,31 @@ def store(event: Any) -> StoredEvent:
             event.__event__.type, event.__event__.version, deleted_key=event.key, topic=event.__event__.topic
         )
     cls: type[Event] = type(require_event(event))
-    declaration = cls.__event__
     if encrypted := get_encrypted_fields(cls):
         raise errors.DeclarationError(
             f"an outbox or an inbox would hold the encrypted field {cls.__name__}.{next(iter(encrypted))} as plaintext; "
             f"use an event without this field, and let a function without an inbox emit {cls.__name__} for it"
         )
-    expected = _encode(event)
-    with contextlib.suppress(ValueError, TypeError):
-        encoded = msgspec.json.encode(models.to_json_data(event))
-        stored = StoredEvent(
-            declaration.type, declaration.version, msgspec.json.decode(encoded), topic=declaration.topic
-        )
-        loaded = load(stored, [cls])
-        if loaded == event or _encode(loaded) == expected:  # a time in a repeated hour equals no other
-            return stored
-    if declaration.format != "avro":
-        raise EventDataError(
-            f"expected a {declaration.type} that JSON keeps unchanged, found a value of the wrong type, or one like NaN"
-        )
-    codec = avro.codec(cls)
-    return StoredEvent(
-        declaration.type, declaration.version, avro=codec.encode(event), schema=codec.schema, topic=declaration.topic
-    )
+    payload = cloudevents.get_encoder(cls).encode(event, None)
+    stored = _to_readable(event, payload.value)
+    record = StoredRecord(_compute_checksum(stored), cls.__event__.format, payload.key, payload.key_text, payload.value)
+    return replace(stored, record=record)
 
 
-def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombstone:
-    """Raises DecodeError unless one of `classes` has the event's type, its topic, its version and all its fields."""
-    name = f"version {stored.version} of {stored.type}"
-    by_topic: dict[str, type[Event]] = {}
-    for cls in classes:
-        if (cls.__event__.type, cls.__event__.version) == (stored.type, stored.version):
-            by_topic.setdefault(cls.__event__.topic, cls)
+def store_for_relay(event: Any, traceparent: str) -> StoredEvent:
+    """As `store`, with the schema: the process that adds an event may never connect to the bus."""
+    stored = store(event)
+    record = stored.record
+    if record is not None and record.format == "avro":
+        record = replace(record, schema=_compress_schema(event.__class__))
+    return replace(stored, record=record, traceparent=traceparent)
+
+
+def find_class(stored: StoredEvent, classes: Iterable[type[Event]]) -> type[Event]:
+    """Returns the newest of `classes` with the event's type and topic. Raises DecodeError if there is none."""
+    name = stored.type
+    versions = sorted((cls for cls in classes if cls.__event__.type == name), key=lambda cls: cls.__event__.version)
+    by_topic = {cls.__event__.topic: cls for cls in versions}
     if not by_topic:
         raise EventDataError(f"{name} is not declared here; add its class")
     topics = ", ".join(sorted(by_topic))
@@ -83,22 +98,112 @@ def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombsto
             f"expected a class of {name} for the topic {topic}, found one for {topics}; add that class, or change "
             '"topic" in the stored JSON'
         )
-    return _convert(stored, by_topic[topic])
+    return by_topic[topic]
 
 
-def _encode(event: Any) -> object:
-    """Returns what the topic would get. Raises EventDataError."""
-    return publisher.to_record(event, cloudevents.Attributes(id="0", type=event.__event__.type, source="/")).value
+def to_payload(
+    stored: StoredEvent, cls: type[Event], prefix: avro.SchemaIdPrefix | None, *, is_own_prefix: bool = False
+) -> cloudevents.Payload | None:
+    """Returns the event as it was encoded, with the schema id `prefix` of `cls`. Raises DecodeError.
+
+    Returns None if it needs `load`, or has another Avro schema. With `is_own_prefix`, `prefix` is for that schema.
+    """
+    record = _get_usable_record(stored, cls, prefix)
+    if record is None:
+        return None
+    is_avro = record.format == "avro"
+    if is_avro and not (is_own_prefix or record.value.startswith(avro.codec(cls).prefix)):
+        return None
+    if prefix is None:
+        return cloudevents.Payload(cls, record.key, record.key_text, record.value, embedded_schema.build_headers(cls))
+
+    key = record.key
+    if prefix.key is not None:
+        if record.key_text is None:
+            return None
+        key = keys.encode_key(Tombstone(cls, record.key_text.decode(errors="surrogateescape")), prefix)
+    body = record.value[avro.PREFIX_BYTES :] if is_avro else record.value
+    return cloudevents.Payload(cls, key, record.key_text, prefix.prefix + body, prefix.headers)
 
 
-def _convert(stored: StoredEvent, cls: type[Event]) -> Event | Tombstone:
+def get_schema_text(stored: StoredEvent, cls: type[Event], prefix: avro.SchemaIdPrefix | None) -> str:
+    """Returns the Avro schema whose id `to_payload` needs; empty if no id would help. Raises DecodeError."""
+    record = _get_usable_record(stored, cls, prefix)
+    try:
+        return zlib.decompress(record.schema).decode() if record and record.schema else ""
+    except zlib.error:
+        raise EventDataError('its schema is damaged; remove "record" from the stored JSON') from None
+
+
+def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombstone:
+    """Builds the event from its JSON. An older version is read as a consumer would read it.
+
+    Raises DecodeError if its class is missing, rejects it, or would lose a value of a newer version.
+    """
+    cls = find_class(stored, classes)
     if stored.deleted_key is not None:
         return Tombstone(cls, stored.deleted_key)
-    if stored.avro is None:
-        return json_format.convert(cls, stored.data)
-    codec = avro.codec(cls)
-    foreign = codec.resolve_schemas(None if stored.schema == codec.schema else stored.schema)
-    return codec.decode(stored.avro, foreign)
+    if stored.version <= cls.__event__.version:
+        return _convert(stored, cls)
+    with contextlib.suppress(DecodeError):
+        event = _convert(stored, cls)
+        if _to_json_data(event) == stored.data:
+            return event
+    raise EventDataError(
+        f"version {stored.version} of {stored.type} does not fit the class, which has version {cls.__event__.version}; "
+        "it waits for a process with the newer class"
+    )
+
+
+def _to_readable(event: Event, value: bytes) -> StoredEvent:
+    cls = type(event)
+    declaration = cls.__event__
+    stored = StoredEvent(declaration.type, declaration.version, topic=declaration.topic)
+    with contextlib.suppress(ValueError, TypeError):
+        readable = replace(stored, data=_to_json_data(event))
+        loaded = _convert(readable, cls)
+        # A time in a repeated hour equals no other.
+        if loaded == event or cloudevents.get_encoder(cls).encode(loaded, None).value == value:
+            return readable
+    if declaration.format != "avro":
+        raise EventDataError(
+            f"expected a {declaration.type} that JSON keeps unchanged, found a value of the wrong type, or one like NaN"
+        )
+    return replace(stored, avro=value, schema=avro.codec(cls).schema)
+
+
+def _to_json_data(event: Event) -> Any:
+    return msgspec.json.decode(msgspec.json.encode(models.to_json_data(event)))
+
+
+def _compute_checksum(stored: StoredEvent) -> int:
+    return zlib.crc32(json.dumps([stored.type, stored.topic, stored.data]).encode() + (stored.avro or b""))
+
+
+@functools.cache
+def _compress_schema(cls: type[Event]) -> bytes:
+    return zlib.compress(json.dumps(avro.codec(cls).schema, separators=(",", ":")).encode())
+
+
+def _get_usable_record(
+    stored: StoredEvent, cls: type[Event], prefix: avro.SchemaIdPrefix | None
+) -> StoredRecord | None:
+    """The topic may now need another format, encryption, or the schema of another program."""
+    record = stored.record
+    if record is None or record.format != cls.__event__.format or record.checksum != _compute_checksum(stored):
+        return None
+    return None if get_encrypted_fields(cls) or (prefix and prefix.converter) else record
+
+
+def _convert(stored: StoredEvent, cls: type[Event]) -> Event:
+    if stored.avro is not None:
+        codec = avro.codec(cls)
+        return codec.decode(
+            stored.avro, codec.resolve_schemas(None if stored.schema == codec.schema else stored.schema)
+        )
+    if stored.version < cls.__event__.version:
+        return json_format.convert_older(cls, stored.data)
+    return json_format.convert(cls, stored.data)
 
 
 def to_text(value: msgspec.Struct) -> str:

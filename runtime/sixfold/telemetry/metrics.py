@@ -210,6 +210,8 @@ FAILED_STEPS = Metric("sixfold_workflow_failed_steps_total", "counter", "First a
 STEP_AGE = Metric(
     "sixfold_workflow_step_age_seconds", "gauge", "How long the oldest running attempt of a step has run."
 )
+NO_PROGRESS = "its outbox has made no progress"
+"""The start of a `problem` that makes a relay's process unready."""
 OUTBOX_LAG = Metric("sixfold_outbox_lag_seconds", "gauge", "Age of the oldest row in the outbox of a relay.")
 OUTBOX_FAILED_ROWS = Metric(
     "sixfold_outbox_failed_rows", "gauge", "Rows of an outbox that cannot be published. Each one stops its key."

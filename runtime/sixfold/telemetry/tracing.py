@@ -86,6 +86,13 @@ def get_current() -> Tracing | None:
     return Tracing(provider)
 
 
+def get_current_traceparent() -> str:
+    """Returns the W3C traceparent of the current span; empty if there is none."""
+    module = sys.modules.get("opentelemetry.trace")
+    context = None if module is None else module.get_current_span().get_span_context()
+    return format_traceparent(context) if context is not None and context.is_valid else ""
+
+
 def configure(environment: Mapping[str, str], instance: str) -> None:
     """Sets a tracer provider from OpenTelemetry's environment variables, unless one is already set.
 

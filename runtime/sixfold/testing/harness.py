@@ -273,6 +273,7 @@ class Harness:
             clock=self.clock,
             bus=functions_bus,
             topology=topology,
+            is_test=True,
         )
         """The process context of the functions."""
         self.keys = LocalKeys()

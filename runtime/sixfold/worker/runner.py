@@ -629,6 +629,8 @@ class FunctionRunner:
         """Updates the metrics that show the function's current state."""
         if self.worker is None:
             self.counters.is_waiting = False
+            if self.background is not None:
+                self.background.update_gauges(self.counters)
             return
         self.worker.update_gauges()
         if self.background is not None:

@@ -39,7 +39,8 @@ from sixfold import (
 )
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, NewRecord, Position
 from sixfold.declaration.functions import AnyFunction
-from sixfold.sql import outbox
+from sixfold.sql import outbox_table
+from sixfold.sql.relay import RETRY_INTERVAL, Relay
 from sixfold.telemetry.metrics import Counters
 from sixfold.testing import Faults, Harness
 from sixfold_events.errors import EventDataError
@@ -84,7 +85,7 @@ async def read_numbers(harness: Harness, account: str = "ada") -> list[int]:
 
 
 @contextlib.asynccontextmanager
-async def open_relays(bank: Bank, count: int) -> AsyncIterator[tuple[Harness, list[outbox.Relay]]]:
+async def open_relays(bank: Bank, count: int) -> AsyncIterator[tuple[Harness, list[Relay]]]:
     """Yields relays that work only when the test calls them."""
     async with Harness(bank.relay) as harness:
         await harness.until_idle()
@@ -187,13 +188,13 @@ async def test_a_plain_relay_needs_no_event_loop_to_release_sqlites_lock(bank: B
 
 
 async def test_competing_relays_publish_each_row_once_and_in_order(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox, "BATCH_ROWS", 3)
+    monkeypatch.setattr(outbox_table, "BATCH_ROWS", 3)
     async with open_relays(bank, 0) as (harness, _):
         create: Any = bank.relay.background
         relays = [create(bank.relay, harness.process, harness._runners[0]._bus_clock) for _ in range(4)]
         bank.add(*(deposit(number, account) for number in range(20) for account in ("ada", "bob")))
 
-        async def drain(relay: outbox.Relay) -> None:
+        async def drain(relay: Relay) -> None:
             while bank.read(bank.outbox.table):
                 await relay.run_once()
 
@@ -213,7 +214,7 @@ async def test_a_row_that_cannot_be_published_is_reported_and_stops_only_its_key
     async with Harness(bank.relay) as harness:
         await harness.until_idle()
         bank.add(deposit(2), deposit(1, "bob"))
-        await harness.advance(outbox.RETRY_INTERVAL)
+        await harness.advance(RETRY_INTERVAL)
         assert await read_numbers(harness) == [0]
         assert await read_numbers(harness, "bob") == [0, 1]
         failed = bank.read(bank.outbox.table)[0]
@@ -251,7 +252,7 @@ async def test_a_rejected_row_stops_its_key_in_other_topics_until_a_retry_succee
             bank.add(Booked(account="bob", number=0), deposit(0), Booked(account="ada", number=1))
             await harness.until_idle()
             assert [event.account for event in await harness.emitted(Booked)] == ["bob"]
-        await harness.advance(outbox.RETRY_INTERVAL)
+        await harness.advance(RETRY_INTERVAL)
         assert await read_numbers(harness) == [0]
         assert sorted(event.account for event in await harness.emitted(Booked)) == ["ada", "bob"]
 

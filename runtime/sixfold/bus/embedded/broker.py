@@ -278,6 +278,7 @@ class Broker:
         self._fetches = PendingFetches(store)
         self._group_offsets = metadata.GroupOffsets(store)
         self._exports = export.Exports(store, self._catalog, self._group_offsets)
+        self._log_id = metadata.ensure_log_id(store)
         self._markers = metadata.ShutdownMarkers(store)
         self._committer = Committer(
             store, self._group_offsets, loop, on_commit=self._wake, on_disk_error=self._on_disk_error
@@ -373,7 +374,7 @@ class Broker:
             session.push(protocol.Done(id=request.id))
         elif isinstance(request, protocol.ListTopics):
             self._committer.flush()
-            session.push(protocol.Topics(id=request.id, topics=self._list_topics(session)))
+            session.push(protocol.Topics(id=request.id, topics=self._list_topics(session), log_id=self._log_id))
         elif isinstance(request, protocol.Export):
             self._committer.flush()
             session.push(protocol.Exported(id=request.id, page=self._exports.build_page(session.number, request)))

@@ -116,6 +116,14 @@ class EmbeddedBus:
             for name, spec in (await self.topics(names)).items()
         }
 
+    async def read_id(self) -> str:
+        reply = await self._connection.call(protocol.ListTopics(), protocol.Topics)
+        if not reply.log_id:
+            raise BusUnavailableError(
+                "the embedded log has no id: its owner is an older Sixfold, or has started on a full disk; restart it"
+            )
+        return f"embedded:{reply.log_id}"
+
     async def read_broker_setting(self, name: str) -> str | None:
         return None
 

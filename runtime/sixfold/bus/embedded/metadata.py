@@ -121,6 +121,16 @@ class TopicCatalog:
         return topic.partitions
 
 
+def ensure_log_id(store: Store) -> str:
+    """Returns the random id of the log, which the first call stores. Empty if the disk is too full for that."""
+    query = "SELECT printf('%016x', value) FROM marks WHERE name = 'id'"
+    if not store.execute(query).fetchall():
+        with contextlib.suppress(apsw.FullError), store.transaction():
+            store.execute("INSERT INTO marks VALUES('id', random())")
+    rows = store.execute(query).fetchall()
+    return str(rows[0][0]) if rows else ""
+
+
 # Shutdown markers: tell the next owner whether the last one crashed, and whether clients will reconnect.
 
 _OWNER = "owner"

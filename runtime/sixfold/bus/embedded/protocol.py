@@ -360,6 +360,7 @@ class Failed(_Message, tag=22, kw_only=True):
 class Topics(_Message, tag=23, kw_only=True):
     id: int
     topics: list[Topic]
+    log_id: str = ""
 
 
 class Written(_Message, tag=24, kw_only=True):

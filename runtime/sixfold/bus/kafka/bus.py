@@ -115,6 +115,9 @@ class KafkaBus:
     async def describe_topics(self, names: Collection[str]) -> dict[str, TopicDescription]:
         return await self._lister.describe(names)
 
+    async def read_id(self) -> str:
+        return f"kafka:{self._admin.connector.cluster_id or self._bootstrap}"
+
     async def read_broker_setting(self, name: str) -> str | None:
         return await self._admin.read_broker_setting(name)
 

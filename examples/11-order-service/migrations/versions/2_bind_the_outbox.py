@@ -1,0 +1,17 @@
+"""Bind the outbox to one bus"""
+
+import sqlalchemy as sa
+from alembic import op
+
+revision = "2"
+down_revision = "1"
+
+
+def upgrade() -> None:
+    op.create_table(
+        "sixfold_outbox_binding",
+        sa.Column("id", sa.SmallInteger(), autoincrement=False, nullable=False),
+        sa.Column("bus_id", sa.Text(), nullable=False),
+        sa.PrimaryKeyConstraint("id"),
+    )
+    op.create_index(op.f("ix_sixfold_outbox_key_hash"), "sixfold_outbox", ["key_hash"], unique=False)

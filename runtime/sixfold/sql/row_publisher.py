@@ -1,0 +1,182 @@
+"""Turns the rows of an outbox into records, and publishes each of them once."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from sixfold import encryption, errors, publisher
+from sixfold.bus import reader
+from sixfold.bus.base import BusRejectedError, PartialWriteError, RecordTooLargeError, Start, UnknownTopicError
+from sixfold.declaration.functions import AnyFunction
+from sixfold.process import Process
+from sixfold.schema_registry import IncompatibleError, NotRegisteredError
+from sixfold.schema_registry.resolver import open_schemas
+from sixfold.sql import stored_events
+from sixfold.sql.outbox_table import Row
+from sixfold.sql.stored_events import StoredEvent
+from sixfold.telemetry import logs
+from sixfold_events import Tombstone, avro, cloudevents, keys
+from sixfold_events.errors import DecodeError
+from sixfold_events.event import get_encrypted_fields
+
+CLOCK_SKEW_MS = 10_000
+"""How much the clocks of two relays may differ."""
+_ERROR_CHARS_MAX = 1000
+_REJECTIONS = (BusRejectedError, PartialWriteError, RecordTooLargeError, UnknownTopicError)
+
+
+class EncodedEvent(NamedTuple):
+    """All parts of a row's record but its id and its time."""
+
+    content: cloudevents.Payload | Tombstone
+    schema_prefix: avro.SchemaIdPrefix | None
+    traceparent: str
+
+    @property
+    def topic(self) -> str:
+        return self.content.__event__.topic
+
+
+class Failures:
+    """The rows of a batch that cannot be published. Add them in the order of their ids."""
+
+    def __init__(self) -> None:
+        self.reasons: dict[Row, str] = {}
+        self._key_hashes: set[str] = set()
+        self._descriptions: dict[str, str] = {}
+
+    def add(self, row: Row, error: Exception) -> None:
+        if str(error) not in self._descriptions:
+            self._descriptions[str(error)] = describe_error(error)
+        self.reasons[row] = self._descriptions[str(error)]
+        self._key_hashes.add(row.key_hash)
+
+    def has_key_of(self, row: Row) -> bool:
+        return row.key_hash in self._key_hashes
+
+
+class RowPublisher:
+    """Publishes for the function `relay`. Its methods raise BusError, and the errors of a schema registry."""
+
+    def __init__(self, relay: AnyFunction, process: Process) -> None:
+        self._classes = relay.emits
+        self._process = process
+        self._source = f"/outboxes/{relay.name}"
+
+    async def encode(self, rows: Iterable[Row]) -> tuple[dict[Row, EncodedEvent], Failures]:
+        """Leaves out the rows behind a failure of their key."""
+        events = {}
+        failures = Failures()
+        for row in rows:
+            if not failures.has_key_of(row):
+                try:
+                    events[row] = await self._encode(msgspec.json.decode(row.payload, type=StoredEvent))
+                except (DecodeError, msgspec.DecodeError, encryption.KeyRejectedError) as error:
+                    failures.add(row, error)
+        return events, failures
+
+    async def publish(self, events: Mapping[Row, EncodedEvent], claimed_ms: int) -> tuple[set[Row], Failures]:
+        """Returns the rows that their topics now have, and those that the bus has rejected."""
+        uncertain = {row: event for row, event in events.items() if row.attempted_at_ms is not None}
+        published = await self._find_published(uncertain, claimed_ms)
+        failures = Failures()
+        try:
+            for batch in _split({row: event for row, event in events.items() if row not in published}):
+                await self._send(batch)
+        except _REJECTIONS:  # which of them is rejected, and which are stored, is unknown
+            published |= await self._find_published(events, claimed_ms)
+        else:
+            return set(events), failures
+
+        for row, event in events.items():
+            if row not in published and not failures.has_key_of(row):
+                try:
+                    await self._send({row: event})
+                    published.add(row)
+                except _REJECTIONS as error:
+                    failures.add(row, error)
+        return published, failures
+
+    async def _encode(self, stored: StoredEvent) -> EncodedEvent:
+        cls = stored_events.find_class(stored, self._classes)
+        schemas = await self._process.resources.get(open_schemas)
+        prefix = await schemas.get_schema_prefix(cls)
+        if payload := stored_events.to_payload(stored, cls, prefix):
+            return EncodedEvent(payload, prefix, stored.traceparent)
+
+        if schema := stored_events.get_schema_text(stored, cls, prefix):
+            with contextlib.suppress(IncompatibleError, NotRegisteredError):  # the class may still hold all its values
+                own_prefix = await schemas.register_version(cls, schema)
+                if payload := stored_events.to_payload(stored, cls, own_prefix, is_own_prefix=True):
+                    return EncodedEvent(payload, own_prefix, stored.traceparent)
+
+        event = stored_events.load(stored, [cls])
+        if isinstance(event, Tombstone):
+            keys.encode_key(event, prefix)  # an invalid key must fail only its row
+            return EncodedEvent(event, prefix, stored.traceparent)
+        if get_encrypted_fields(cls):
+            encryptor = await self._process.resources.get(encryption.open_encryptor)
+            event = await encryptor.encrypt(event)
+        return EncodedEvent(cloudevents.get_encoder(cls).encode(event, prefix), prefix, stored.traceparent)
+
+    async def _send(self, events: Mapping[Row, EncodedEvent]) -> None:
+        process = self._process
+        records = [
+            publisher.create_record(
+                event.content,
+                source=self._source,
+                clock=process.clock,
+                event_id=row.event_id,
+                schema_prefix=event.schema_prefix,
+                traceparent=event.traceparent,
+            )
+            for row, event in events.items()
+        ]
+        sender = publisher.Publisher(process.require_bus(), source=self._source, spans=process.tracing)
+        await sender.publish_records(*records)
+
+    async def _find_published(self, events: Mapping[Row, EncodedEvent], claimed_ms: int) -> set[Row]:
+        """Returns those of the rows whose records their topics have, also from a relay with another name."""
+        if not events:
+            return set()
+        bus = self._process.require_bus()
+        rows_by_id = {(event.topic, row.event_id.encode()): row for row, event in events.items()}
+        since_ms = min(row.attempted_at_ms or claimed_ms for row in events) - CLOCK_SKEW_MS
+        topics = await bus.topics({event.topic for event in events.values()})
+        partitions = [partition for topic in topics for partition in await reader.list_partitions(bus, topic)]
+        if not partitions:
+            return set()
+        # Also records behind another producer's open transaction.
+        ends = {partition: offsets.end for partition, offsets in (await bus.written_offsets(partitions)).items()}
+        published = set()
+        async with bus.assign(partitions, start=Start("timestamp", max(0, since_ms))) as consumer:
+            async for records in reader.read_to_end(consumer, ends):
+                ids = {(record.topic, dict(record.headers).get("ce_id")) for record in records}
+                published |= {rows_by_id[event_id] for event_id in rows_by_id.keys() & ids}
+        return published
+
+
+def describe_error(error: Exception) -> str:
+    """Returns one line without secrets. SQLAlchemy adds the statement with its values in further lines."""
+    line = errors.get_message(error).partition("\n")[0]
+    text = logs.hide_secrets(f"{type(error).__name__}: {line}", os.environ)[:_ERROR_CHARS_MAX]
+    return text.encode("unicode_escape").decode()
+
+
+def _split(events: Mapping[Row, EncodedEvent]) -> Sequence[dict[Row, EncodedEvent]]:
+    """Returns the fewest batches in which each key has one topic. A batch keeps its order only within a partition."""
+    batches: dict[int, dict[Row, EncodedEvent]] = collections.defaultdict(dict)
+    topics: dict[str, str] = {}
+    topic_changes = collections.Counter[str]()
+    for row, event in events.items():
+        if topics.get(row.key_hash, event.topic) != event.topic:
+            topic_changes[row.key_hash] += 1
+        topics[row.key_hash] = event.topic
+        batches[topic_changes[row.key_hash]][row] = event
+    return list(batches.values())
