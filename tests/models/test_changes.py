@@ -14,8 +14,8 @@ FIRST_FAILURES = {
     "key-by-unchecked": 0,
 }
 """The first seed that finds each planted fault. The numbers lose their meaning if the generator changes."""
-REGRESSIONS = (74, 483)
-"""A version leaves the waiting copies of a type, and a rejected version copies a new type."""
+REGRESSIONS = (74, 483, 8200071)
+"""A version leaves the waiting copies of a type; a rejected version copies a new type; `key_by=` is added at offset 0."""
 
 
 @pytest.mark.integrity

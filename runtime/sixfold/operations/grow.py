@@ -75,8 +75,8 @@ async def keep_state(process: Process, function: AnyFunction) -> Growth:
 async def check_rebuild(bus: Bus, function: AnyFunction) -> None:
     """Raises UsageError if `NAME.by-key` lacks the earlier events of the function, so that a rewind would miss them."""
     copied = {cls.__event__.topic for cls in function.key_by} - _list_direct_topics(function)
-    committed = await bus.committed(function.name)
-    if grown := sorted({tp.topic for tp, offset in committed.items() if offset and tp.topic in copied}):
+    committed = await changes.read_progress(bus, function.name)
+    if grown := sorted({tp.topic for tp in committed if tp.topic in copied}):
         raise errors.UsageError(
             f"{function.by_key_topic} lacks the events that {function.name} has read directly from {', '.join(grown)}, "
             "so a rewind cannot build its tables again; run it under a new name="

@@ -18,7 +18,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
-from sixfold.bus import binding, reader
+from sixfold.bus import binding, offset_metadata, reader
 from sixfold.bus.base import EARLIEST, Bus, Record, Start, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
@@ -125,6 +125,20 @@ async def has_rows(table_reader: TableReader, table: str, number: int, kind: str
     return bool(await table_reader.scan_rows(table, number, start=start, end=end, limit=1))
 
 
+async def read_progress(bus: Bus, group: str) -> dict[TopicPartition, int]:
+    """Returns the committed offsets of the partitions in which `group` may have handled a record.
+
+    An offset is still 0 if the first record waits while later ones are finished.
+    """
+    texts = await bus.committed_metadata(group)
+    prefixes = (offset_metadata.PREFIX, offset_metadata.READ_PREFIX)
+    return {
+        partition: offset
+        for partition, offset in (await bus.committed(group)).items()
+        if offset or any(offset_metadata.get_part(prefix, texts.get(partition, "")) for prefix in prefixes)
+    }
+
+
 async def check_start(bus: Bus, function: AnyFunction, empty_topics: Collection[str] = ()) -> None:
     """Raises IncompatibleChangeError if one of `Function.guarded_topics` has events, and the function never read it.
 
@@ -212,6 +226,7 @@ class _KeyByCheck:
     async def load(self) -> None:
         name = self._function.name
         self._handled = await self._bus.committed(name)
+        self._progress = await read_progress(self._bus, name)
         self._copied = await self._bus.committed(name + key_by.SUFFIX)
         self._metadata = await self._bus.committed_metadata(name + key_by.SUFFIX)
         self._copy_ends = await reader.end_offsets(self._bus, self._by_key_partitions)
@@ -262,12 +277,12 @@ class _KeyByCheck:
         return ""
 
     async def _was_handled_directly(self, item: Input) -> bool:
-        handled = {tp: offset for tp, offset in self._handled.items() if tp.topic == item.topic and offset}
+        handled = {tp: offset for tp, offset in self._progress.items() if tp.topic == item.topic}
         if item.topic in self._direct_topics:  # both groups read it, so its offsets do not tell
             if handled and not self._handled.keys() & self._by_key_partitions:
                 return True
         elif handled:  # `sixfold grow --keep-state` has copied the offsets if none is behind
-            return any(self._copied.get(tp, 0) < offset for tp, offset in handled.items())
+            return any(self._copied.get(tp, -1) < offset for tp, offset in handled.items())
         # On Kafka, rows can be stored before the first offset is committed.
         inputs = [old for stored in await self._read_used_declarations() for old in stored.inputs]
         is_direct = any((old.type, old.topic, old.is_copied) == (item.type, item.topic, False) for old in inputs)
@@ -494,8 +509,8 @@ async def _format_positions(bus: Bus, name: str, inputs: Sequence[Input]) -> str
     """Returns where the function `name` continues in the topics of `inputs`; empty if it has read nothing there."""
     positions = set()
     for item in inputs:
-        committed = await bus.committed(get_group(name, item))
-        positions |= {(*tp, offset) for tp, offset in committed.items() if offset and _matches(tp, item)}
+        committed = await read_progress(bus, get_group(name, item))
+        positions |= {(*tp, offset) for tp, offset in committed.items() if _matches(tp, item)}
     texts = [f"{topic}:{number}:{offset}" for topic, number, offset in sorted(positions)]
     return ", ".join(texts[:POSITIONS_MAX]) + (", …" if len(texts) > POSITIONS_MAX else "")
 
