@@ -46,6 +46,7 @@ CONSTANTS = {
     "data directory": "sixfold.files.system_file:DATA_DIR",
     "table of the inbox": "sixfold.sql.database:INBOX_TABLE",
     "table of the outbox": "sixfold.sql.database:OUTBOX_TABLE",
+    "table of the outbox's bus": "sixfold.sql.database:BINDING_TABLE",
 }
 STRUCTS = ("sixfold.Tombstone", "sixfold.bus.NewRecord")
 """Users create these, and their constructors exist only at run time."""

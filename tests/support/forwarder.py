@@ -14,6 +14,12 @@ class Link:
         self.is_up = asyncio.Event()
         self.is_up.set()
         self.writers: set[asyncio.StreamWriter] = set()
+        self.frozen: set[asyncio.StreamWriter] = set()
+        self.dropped_writes = 0
+
+    def freeze(self) -> None:
+        """Drops all further responses on the current connections, and leaves them open."""
+        self.frozen |= self.writers
 
     def cut(self) -> None:
         """Breaks all connections, with the data in transit. New connections get no response until `restore`."""
@@ -34,6 +40,9 @@ async def forward(get_target: Callable[[], str], *, port: int = 0, link: Link | 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError):
             while data := await reader.read(65536):
+                if writer in link.frozen:
+                    link.dropped_writes += 1
+                    continue
                 writer.write(data)
                 await writer.drain()
 

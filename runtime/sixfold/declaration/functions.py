@@ -877,7 +877,7 @@ _RULES = (
         'each change of a row must be handled, in its order; remove ordering="none", Retry(mode="topic") and age_max_s',
     ),
     _Rule(
-        lambda f: any(cls.__event__.has_record_key for cls in f.reads),
+        lambda f: f.background is None and any(cls.__event__.has_record_key for cls in f.reads),
         "reads= has a class whose keys are records, so a view would miss its deletions; consume it with on=",
     ),
     _Rule(lambda f: f.dedupe_s < 1, "dedupe_s is {f.dedupe_s:g}, expected 1 or more seconds"),

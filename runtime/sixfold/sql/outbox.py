@@ -48,8 +48,8 @@ def declare_relay(
         async with open_database(ctx.function, ctx.process) as begin, begin() as transaction:
             await transaction(lambda cursor: cursor.execute(f"SELECT 1 FROM {OUTBOX_TABLE} LIMIT 0", {}), is_last=True)
 
-    declare = function(name=name, every=RETRY_INTERVAL, emits=events, reads=events, resources=resources, workers=1)
+    declare = function(name=name, every=RETRY_INTERVAL, emits=events, resources=resources, workers=1)
     relay = declare(check_database)
     if not relay.emits:
         raise errors.UsageError(f"relay {name}: expected the event classes of the outbox in events=, found none")
-    return dataclasses.replace(relay, background=functools.partial(Relay, open_database))
+    return dataclasses.replace(relay, reads=relay.emits, background=functools.partial(Relay, open_database))

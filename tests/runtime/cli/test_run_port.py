@@ -28,6 +28,22 @@ from sixfold.telemetry.metrics import Counters
 from sixfold_events import Event
 from sixfold_events.types.system import ProcessMetricsReported
 
+RELAY = """
+import sqlalchemy as sa
+from sixfold import Event
+from sixfold.sql.sqlalchemy import Outbox
+
+class Sold(Event):
+    sku: str
+
+def open_database():
+    engine = sa.create_engine("sqlite:///shop.db?timeout=600")
+    metadata.create_all(engine)
+    yield engine
+
+metadata = sa.MetaData()
+relay = Outbox(metadata, open_database).relay(name="relay", events=Sold)
+"""
 GATED = """
 import asyncio
 import os
@@ -124,6 +140,21 @@ async def test_a_function_that_stops_for_good_fails_only_readiness(sixfold: Sixf
         await pod.wait_for_status("/readyz", 503)
         assert "accept is halted" in pod.find_logs("probe.failed")[-1]["reason"]
         assert (await pod.get("/livez")).status_code == 200
+
+
+@pytest.mark.slow
+@pytest.mark.long
+async def test_a_relay_without_progress_fails_readiness_and_the_doctor(sixfold: Sixfold, tmp_path: Path) -> None:
+    sixfold.app.write_text(RELAY)
+    command = [*sixfold.command, "run", "--port", "0", str(sixfold.app)]
+    with pods.start(command, sixfold.environment | {logs.FORMAT_VARIABLE: "json"}, tmp_path / "log", tmp_path) as pod:
+        await pod.wait_for_status("/readyz", 200)
+        with contextlib.closing(sqlite3.connect(tmp_path / "shop.db", timeout=600)) as connection:
+            connection.execute("BEGIN EXCLUSIVE")
+            await pod.wait_for_status("/readyz", 503)
+            doctor = await asyncio.to_thread(sixfold.spawn, "doctor", "--json")
+            assert "relay is stalled: its outbox has made no progress" in doctor.stdout
+        await pod.wait_for_status("/readyz", 200)
 
 
 @pytest.mark.slow

@@ -1,0 +1,117 @@
+"""A row of the outbox becomes the record that its own class would have published, with any version in the relay."""
+
+import contextlib
+import json
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pytest
+from tests.functions.schema_registry import local_server
+from tests.runtime.sql.bank import Bank
+from tests.support import buses
+
+from sixfold import Event, Field, Tombstone
+from sixfold.clock import SystemClock
+from sixfold.schema_registry.resolver import decode_with_lookup
+from sixfold.schema_registry.settings import from_environment
+from sixfold.testing import Harness
+
+pytestmark = [pytest.mark.integrity, pytest.mark.parametrize("url", ["sqlite"], indirect=True)]
+
+
+def create_old(**options: Any) -> Any:
+    class OrderPlaced(Event, key="order_id", **options):
+        order_id: int
+        cents: int = 0
+        coupon: str = ""
+        status: Literal["open"] = "open"
+
+    return OrderPlaced(order_id=1, cents=5, coupon="spring")
+
+
+def create_new(**options: Any) -> Any:
+    class OrderPlaced(Event, key="order_id", version=2, **options):
+        order_id: int
+        amount: Annotated[int, Field(aliases=("cents",))] = 0
+        status: Literal["open", "paid"] = "open"
+        currency: str = "EUR"
+
+    return OrderPlaced(order_id=1, amount=5, currency="CHF")
+
+
+@pytest.mark.parametrize("is_relay_newer", [False, True])
+@pytest.mark.parametrize(
+    ("options", "identifier"),
+    [
+        ({}, None),
+        ({"format": "json"}, None),
+        ({"format": "connect-json"}, None),
+        ({"rows": True}, None),
+        ({}, "header"),
+        ({"rows": True}, "prefix"),
+    ],
+    ids=str,
+)
+async def test_a_relay_with_another_version_publishes_the_same_record(
+    bank: Bank, tmp_path: Path, options: dict[str, Any], identifier: str | None, *, is_relay_newer: bool
+) -> None:
+    old, new = create_old(**options), create_new(**options)
+    event, other = (old, new) if is_relay_newer else (new, old)
+    events = [event, Tombstone(type(event), "1")]
+    bank.add(*events)
+    async with contextlib.AsyncExitStack() as stack:
+        variables = {}
+        if identifier:
+            server = await stack.enter_async_context(
+                local_server.serve_registry(buses.BusLocation("embedded:", tmp_path))
+            )
+            variables = {"URL": server.url, "TOKEN": server.token, "IDENTIFIER": identifier}
+        settings = from_environment({f"SIXFOLD_REGISTRY_{name}": value for name, value in variables.items()})
+        relay = bank.outbox.relay(name="bank.relay", events=type(other))
+        async with Harness(relay, schema_registry=settings, clock=SystemClock()) as harness:
+            await harness.until_idle()
+            relayed = await harness.records("order.placed")
+            decode = harness.process.registry.decode
+            read: Any = await decode_with_lookup(harness.process, lambda: decode(relayed[0].value, relayed[0].headers))
+            assert read.order_id == 1
+        async with Harness(events=[type(event)], schema_registry=settings, clock=SystemClock()) as harness:
+            await harness.client.publish(*events)
+            direct = await harness.records("order.placed")
+
+    for actual, expected in zip(relayed, direct, strict=True):
+        assert (actual.partition, actual.key, actual.value) == (expected.partition, expected.key, expected.value)
+        assert dict(actual.headers).get("__value_schema_id") == dict(expected.headers).get("__value_schema_id")
+
+
+def edit_row(bank: Bank, **changes: Any) -> None:
+    [row] = bank.read(bank.outbox.table)
+    with bank.engine.begin() as connection:
+        connection.execute(bank.outbox.table.update().values(payload=json.dumps(json.loads(row.payload) | changes)))
+
+
+async def relay_with(bank: Bank, event: Event) -> list[Any]:
+    async with Harness(bank.outbox.relay(name="bank.relay", events=type(event))) as harness:
+        await harness.until_idle()
+        return await harness.emitted(type(event))
+
+
+async def test_a_row_with_only_json_is_upgraded_but_never_downgraded(bank: Bank) -> None:
+    """Sixfold 0.1.0 stores such rows."""
+    old, new = create_old(), create_new()
+    bank.add(old)
+    edit_row(bank, record=None)
+    assert await relay_with(bank, new) == [msgspec.structs.replace(new, currency="EUR")]
+
+    bank.add(new)
+    edit_row(bank, record=None)
+    assert await relay_with(bank, old) == []
+    assert "waits for a process with the newer class" in bank.read(bank.outbox.table)[0].error
+    assert await relay_with(bank, new) == [new]
+
+
+async def test_a_correction_of_the_json_is_published(bank: Bank) -> None:
+    event = create_old()
+    bank.add(event)
+    edit_row(bank, data={"order_id": 1, "cents": 7})
+    assert await relay_with(bank, event) == [type(event)(order_id=1, cents=7)]

@@ -1,0 +1,290 @@
+"""The relay among other buses, failed rows, other sessions and a database that does not respond."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import re
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+import structlog.testing
+from opentelemetry.sdk.trace import TracerProvider
+from sqlalchemy.orm import DeclarativeBase, Session, sessionmaker
+from tests.runtime.sql.bank import SERVERS, Bank, Booked, Deposited
+from tests.runtime.sql.test_transactions import Unlisted, deposit, open_relays, read_numbers
+from tests.support import forwarder
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually
+
+from sixfold import errors
+from sixfold.bus.base import NewRecord, Position
+from sixfold.clock import SystemClock
+from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.sql import outbox_table, poller
+from sixfold.sql.relay import RETRY_BATCHES, RETRY_INTERVAL, STALL_S, Relay
+from sixfold.sql.sqlalchemy import Outbox
+from sixfold.telemetry.metrics import NO_PROGRESS, Counters
+from sixfold.testing import Harness
+
+pytestmark = pytest.mark.integrity
+only_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+only_servers = pytest.mark.parametrize("url", SERVERS, indirect=True)
+only_postgresql = pytest.mark.parametrize("url", SERVERS[:1], indirect=True)
+
+
+class SkippingClock(SystemClock):
+    """Sleeps in real time. Its monotonic time moves only when the test sets it."""
+
+    elapsed_s = 0.0
+
+    def monotonic(self) -> float:
+        return self.elapsed_s
+
+
+@contextlib.asynccontextmanager
+async def run_relay(bank: Bank, harness: Harness, clock: SystemClock) -> AsyncIterator[Relay]:
+    create: Any = bank.relay.background
+    relay = create(bank.relay, harness.process, clock)
+    task = asyncio.create_task(relay.run())
+    try:
+        yield relay
+    finally:
+        await cancel_and_wait(task, reraise=True)
+
+
+def read_gauges(relay: Relay) -> Counters:
+    counters = Counters(function="bank.relay")
+    relay.update_gauges(counters)
+    return counters
+
+
+def execute(bank: Bank, statement: str) -> None:
+    with bank.engine.begin() as connection:
+        connection.exec_driver_sql(statement)
+
+
+async def test_another_bus_gets_no_row_until_the_statement_in_its_error_moves_the_outbox(bank: Bank) -> None:
+    async with open_relays(bank, 1) as (first, [owner]), open_relays(bank, 1) as (second, [other]):
+        first.process.is_test = False
+        await owner.run_once()
+        bank.add(deposit(1))
+        with pytest.raises(errors.DeclarationError, match="give the tests their own database"):
+            await other.run_once()
+        second.process.is_test = False
+        with pytest.raises(errors.DeclarationError, match="belongs to the bus embedded:") as raised:
+            await other.run_once()
+
+        execute(bank, *re.findall("UPDATE .*", str(raised.value)))
+        with pytest.raises(errors.DeclarationError, match="belongs to the bus"):
+            await owner.run_once()
+        await other.run_once()
+        assert (await read_numbers(first), await read_numbers(second)) == ([], [1])
+
+
+async def test_the_id_of_an_embedded_log_survives_a_move(tmp_path: Path) -> None:
+    async with Harness(events=[Deposited], data_dir=tmp_path / "old") as harness:
+        bus_id = await harness.bus.read_id()
+    async with Harness(events=[Deposited], data_dir=(tmp_path / "old").rename(tmp_path / "new")) as harness:
+        assert await harness.bus.read_id() == bus_id
+
+
+async def test_the_tables_of_the_first_version_work_with_a_warning(bank: Bank) -> None:
+    execute(bank, "DROP TABLE sixfold_outbox_binding")
+    next(index for index in bank.outbox.table.indexes if "key_hash" in index.columns).drop(bank.engine)
+    bank.add(deposit(1))
+    with structlog.testing.capture_logs() as lines:
+        async with Harness(bank.relay) as harness:
+            await harness.until_idle()
+            assert await read_numbers(harness) == [1]
+    assert [line["action"] for line in lines if "makemigrations" in line["event"]] == ["outbox.migration"]
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_each_key_is_published_in_order_up_to_its_first_failed_row(
+    bank: Bank, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rows are added, corrected and deleted at random, while two relays compete with small batches."""
+    monkeypatch.setattr(outbox_table, "BATCH_ROWS", 3)
+    rng = random.Random(seed)
+    table = bank.outbox.table
+    expected: dict[str, list[int]] = {account: [] for account in "abcd"}
+    invalid: dict[int, str] = {}
+    async with open_relays(bank, 0) as (harness, _):
+        create: Any = bank.relay.background
+        relays = [create(bank.relay, harness.process, SystemClock()) for _ in range(2)]
+        clock: Any = harness.clock
+        for number in range(1, 49):
+            account = rng.choice("abcd")
+            bank.add(deposit(number, account))
+            expected[account].append(number)
+            if rng.random() < 0.3:
+                invalid[number] = account
+                execute(bank, f"UPDATE {table} SET payload = REPLACE(payload, 'note', 'n_te') WHERE id = {number}")
+            elif invalid and rng.random() < 0.4:
+                chosen = rng.choice(sorted(invalid))
+                execute(bank, f"UPDATE {table} SET payload = REPLACE(payload, 'n_te', 'note') WHERE id = {chosen}")
+                if rng.random() < 0.5:
+                    execute(bank, f"DELETE FROM {table} WHERE id = {chosen}")
+                    expected[invalid[chosen]].remove(chosen)
+                del invalid[chosen]
+            if number % 8:
+                continue
+
+            clock.advance(RETRY_INTERVAL.total_seconds())
+            while any(await asyncio.gather(*(relay.run_once() for relay in relays))):
+                pass
+            for account, numbers in expected.items():
+                end = next((index for index, candidate in enumerate(numbers) if candidate in invalid), None)
+                assert await read_numbers(harness, account) == numbers[:end]
+
+
+@only_sqlite
+async def test_a_retry_is_bounded_writes_nothing_and_does_not_go_first(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbox_table, "BATCH_ROWS", 2)
+    with structlog.testing.capture_logs() as lines:
+        async with open_relays(bank, 1) as (harness, [relay]):
+            bank.add(*(Unlisted(account=str(number)) for number in range(6 * RETRY_BATCHES)))
+            while await relay.run_once():
+                pass
+            failed = bank.read(bank.outbox.table)
+            await harness.advance(RETRY_INTERVAL)
+            bank.add(deposit(1))
+            await relay.run_once()
+            assert await read_numbers(harness) == [1]
+            assert relay._retried_id == 2 * RETRY_BATCHES
+    assert bank.read(bank.outbox.table) == failed
+    assert [line.get("action") for line in lines].count("outbox.failed") == 2
+
+
+@only_sqlite
+async def test_keys_with_two_topics_share_two_batches(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_relays(bank, 1) as (harness, [relay]):
+        publish = harness.bus.publish
+        batches = []
+
+        async def record_topics(records: Sequence[NewRecord]) -> list[Position]:
+            batches.append([record.topic for record in records])
+            return await publish(records)
+
+        for account in "abc":
+            bank.add(deposit(1, account), Booked(account=account, number=1))
+        monkeypatch.setattr(harness.bus, "publish", record_topics)
+        await relay.run_once()
+        assert batches == [["bank.deposits"] * 3, ["bank.bookings"] * 3]
+
+
+@only_sqlite
+async def test_an_event_keeps_the_trace_of_its_request(any_bank: Bank) -> None:
+    with TracerProvider(shutdown_on_exit=False).get_tracer("web").start_as_current_span("request") as span:
+        await any_bank.add_with_pool(deposit(1))
+    async with Harness(any_bank.relay) as harness:
+        await harness.until_idle()
+        [record] = await harness.records("bank.deposits")
+    assert b"-%032x-" % span.get_span_context().trace_id in (dict(record.headers)["traceparent"] or b"")
+
+
+@only_servers
+async def test_a_relay_behind_the_locks_of_another_session_reports_that(bank: Bank) -> None:
+    clock = SkippingClock()
+    async with open_relays(bank, 0) as (harness, _):
+        bank.add(deposit(1))
+        with bank.engine.connect() as frozen:
+            frozen.execute(bank.outbox.table.select().with_for_update())
+            async with run_relay(bank, harness, clock) as relay:
+                await eventually(lambda: relay._first_ready_id, "it has seen the row")
+                clock.elapsed_s += STALL_S + 1
+                await eventually(lambda: "has locked the row 1" in read_gauges(relay).problem, "it reports the lock")
+                assert read_gauges(relay).problem.startswith(NO_PROGRESS)
+                frozen.rollback()
+                await eventually(lambda: not read_gauges(relay).problem, "it continues")
+        assert await read_numbers(harness) == [1]
+        assert read_gauges(relay).outbox_lag_s is None, "a relay that does not run has no lag"
+
+
+@only_postgresql
+@pytest.mark.parametrize("style", ["engine", "async_session"])
+async def test_a_relay_reports_connections_without_responses_and_replaces_them(url: sa.URL, style: str) -> None:
+    link = forwarder.Link()
+    clock = SkippingClock()
+    async with forwarder.forward(lambda: f"{url.host}:{url.port}", link=link) as address:
+        bank = await asyncio.to_thread(Bank, url.set(port=int(address.rpartition(":")[2])), style)
+        async with open_relays(bank, 0) as (harness, _), run_relay(bank, harness, clock) as relay:
+            await eventually(lambda: read_gauges(relay).outbox_lag_s == 0, "it has measured")
+            link.is_up.clear()
+            link.freeze()
+
+            def is_reported() -> bool:
+                clock.elapsed_s += 1
+                gauges = read_gauges(relay)
+                return gauges.problem.startswith(NO_PROGRESS) and (gauges.outbox_lag_s or 0) > STALL_S
+
+            async def is_published() -> bool:
+                if link.dropped_writes:  # it waits on one of the old connections
+                    link.dropped_writes = 0
+                    clock.elapsed_s += poller.TIMEOUT_S + 1
+                return await read_numbers(harness) == [1]
+
+            await eventually(is_reported, "the lag grows")
+            link.restore()
+            await asyncio.to_thread(bank.add, deposit(1))
+            await eventually(is_published, "it uses a new connection")
+            link.cut()
+            link.restore()
+
+
+@only_servers
+@pytest.mark.parametrize("level", ["SERIALIZABLE", "READ UNCOMMITTED"])
+async def test_an_open_transaction_stops_no_other_key_at_any_isolation_level(bank: Bank, level: str) -> None:
+    engine = sa.create_engine(bank.engine.url, isolation_level=level, poolclass=sa.NullPool)
+    async with Harness(bank.relay, resources={bank.opener: engine}) as harness:
+        with engine.connect() as slow:
+            bank.outbox.add(slow, deposit(1, "bob"))
+            await asyncio.wait_for(asyncio.to_thread(bank.add, deposit(2)), HANG_TIMEOUT_S)
+            await harness.until_idle()
+            assert await harness.emitted(Deposited) == [deposit(2)]
+
+
+@only_postgresql
+async def test_an_outbox_in_another_schema_is_reported(bank: Bank) -> None:
+    execute(bank, "CREATE SCHEMA tenant; CREATE TABLE tenant.sixfold_outbox (LIKE sixfold_outbox)")
+    with structlog.testing.capture_logs() as lines:
+        async with Harness(bank.relay) as harness:
+            await harness.until_idle()
+    execute(bank, "DROP SCHEMA tenant CASCADE")
+    assert [line["tables"] for line in lines if line.get("action") == "outbox.unread"] == [["tenant.sixfold_outbox"]]
+
+
+@pytest.mark.parametrize("has_default", [False, True])
+@pytest.mark.parametrize("kind", ["table", "base"])
+async def test_a_session_with_several_databases_uses_that_of_the_outbox(
+    tmp_path: Path, kind: str, *, has_default: bool
+) -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    def open_database() -> sa.Engine:
+        return other
+
+    main, other = (sa.create_engine(f"sqlite:///{tmp_path}/{name}", poolclass=sa.NullPool) for name in "ab")
+    orders = sa.Table("orders", Base.metadata, sa.Column("id", sa.Integer))
+    outbox = Outbox(Base.metadata, open_database)
+    Base.metadata.create_all(main)
+    Base.metadata.create_all(other)
+    default = main if has_default else None
+    with Session(default, binds={orders: other}) as session, pytest.raises(errors.DeclarationError, match="binds="):
+        outbox.add(session, deposit(0))
+
+    sessions = sessionmaker(default, binds={Base if kind == "base" else outbox.table: other})
+    for pool in (other, sessions):
+        with sessions.begin() as session:
+            outbox.add(session, deposit(1))
+        async with Harness(outbox.relay(name="relay", events=Deposited), resources={open_database: pool}) as harness:
+            await harness.until_idle()
+            assert await read_numbers(harness) == [1]
