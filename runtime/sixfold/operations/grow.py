@@ -88,12 +88,16 @@ def _list_direct_topics(function: AnyFunction) -> set[str]:
 
 
 async def _count_state_partitions(bus: Bus, function: AnyFunction) -> int:
-    counts = [
-        await bus.count_table_partitions(function.name, table) for table in (*function.tables, NAMED_TIMERS_TABLE)
-    ]
-    if not any(counts):
+    """Prefers tables with rows. For one that does not exist, the embedded log counts the partitions with an offset."""
+    tables = (*function.tables, NAMED_TIMERS_TABLE)
+    counts = {table: await bus.count_table_partitions(function.name, table) for table in tables}
+    if not any(counts.values()):
         raise errors.UsageError(f"{function.name} has no tables or named timers on this bus; start it again")
-    return min(filter(None, counts))
+    for table in sorted(tables, key=counts.__getitem__):
+        for number in range(counts[table]):
+            if await bus.read_rows(function.name, table, number, limit=1):
+                return counts[table]
+    return max(counts.values())
 
 
 def _select_key(function: AnyFunction, cls: type[Event]) -> str:

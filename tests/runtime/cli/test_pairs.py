@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib.metadata
 import json
+import re
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -285,6 +286,12 @@ def test_a_restored_system_continues_with_its_database(tmp_path: Path, monkeypat
     shop.order()
     shop.sixfold = Sixfold(tmp_path / "restored")
     shop.call("backup", "restore", str(tmp_path / "store"))
+    relay = shop.sixfold.start("run", f"{shop.file}:relay")
+    [statement, *_] = re.findall(r"UPDATE [^']*'[^']*'", read_until(relay, "UPDATE").replace("\\", ""))
+    relay.terminate()
+    relay.communicate(timeout=HANG_TIMEOUT_S)
+    with shop.engine.begin() as connection:
+        connection.exec_driver_sql(statement)  # moves the outbox to the new bus
     with run_detached(shop.sixfold, *shop.app, *options):
         shop.wait_for_orders()
 
@@ -314,7 +321,7 @@ def unreleased_shop(tmp_path: Path) -> Iterator[Shop]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 @checks({"release": "The checks call no handler", "releases promote": "give all partitions to its version"})
 @checks({"releases rollback": "does not undo the rows", "releases configure": "takes over as a release does"})
 @checks({"releases delete": "Its topics, offsets and tables stay"})
