@@ -665,6 +665,8 @@ def extend(function: AnyFunction, resources: tuple[Opener, ...], around: tuple[H
     """Returns `function` with the `resources` and hooks of its app before its own. Raises FunctionDefinitionError."""
     if not (resources or around) or not function.calls_user_code:
         return function
+    if function.background is not None:  # the handler of a relay is Sixfold's own
+        around = ()
     extended = replace(function, resources=(*resources, *function.resources), around=(*around, *function.around))
     _check_resources_and_hooks(extended)
     return extended
