@@ -19,6 +19,7 @@ from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal, SyncBatchContext, SyncContext
+from sixfold.worker import django_connections
 from sixfold_events import Tombstone, is_event, is_event_class, models
 
 Submit = Callable[[Callable[[], Any]], futures.Future[Any]]
@@ -167,7 +168,7 @@ async def run_in_thread(submit: Submit, target: Callable[..., Any], *arguments: 
 
     def run() -> Any:
         try:
-            return target(*arguments)
+            return django_connections.call_as_request(target, *arguments)
         except StopIteration as error:  # a future cannot hold it, so asyncio would wait forever
             raise RuntimeError("the handler raised StopIteration") from error
 

@@ -18,7 +18,7 @@ from sixfold.declaration.functions import is_async
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal
 from sixfold.process import Process
-from sixfold.worker import handler_call, retry
+from sixfold.worker import call_limits, handler_call, retry
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.extension import WorkerParts
 from sixfold.worker.partition import PartitionState
@@ -80,17 +80,26 @@ class Attempt:
         self._workflow = workflow
         self._parts = parts
 
-    async def run(self, submit: handler_call.Submit) -> AttemptResult:
-        """Calls the handler. `slot.task` must be the current task, and `slot.cancel_call` interrupts the call."""
+    async def run(self, submit: handler_call.Submit, may_start: Callable[[], bool]) -> AttemptResult:
+        """Calls the handler. `slot.task` must be the current task, and `slot.cancel_call` interrupts the call.
+
+        After a wait for the handler's call limit, the attempt is released unless `may_start()` is true.
+        """
         if self.step is None:
             problem = f"steps= has no step {self.task.name!r}; add it again, or give the renamed step name="
             return AttemptResult("unrunnable", failure=Failure("DeclarationError", problem))
         slot = self.slot
         process = self._parts.process
         leftovers = await process.resources.get(LeftoverThreads)
-        slot.started_s = process.clock.monotonic()
-        self.deadline_s = slot.started_s + self.step.timeout_s
+        permit = None
         try:
+            if call_limits.has_limit(self.step.handler):
+                slot.started_s = math.inf
+                permit = await call_limits.acquire(self.step.handler, self._parts.function, process)
+                if not may_start():
+                    return AttemptResult("released")
+            slot.started_s = process.clock.monotonic()
+            self.deadline_s = slot.started_s + self.step.timeout_s
             await leftovers.wait(self.task.history_id)
             return self._complete(self.step, await self._call(self.step, submit))
         except BaseException as raised:
@@ -104,6 +113,8 @@ class Attempt:
         finally:
             slot.started_s = None
             self.deadline_s = math.inf
+            if permit is not None:
+                permit.release(slot.thread)
             if slot.thread is not None and not slot.thread.done():
                 leftovers.add(self.task.history_id, slot.thread)
                 self._create_context().log.error(

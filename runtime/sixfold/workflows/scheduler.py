@@ -224,7 +224,7 @@ class Scheduler:
         """Returns how long the oldest running attempt has run; 0 if none runs."""
         now_s = self._clock.monotonic()
         starts_s = (attempt.slot.started_s for attempt in self._attempts)
-        return max((now_s - started_s for started_s in starts_s if started_s is not None), default=0.0)
+        return max([0.0, *(now_s - started_s for started_s in starts_s if started_s is not None)])
 
     def list_retry_times_ms(self) -> list[int]:
         return [queue.due_ms for queue in self.queues.values() if queue.due_ms]
@@ -390,7 +390,7 @@ class Scheduler:
     async def _run_attempt(self, attempt: Attempt) -> None:
         result = AttemptResult("released")
         if self._is_accepting(attempt.state):
-            result = await attempt.run(self._pool.submit)
+            result = await attempt.run(self._pool.submit, lambda: self._is_accepting(attempt.state))
         # The slot is freed after the commit. Otherwise a crash could be blamed on a step that had already ended.
         self._report(attempt.state, attempt.task, result, lambda: self._free(attempt))
 
