@@ -14,9 +14,11 @@ from typing import Any, TypeVar
 from django import db
 from django.db import models, transaction
 
+from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, EventTypes, FunctionDefinitionError, format_callable, is_async
 from sixfold.sql import database, inbox, outbox
 from sixfold.sql.database import Cursor, Parameters, Result
+from sixfold.worker.call_limits import CallLimit
 from sixfold_events import AnyEvent, Tombstone
 
 __all__ = ["Inbox", "InboxEntry", "Outbox", "OutboxEvent"]
@@ -26,6 +28,10 @@ C = TypeVar("C")
 R = TypeVar("R")
 
 _PARAMETER = re.compile(r":(\w+)")
+_POOL_SIZE = 4
+"""The default of psycopg's pool."""
+_REJECTIONS = ("This is forbidden when an 'atomic' block is active", "A durable atomic block cannot be nested")
+"""How Django rejects the control of a transaction inside `atomic()`."""
 
 
 class OutboxEvent(models.Model):  # type: ignore[misc]  # Django has no types
@@ -105,10 +111,36 @@ class Inbox:
             with _begin(self._using) as cursor:
                 if not entry.claim(cursor):
                     return entry.first_result
-                return entry.complete(handler(argument, ctx), cursor)
+                with _guard_transaction(self._using, handler):
+                    return entry.complete(handler(argument, ctx), cursor)
 
-        wrapped: Callable[[A, C], R] = inbox.wrap(handler, call, ("event", "ctx"))
+        wrapped: Callable[[A, C], R] = inbox.wrap(handler, call, ("event", "ctx"), self._find_limit)
         return wrapped
+
+    def _find_limit(self, *_: object) -> CallLimit:
+        if self._using not in db.connections:
+            raise errors.DeclarationError(f"expected an entry of DATABASES for the inbox, found {self._using!r}")
+        connection = db.connections[self._using]
+        if connection.vendor == "sqlite":  # it has one writer at a time
+            return CallLimit(self._using, 1)
+        pool = connection.settings_dict["OPTIONS"].get("pool")
+        if not pool:
+            return CallLimit(self._using, inbox.TRANSACTIONS_MAX)
+        options = {} if pool is True else pool
+        size = options.get("max_size") or options.get("min_size", _POOL_SIZE)
+        return CallLimit(self._using, max(1, size - 1))  # one is left for a relay and other code
+
+
+@contextlib.contextmanager
+def _guard_transaction(using: str, handler: Callable[..., Any]) -> Iterator[None]:
+    """Raises DeclarationError if the block fails because it tried to end its transaction. A retry would do the same."""
+    try:
+        yield
+    except (db.Error, RuntimeError) as error:
+        if db.connections[using].closed_in_transaction or errors.get_message(error).startswith(_REJECTIONS):
+            advice = "remove that call, or use an inner transaction.atomic() without durable=True"
+            raise inbox.transaction_control_error(handler, advice) from error
+        raise
 
 
 class _Cursor:
@@ -127,10 +159,28 @@ class _Cursor:
 
 @contextlib.contextmanager
 def _begin(using: str) -> Iterator[Cursor]:
-    """Django replaces a broken connection only at the end of a request, and a worker has none."""
+    """Django replaces a broken connection only at the end of a request, and a relay has none."""
+    _check_connection(db.connections[using])
     try:
         with transaction.atomic(using, durable=True):
             yield _Cursor(using)
     except db.Error:
         db.connections[using].close()
         raise
+    finally:
+        if db.connections[using].settings_dict["OPTIONS"].get("pool"):
+            db.connections[using].close()  # returns it to the pool
+
+
+def _check_connection(connection: Any) -> None:
+    """Raises DeclarationError unless `connection` can commit a transaction of its own."""
+    if connection.vendor == "sqlite" and connection.is_in_memory_db():
+        raise errors.DeclarationError(
+            "expected an SQLite database in a file, found one in memory, where threads do not wait for locks; for "
+            f'tests, set DATABASES["{connection.alias}"]["TEST"] = {{"NAME": "test.sqlite3"}}'
+        )
+    if not connection.get_autocommit():
+        raise errors.DeclarationError(
+            "expected to begin a transaction, found one that is open; remove transaction.atomic() from the hooks and "
+            "decorators around @inbox.transactional, and leave AUTOCOMMIT on"
+        )

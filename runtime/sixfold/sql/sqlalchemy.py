@@ -22,6 +22,7 @@ from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
 from sixfold.sql import database, inbox, outbox
 from sixfold.sql.database import Begin, Cursor, Parameters, Result, Transaction
+from sixfold.worker.call_limits import CallLimit
 from sixfold_events import AnyEvent, Tombstone
 
 if TYPE_CHECKING:
@@ -126,6 +127,7 @@ class Inbox:
         """Gives a handler or a step a connection or session with an open transaction, as its third argument.
 
         The transaction commits if it returns. A repeat is skipped, and has the first call's events, timers and result.
+        A session's own `commit()` and `rollback()` end only a savepoint in it.
         Put it below `@function` or `@step`, whose `resources=` must list the opener. Raises FunctionDefinitionError.
         """
         expiry = self._expiry
@@ -133,31 +135,60 @@ class Inbox:
         async def call_async(argument: Any, ctx: Any) -> Any:
             entry = inbox.Entry(ctx, expiry.retention)
             pool = self._check_pool(await ctx.resource(self._opener), handler)
+            engine = self._find_async_engine(pool)
             if expiry.is_due(ctx.process):
-                async with pool.begin() as connection:
+                async with engine.begin() as connection:
                     await _create_transaction(connection)(functools.partial(expiry.delete, ctx.process))
-            async with pool.begin() as connection:
+            async with engine.begin() as connection:
                 transaction = _create_transaction(connection)
                 if not await transaction(entry.claim):
                     return entry.first_result
-                call: Any = handler(argument, ctx, connection)
-                return await transaction(functools.partial(entry.complete, await call))
+                async with _lend_async(pool, connection, handler) as owner:
+                    call: Any = handler(argument, ctx, owner)
+                    return await transaction(functools.partial(entry.complete, await call))
 
         def call_plain(argument: Any, ctx: Any) -> Any:
             entry = inbox.Entry(ctx, expiry.retention)
             pool = self._check_pool(ctx.resource(self._opener), handler)
+            engine = self._find_engine(pool)
             if expiry.is_due(ctx.process):
-                with pool.begin() as connection:
+                with engine.begin() as connection:
                     expiry.delete(ctx.process, _Cursor(connection))
-            with pool.begin() as connection:
+            with engine.begin() as connection:
                 if not entry.claim(_Cursor(connection)):
                     return entry.first_result
-                result = handler(argument, ctx, connection)
-                return entry.complete(result, _Cursor(connection))
+                with _lend(pool, connection, handler) as owner:
+                    result = handler(argument, ctx, owner)
+                    return entry.complete(result, _Cursor(connection))
+
+        def find_limit(function: AnyFunction, resources: FunctionResources) -> CallLimit:
+            pool = self._check_pool(resources.get(function, self._opener), handler)
+            return _compute_limit(self._find_engine(pool))
 
         wrapper = call_async if is_async(handler) else call_plain
-        wrapped: Callable[[A, C], R] = inbox.wrap(handler, wrapper, ("event", "ctx", "connection"))
+        wrapped: Callable[[A, C], R] = inbox.wrap(handler, wrapper, ("event", "ctx", "connection"), find_limit)
         return wrapped
+
+    def _find_engine(self, pool: Any) -> sa.Engine:
+        """Returns the plain kind of the engine that has the inbox's table. Raises DeclarationError."""
+        bind = getattr(pool, "sync_engine", pool)
+        if _is_sessionmaker(pool):
+            try:
+                bind = pool().get_bind(clause=self.table.insert())
+            except sa.exc.UnboundExecutionError:
+                bind = None
+        if not isinstance(bind, sa.Engine):
+            description = "none" if bind is None else f"a {type(bind).__name__}"
+            raise errors.DeclarationError(
+                f"expected a session with an engine for {self.table.name}, found {description}; pass the engine as "
+                "`bind=`, or add inbox.table to `binds=`"
+            )
+        return bind
+
+    def _find_async_engine(self, pool: Any) -> Any:
+        from sqlalchemy.ext.asyncio import AsyncEngine  # it needs greenlet
+
+        return AsyncEngine(self._find_engine(pool)) if _is_sessionmaker(pool) else pool
 
     def _check_pool(self, pool: Any, handler: Callable[..., Any]) -> Any:
         if _is_async_pool(pool, self._opener) != is_async(handler):
@@ -167,6 +198,81 @@ class Inbox:
                 f"with `{keyword}`"
             )
         return pool
+
+
+def _is_sessionmaker(pool: object) -> bool:
+    return callable(pool)
+
+
+def _compute_limit(engine: sa.Engine) -> CallLimit:
+    """The pool's overflow is left for a relay and other code."""
+    if engine.dialect.name == "sqlite":  # it has one writer at a time
+        return CallLimit(engine.url.database, 1)
+    size = engine.pool.size() if isinstance(engine.pool, sa.QueuePool) else 0
+    return CallLimit(engine.pool, size or inbox.TRANSACTIONS_MAX)
+
+
+@contextlib.contextmanager
+def _lend(pool: Any, connection: sa.Connection, handler: Callable[..., Any]) -> Iterator[Any]:
+    """Yields the argument for `handler`: `connection`, or a session on it. Neither can commit the transaction."""
+    with _guard_transaction(connection, handler):
+        if not _is_sessionmaker(pool):
+            yield connection
+            return
+        with pool() as session:
+            _join_transaction(session, connection)
+            yield session
+            session.commit()
+
+
+@contextlib.asynccontextmanager
+async def _lend_async(pool: Any, connection: Any, handler: Callable[..., Any]) -> AsyncIterator[Any]:
+    """Does the same as `_lend` for an async connection."""
+    with _guard_transaction(connection.sync_connection, handler):
+        if not _is_sessionmaker(pool):
+            yield connection
+            return
+        async with pool() as session:
+            _join_transaction(session.sync_session, connection.sync_connection)
+            yield session
+            await session.commit()
+
+
+def _join_transaction(session: Any, connection: sa.Connection) -> None:
+    """Makes a plain session use savepoints on `connection` wherever it would use that connection's engine.
+
+    The transaction must have written already: only then Python's sqlite3 begins it, and RELEASE commits nothing.
+    """
+    get_bind = session.get_bind  # it covers `bind=`, `binds=` and a subclass that routes statements
+
+    def get_joined_bind(*arguments: Any, **options: Any) -> Any:
+        bind = get_bind(*arguments, **options)
+        return connection if bind is connection.engine else bind
+
+    session.get_bind = get_joined_bind
+    session.join_transaction_mode = "create_savepoint"
+
+
+@contextlib.contextmanager
+def _guard_transaction(connection: sa.Connection, handler: Callable[..., Any]) -> Iterator[None]:
+    """Raises DeclarationError if the block begins or commits a transaction, or uses `connection` after its end."""
+    advice = "use begin_nested(), or let the opener yield a sessionmaker, and call these methods on its session"
+
+    def on_commit(_connection: object) -> None:
+        connection.invalidate()  # otherwise it returns to its pool with the transaction open
+        raise inbox.transaction_control_error(handler, advice)
+
+    sa.event.listen(connection, "commit", on_commit)
+    try:
+        yield
+    except sa.exc.InvalidRequestError as error:
+        # Not NoResultFound, for example, which a handler may raise again after a rollback.
+        is_misuse = type(error) in (sa.exc.InvalidRequestError, sa.exc.PendingRollbackError, sa.exc.ResourceClosedError)
+        if is_misuse and (not connection.in_transaction() or "can't call begin() here" in str(error)):
+            raise inbox.transaction_control_error(handler, advice) from error
+        raise
+    finally:
+        sa.event.remove(connection, "commit", on_commit)
 
 
 def _add(owner: Any, events: Sequence[AnyEvent | Tombstone]) -> None:
