@@ -17,7 +17,7 @@ from tests.support.buses import BusLocation
 
 from bench.broker import create_directory
 from bench.mysql.databases import start_bus
-from bench.outbox import checker, crashes, databases, speed
+from bench.outbox import burst, checker, crashes, databases, speed
 from bench.runtime import rounds, scale
 from bench.runtime.outcome import Outcome
 from bench.workflows.sides import PINNED
@@ -25,7 +25,7 @@ from bench.workflows.sides import PINNED
 ROUNDS = 3
 TRANSFERS = 5_000
 CRASH_PARTS = tuple(f"{server}-{bus}" for server in databases.SERVERS for bus in ("embedded", "kafka"))
-PARTS = (*CRASH_PARTS, "speed")
+PARTS = (*CRASH_PARTS, "burst", "speed")
 
 
 def check_crashes(parts: Collection[str], size: scale.Scale) -> Outcome:
@@ -61,6 +61,8 @@ def main() -> int:
     crash_parts = [part for part in CRASH_PARTS if part in parts]
     outcome = check_crashes(crash_parts, size) if crash_parts else Outcome()
     has_failed = any(outcome.values.values())
+    if "burst" in parts:
+        has_failed |= not burst.check(outcome, size)
     if "speed" in parts:
         print("speed", flush=True)
         with create_directory() as directory, databases.run_postgresql(directory) as server:
