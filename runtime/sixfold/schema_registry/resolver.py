@@ -200,6 +200,11 @@ class SchemaResolver:
             await self._register(cls)
         return self._process.registry.get_schema_prefix(cls)
 
+    async def refresh_foreign(self, cls: type[Event]) -> None:
+        """Looks the newest Protobuf or JSON schema of `cls` up again. Does nothing for other formats."""
+        if self._client is not None and cls.__event__.format in _FOREIGN:
+            await self._register(cls)
+
     async def register_version(self, cls: type[Event], schema_text: str) -> avro.SchemaIdPrefix:
         """As `get_schema_prefix`, for the Avro schema of an older or newer version of `cls`."""
         if known := self._version_prefixes.get((cls, schema_text)):

@@ -20,7 +20,9 @@ from sixfold.sql.row_publisher import describe_error
 TIMEOUT_S = 15.0
 """For the responses of the database within one poll."""
 WATCH_INTERVAL_S = 1.0
-ABANDONED_MAX = 8
+STOP_TIMEOUT_S = 5.0
+"""At a stop, the current poll gets this long, so that it leaves no write in flight."""
+ABANDONED_MAX = 5
 """Each abandoned task keeps its connection until the driver returns."""
 
 
@@ -75,7 +77,12 @@ class Poller:
                     current = asyncio.create_task(self._repeat())
             current.result()
         finally:
-            await _stop({current, *abandoned})
+            try:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(STOP_TIMEOUT_S), self.lock:
+                        pass
+            finally:
+                await _stop({current, *abandoned})
 
     async def _repeat(self) -> None:
         task = asyncio.current_task()

@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeVar
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, topics
 from sixfold.concurrency.tasks import race
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files.lock import FileLock
@@ -92,6 +92,8 @@ class Relay:
         self._has_binding_table = False
         self._is_running = False
         self._backlog: Backlog | None = None
+        self._checked_backlog: Backlog | None = None
+        """With this one, no blocked row could be freed."""
         self._measured_s = 0.0
         self._polled_s = 0.0
         self._progress_s = 0.0
@@ -196,7 +198,7 @@ class Relay:
                 tables=tables,
             )
         with poller.waiting("the bus does not respond"):
-            self._bus_id = await self._process.require_bus().read_id()
+            self._bus_id = await self._process.require_bus().read_id(topics.TICKS.name)
 
     def _check_binding(self, cursor: Cursor) -> None:
         """Raises DeclarationError if the outbox belongs to another bus. The bus of a test is gone after it, so it binds none."""
@@ -229,7 +231,7 @@ class Relay:
         return errors.DeclarationError(f"the outbox belongs to the bus {bus_id}, found {self._bus_id}; {advice}")
 
     async def _maintain(self, begin: Begin, *, is_alone: bool = False) -> bool:
-        """Measures the table, retries some failed rows, and frees blocked ones. Returns whether a row has changed."""
+        """Measures the table, frees blocked rows, and retries some failed ones. Returns whether a row has changed."""
         await _run(begin, self._check_binding)
         backlog = await _run(begin, outbox_table.measure)
         self._backlog = backlog
@@ -239,17 +241,20 @@ class Relay:
         if self._retried_id is None and now_s >= self._retry_due_s:
             self._retry_due_s = now_s + RETRY_INTERVAL.total_seconds()
             self._retried_id = 0 if backlog.failed_rows else None
+            self._checked_backlog = None
         has_progress = False
+        if backlog.blocked_rows and (is_alone or backlog != self._checked_backlog):
+            ids = await _run(begin, outbox_table.select_unblocked)
+            await _run(begin, functools.partial(outbox_table.unblock, ids))
+            has_progress = bool(ids)
+            self._checked_backlog = None if ids else backlog
+
         for _ in range(RETRY_BATCHES):
             if self._retried_id is not None:
                 select = functools.partial(outbox_table.select_failed, self._retried_id)
                 outcome = await self._relay(begin, self._failed_poller, select, is_alone=is_alone)
                 self._retried_id = outcome.selected[-1].id if outcome.selected else None
                 has_progress |= outcome.has_progress
-
-        if backlog.blocked_rows and (ids := await _run(begin, outbox_table.select_unblocked)):
-            await _run(begin, functools.partial(outbox_table.unblock, ids))
-            return True
         return has_progress
 
     async def _relay(self, begin: Begin, poller: Poller, select: Select, *, is_alone: bool = False) -> _Outcome:
@@ -259,8 +264,7 @@ class Relay:
         async with contextlib.AsyncExitStack() as stack:
             if batch.rows and batch.is_sqlite:
                 # SQLite has no locks on rows, and its own lock would stop the application while the bus is down.
-                suffix = "outbox" if poller is self._ready_poller else "outbox-retry"
-                lock = FileLock(self._process.data_dir / f"{self._name}.{suffix}.lock")
+                lock = FileLock(self._process.data_dir / f"{self._name}.outbox.lock")
                 with poller.waiting("another relay has locked the outbox; end it if it hangs"):
                     await stack.enter_async_context(lock.hold(self._clock))
                 batch = await _run(begin, read)
@@ -315,11 +319,12 @@ class Relay:
                     return False
             with poller.waiting("the bus does not respond"):
                 claimed = dict(zip(rows, events.values(), strict=True))
-                published, failures = await self._publisher.publish(claimed, now_ms)
-            self._log_failures(failures.reasons)
-            finish = functools.partial(outbox_table.finish, rows, published, failures.reasons)
+                delivery = await self._publisher.publish(claimed, now_ms)
+            self._log_failures(delivery.failures.reasons)
+            known = [row for row in rows if row not in delivery.uncertain]
+            finish = functools.partial(outbox_table.finish, known, delivery.published, delivery.failures.reasons)
             await (_run(begin, finish) if batch.is_sqlite else transaction(finish))
-        return bool(published) or is_ready_batch
+        return bool(delivery.published) or is_ready_batch
 
 
 async def _run(begin: Begin, work: Callable[[Cursor], T]) -> T:

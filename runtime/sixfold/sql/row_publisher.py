@@ -5,7 +5,8 @@ from __future__ import annotations
 import collections
 import contextlib
 import os
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -15,19 +16,20 @@ from sixfold.bus import reader
 from sixfold.bus.base import BusRejectedError, PartialWriteError, RecordTooLargeError, Start, UnknownTopicError
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.schema_registry import IncompatibleError, NotRegisteredError
+from sixfold.schema_registry import RegistryError
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.sql import stored_events
 from sixfold.sql.outbox_table import Row
 from sixfold.sql.stored_events import StoredEvent
 from sixfold.telemetry import logs
-from sixfold_events import Tombstone, avro, cloudevents, keys
+from sixfold_events import Event, Tombstone, avro, cloudevents, keys
 from sixfold_events.errors import DecodeError
 from sixfold_events.event import get_encrypted_fields
 
 CLOCK_SKEW_MS = 10_000
 """How much the clocks of two relays may differ."""
 _ERROR_CHARS_MAX = 1000
+_UNAUTHORIZED = re.compile("not authorized|topic_?authorization", re.IGNORECASE)
 _REJECTIONS = (BusRejectedError, PartialWriteError, RecordTooLargeError, UnknownTopicError)
 
 
@@ -61,69 +63,101 @@ class Failures:
         return row.key_hash in self._key_hashes
 
 
+class Delivery:
+    """The result of an attempt to publish a batch."""
+
+    def __init__(self) -> None:
+        self.published: set[Row] = set()
+        self.failures = Failures()
+        self.uncertain: dict[Row, Exception] = {}
+        """Rows that may be in a topic which the relay may not read."""
+
+
 class RowPublisher:
     """Publishes for the function `relay`. Its methods raise BusError, and the errors of a schema registry."""
 
     def __init__(self, relay: AnyFunction, process: Process) -> None:
         self._classes = relay.emits
+        self._newest_versions: dict[type[Event], int] = {}
         self._process = process
         self._source = f"/outboxes/{relay.name}"
 
     async def encode(self, rows: Iterable[Row]) -> tuple[dict[Row, EncodedEvent], Failures]:
         """Leaves out the rows behind a failure of their key."""
         events = {}
+        rejected_schemas: set[str] = set()
         failures = Failures()
         for row in rows:
             if not failures.has_key_of(row):
                 try:
-                    events[row] = await self._encode(msgspec.json.decode(row.payload, type=StoredEvent))
+                    events[row] = await self._encode(
+                        msgspec.json.decode(row.payload, type=StoredEvent), rejected_schemas
+                    )
                 except (DecodeError, msgspec.DecodeError, encryption.KeyRejectedError) as error:
                     failures.add(row, error)
         return events, failures
 
-    async def publish(self, events: Mapping[Row, EncodedEvent], claimed_ms: int) -> tuple[set[Row], Failures]:
-        """Returns the rows that their topics now have, and those that the bus has rejected."""
-        uncertain = {row: event for row, event in events.items() if row.attempted_at_ms is not None}
-        published = await self._find_published(uncertain, claimed_ms)
-        failures = Failures()
-        try:
-            for batch in _split({row: event for row, event in events.items() if row not in published}):
-                await self._send(batch)
-        except _REJECTIONS:  # which of them is rejected, and which are stored, is unknown
-            published |= await self._find_published(events, claimed_ms)
-        else:
-            return set(events), failures
+    async def publish(self, events: Mapping[Row, EncodedEvent], claimed_ms: int) -> Delivery:
+        """Sends the rows that their topics do not have yet."""
+        delivery = Delivery()
+        attempted = {row: event for row, event in events.items() if row.attempted_at_ms is not None}
+        await self._search(attempted, claimed_ms, delivery)
+        if not delivery.uncertain:
+            try:
+                for batch in _split({row: event for row, event in events.items() if row not in delivery.published}):
+                    await self._send(batch)
+                    delivery.published.update(batch)
+            except _REJECTIONS:  # which of them is rejected, and which are stored, is unknown
+                await self._search(batch, claimed_ms, delivery)
+        await self._send_each(events, delivery)
+        return delivery
 
+    async def _send_each(self, events: Mapping[Row, EncodedEvent], delivery: Delivery) -> None:
+        """Sends the remaining rows one by one."""
+        topic_errors = {events[row].topic: error for row, error in delivery.uncertain.items()}
         for row, event in events.items():
-            if row not in published and not failures.has_key_of(row):
-                try:
-                    await self._send({row: event})
-                    published.add(row)
-                except _REJECTIONS as error:
-                    failures.add(row, error)
-        return published, failures
+            if row in delivery.published or delivery.failures.has_key_of(row):
+                continue
+            if event.topic in topic_errors:
+                delivery.failures.add(row, topic_errors[event.topic])
+                continue
+            try:
+                await self._send({row: event})
+                delivery.published.add(row)
+            except _REJECTIONS as error:
+                delivery.failures.add(row, error)
+                if isinstance(error, UnknownTopicError) or _UNAUTHORIZED.search(str(error)):
+                    topic_errors[event.topic] = error
 
-    async def _encode(self, stored: StoredEvent) -> EncodedEvent:
+    async def _encode(self, stored: StoredEvent, rejected_schemas: set[str]) -> EncodedEvent:
         cls = stored_events.find_class(stored, self._classes)
         schemas = await self._process.resources.get(open_schemas)
+        if stored.version > self._newest_versions.get(cls, cls.__event__.version):
+            await schemas.refresh_foreign(cls)
+            self._newest_versions[cls] = stored.version
         prefix = await schemas.get_schema_prefix(cls)
         if payload := stored_events.to_payload(stored, cls, prefix):
             return EncodedEvent(payload, prefix, stored.traceparent)
 
-        if schema := stored_events.get_schema_text(stored, cls, prefix):
-            with contextlib.suppress(IncompatibleError, NotRegisteredError):  # the class may still hold all its values
+        schema = stored_events.get_schema_text(stored, cls, prefix)
+        if schema and schema not in rejected_schemas:
+            try:
                 own_prefix = await schemas.register_version(cls, schema)
                 if payload := stored_events.to_payload(stored, cls, own_prefix, is_own_prefix=True):
                     return EncodedEvent(payload, own_prefix, stored.traceparent)
+            except RegistryError:  # the class may still hold all its values
+                rejected_schemas.add(schema)
 
-        event = stored_events.load(stored, [cls])
-        if isinstance(event, Tombstone):
-            keys.encode_key(event, prefix)  # an invalid key must fail only its row
-            return EncodedEvent(event, prefix, stored.traceparent)
+        with _running_validators():
+            event = stored_events.load(stored, [cls])
+            if isinstance(event, Tombstone):
+                keys.encode_key(event, prefix)
+                return EncodedEvent(event, prefix, stored.traceparent)
         if get_encrypted_fields(cls):
             encryptor = await self._process.resources.get(encryption.open_encryptor)
             event = await encryptor.encrypt(event)
-        return EncodedEvent(cloudevents.get_encoder(cls).encode(event, prefix), prefix, stored.traceparent)
+        with _running_validators():
+            return EncodedEvent(cloudevents.get_encoder(cls).encode(event, prefix), prefix, stored.traceparent)
 
     async def _send(self, events: Mapping[Row, EncodedEvent]) -> None:
         process = self._process
@@ -141,23 +175,29 @@ class RowPublisher:
         sender = publisher.Publisher(process.require_bus(), source=self._source, spans=process.tracing)
         await sender.publish_records(*records)
 
-    async def _find_published(self, events: Mapping[Row, EncodedEvent], claimed_ms: int) -> set[Row]:
-        """Returns those of the rows whose records their topics have, also from a relay with another name."""
-        if not events:
-            return set()
+    async def _search(self, events: Mapping[Row, EncodedEvent], claimed_ms: int, delivery: Delivery) -> None:
+        """Adds the rows that their topics have to `delivery`."""
+        for topic in sorted({event.topic for event in events.values()}):
+            rows = [row for row, event in events.items() if event.topic == topic]
+            try:
+                delivery.published |= await self._find_published(topic, rows, claimed_ms)
+            except BusRejectedError as error:
+                delivery.uncertain |= dict.fromkeys(rows, error)
+
+    async def _find_published(self, topic: str, rows: Sequence[Row], claimed_ms: int) -> set[Row]:
+        """Compares only the ids, because a relay with another name has another source."""
         bus = self._process.require_bus()
-        rows_by_id = {(event.topic, row.event_id.encode()): row for row, event in events.items()}
-        since_ms = min(row.attempted_at_ms or claimed_ms for row in events) - CLOCK_SKEW_MS
-        topics = await bus.topics({event.topic for event in events.values()})
-        partitions = [partition for topic in topics for partition in await reader.list_partitions(bus, topic)]
-        if not partitions:
+        if not await bus.count_partitions([topic]):
             return set()
+        rows_by_id = {row.event_id.encode(): row for row in rows}
+        since_ms = min(row.attempted_at_ms or claimed_ms for row in rows) - CLOCK_SKEW_MS
+        partitions = await reader.list_partitions(bus, topic)
         # Also records behind another producer's open transaction.
         ends = {partition: offsets.end for partition, offsets in (await bus.written_offsets(partitions)).items()}
         published = set()
         async with bus.assign(partitions, start=Start("timestamp", max(0, since_ms))) as consumer:
             async for records in reader.read_to_end(consumer, ends):
-                ids = {(record.topic, dict(record.headers).get("ce_id")) for record in records}
+                ids = {dict(record.headers).get("ce_id") for record in records}
                 published |= {rows_by_id[event_id] for event_id in rows_by_id.keys() & ids}
         return published
 
@@ -167,6 +207,17 @@ def describe_error(error: Exception) -> str:
     line = errors.get_message(error).partition("\n")[0]
     text = logs.hide_secrets(f"{type(error).__name__}: {line}", os.environ)[:_ERROR_CHARS_MAX]
     return text.encode("unicode_escape").decode()
+
+
+@contextlib.contextmanager
+def _running_validators() -> Iterator[None]:
+    """Makes any error of the user's class fail only its row."""
+    try:
+        yield
+    except DecodeError:
+        raise
+    except Exception as error:
+        raise DecodeError(f"its class has raised {type(error).__name__}: {error}") from error
 
 
 def _split(events: Mapping[Row, EncodedEvent]) -> Sequence[dict[Row, EncodedEvent]]:

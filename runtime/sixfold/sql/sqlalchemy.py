@@ -48,13 +48,14 @@ class Outbox:
             metadata,
             sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
             sa.Column("event_id", sa.String(32), nullable=False),
-            sa.Column("key_hash", sa.String(32), nullable=False, index=True),
+            sa.Column("key_hash", sa.String(32), nullable=False),
             sa.Column("payload", _LONG_TEXT, nullable=False),
             sa.Column("created_at_ms", sa.BigInteger, nullable=False),
             sa.Column("attempts", sa.BigInteger, nullable=False),
             sa.Column("attempted_at_ms", sa.BigInteger),
             sa.Column("is_stopping_key", sa.SmallInteger, index=True),
             sa.Column("error", sa.Text),
+            sa.Index("ix_sixfold_outbox_key_hash", "key_hash", "id", "is_stopping_key"),
             sqlite_autoincrement=True,  # otherwise the id of a deleted row returns
         )
         _define_table(
@@ -192,6 +193,8 @@ def _find_bind(session: Any, table: sa.Table) -> Any:
     base_binds = {bind for key, bind in related.items() if isinstance(key, type) and "metadata" in vars(key)}
     if table not in binds and len(base_binds) == 1 and base_binds == set(related.values()):
         return base_binds.pop()
+    if all(name.startswith("sixfold_") for name in table.metadata.tables):  # any of them may have the user's rows
+        related = binds
     with contextlib.suppress(sa.exc.UnboundExecutionError):
         bind = session.get_bind(clause=table.insert())
         if table in binds or set(related.values()) <= {bind}:
@@ -310,6 +313,6 @@ def _check_arguments(metadata: object, opener: object) -> None:
         raise errors.UsageError(f"expected a function that yields an engine, found a {type(opener).__name__}")
 
 
-def _define_table(name: str, metadata: sa.MetaData, *columns: sa.Column[Any], **options: Any) -> sa.Table:
+def _define_table(name: str, metadata: sa.MetaData, *columns: sa.Column[Any] | sa.Index, **options: Any) -> sa.Table:
     """The table is in the connection's default schema, whatever that of `metadata` is."""
     return sa.Table(name, metadata, *columns, schema=sa.BLANK_SCHEMA, keep_existing=True, **options)

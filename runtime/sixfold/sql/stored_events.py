@@ -58,6 +58,8 @@ def store(event: Any) -> StoredEvent:
     Raises DeclarationError for an event with an encrypted field: a transaction cannot wait for keys.
     """
     if isinstance(event, Tombstone):
+        if event.key != event.key.encode(errors="replace").decode():
+            raise EventDataError("expected a tombstone whose key is UTF-8 text, found other bytes; publish it directly")
         return StoredEvent(
             event.__event__.type, event.__event__.version, deleted_key=event.key, topic=event.__event__.topic
         )
@@ -147,7 +149,7 @@ def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombsto
         return _convert(stored, cls)
     with contextlib.suppress(DecodeError):
         event = _convert(stored, cls)
-        if _to_json_data(event) == stored.data:
+        if stored.avro is None and stored.data.items() <= _to_json_data(event).items():
             return event
     raise EventDataError(
         f"version {stored.version} of {stored.type} does not fit the class, which has version {cls.__event__.version}; "

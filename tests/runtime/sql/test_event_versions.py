@@ -115,3 +115,18 @@ async def test_a_correction_of_the_json_is_published(bank: Bank) -> None:
     bank.add(event)
     edit_row(bank, data={"order_id": 1, "cents": 7})
     assert await relay_with(bank, event) == [type(event)(order_id=1, cents=7)]
+
+
+async def test_any_error_of_a_validator_fails_only_its_row(bank: Bank) -> None:
+    class OrderPlaced(Event, key="order_id", version=2):
+        order_id: int
+
+        def __post_init__(self) -> None:
+            if self.order_id == 1:
+                raise KeyError("unknown")
+
+    bank.add(create_old())
+    edit_row(bank, record=None)
+    bank.add(OrderPlaced(order_id=2))
+    assert await relay_with(bank, OrderPlaced(order_id=2)) == [OrderPlaced(order_id=2)]
+    assert "KeyError" in bank.read(bank.outbox.table)[0].error

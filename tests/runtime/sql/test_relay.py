@@ -22,7 +22,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import errors
-from sixfold.bus.base import NewRecord, Position
+from sixfold.bus.base import BusRejectedError, BusUnavailableError, NewRecord, Position
 from sixfold.clock import SystemClock
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.sql import outbox_table, poller
@@ -88,9 +88,9 @@ async def test_another_bus_gets_no_row_until_the_statement_in_its_error_moves_th
 
 async def test_the_id_of_an_embedded_log_survives_a_move(tmp_path: Path) -> None:
     async with Harness(events=[Deposited], data_dir=tmp_path / "old") as harness:
-        bus_id = await harness.bus.read_id()
+        bus_id = await harness.bus.read_id("bank.deposits")
     async with Harness(events=[Deposited], data_dir=(tmp_path / "old").rename(tmp_path / "new")) as harness:
-        assert await harness.bus.read_id() == bus_id
+        assert await harness.bus.read_id("bank.deposits") == bus_id
 
 
 async def test_the_tables_of_the_first_version_work_with_a_warning(bank: Bank) -> None:
@@ -161,6 +161,35 @@ async def test_a_retry_is_bounded_writes_nothing_and_does_not_go_first(
             assert relay._retried_id == 2 * RETRY_BATCHES
     assert bank.read(bank.outbox.table) == failed
     assert [line.get("action") for line in lines].count("outbox.failed") == 2
+
+
+@only_sqlite
+async def test_a_topic_that_cannot_be_searched_stops_only_its_rows_and_gets_no_copy(
+    bank: Bank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_relays(bank, 1) as (harness, [relay]):
+        publish = harness.bus.publish
+
+        async def lose_response(records: Sequence[NewRecord]) -> list[Position]:
+            await publish(records)
+            raise BusUnavailableError("no response")
+
+        def reject(*_: object, **__: object) -> None:
+            raise BusRejectedError("not authorized")
+
+        bank.add(deposit(1))
+        with monkeypatch.context() as patch:
+            patch.setattr(harness.bus, "publish", lose_response)
+            with pytest.raises(BusUnavailableError):
+                await relay.run_once()
+        bank.add(Booked(account="bob", number=2))
+        with monkeypatch.context() as patch:
+            patch.setattr(harness.bus, "assign", reject)
+            await relay.run_once()
+        assert len(await harness.emitted(Booked)) == 1
+        await harness.advance(RETRY_INTERVAL)
+        await relay.run_once()
+        assert (await read_numbers(harness), bank.read(bank.outbox.table)) == ([1], [])
 
 
 @only_sqlite

@@ -14,4 +14,4 @@ def upgrade() -> None:
         sa.Column("bus_id", sa.Text(), nullable=False),
         sa.PrimaryKeyConstraint("id"),
     )
-    op.create_index(op.f("ix_sixfold_outbox_key_hash"), "sixfold_outbox", ["key_hash"], unique=False)
+    op.create_index("ix_sixfold_outbox_key_hash", "sixfold_outbox", ["key_hash", "id", "is_stopping_key"], unique=False)

@@ -116,7 +116,7 @@ class EmbeddedBus:
             for name, spec in (await self.topics(names)).items()
         }
 
-    async def read_id(self) -> str:
+    async def read_id(self, topic: str) -> str:
         reply = await self._connection.call(protocol.ListTopics(), protocol.Topics)
         if not reply.log_id:
             raise BusUnavailableError(

@@ -115,8 +115,11 @@ class KafkaBus:
     async def describe_topics(self, names: Collection[str]) -> dict[str, TopicDescription]:
         return await self._lister.describe(names)
 
-    async def read_id(self) -> str:
-        return f"kafka:{self._admin.connector.cluster_id or self._bootstrap}"
+    async def read_id(self, topic: str) -> str:
+        version = (await self._admin.fetch_versions([topic])).get(topic)
+        if version is None:
+            raise validation.unknown_topic_error(topic)
+        return f"kafka:{self._admin.connector.cluster_id}:{version.topic_id[:8].hex()}"
 
     async def read_broker_setting(self, name: str) -> str | None:
         return await self._admin.read_broker_setting(name)

@@ -70,6 +70,14 @@ async def test_topics_are_listed_and_described_by_name(bus: Bus, names: naming.N
     assert names("group") in await bus.groups()
 
 
+async def test_a_bus_keeps_its_id(bus: Bus, names: naming.Names) -> None:
+    topic = await create_topic(bus, names("t"))
+    bus_id = await bus.read_id(topic)
+    await publish_numbers(bus, topic, 0, 1)
+    assert await bus.read_id(topic) == bus_id
+    assert int(bus_id[-16:], 16), "it has a random part"
+
+
 async def test_deleting_records_keeps_the_later_ones_at_their_offsets(bus: Bus, names: naming.Names) -> None:
     topic = await create_topic(bus, names("t"))
     partition = TopicPartition(topic, 0)
