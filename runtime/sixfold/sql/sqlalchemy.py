@@ -56,7 +56,14 @@ class Outbox:
             sa.Column("attempted_at_ms", sa.BigInteger),
             sa.Column("is_stopping_key", sa.SmallInteger, index=True),
             sa.Column("error", sa.Text),
+            sa.Index("ix_sixfold_outbox_key_hash", "key_hash", "id", "is_stopping_key"),
             sqlite_autoincrement=True,  # otherwise the id of a deleted row returns
+        )
+        _define_table(
+            database.BINDING_TABLE,
+            metadata,
+            sa.Column("id", sa.SmallInteger, primary_key=True, autoincrement=False),
+            sa.Column("bus_id", sa.Text, nullable=False),
         )
 
     @overload
@@ -74,12 +81,12 @@ class Outbox:
         if hasattr(connection, "session_factory"):  # a scoped session
             connection = connection()
         if not hasattr(connection, "run_sync"):
-            _add(connection, events)
+            _add(connection, self.table, events)
             return None
         owner = connection.sync_session if hasattr(connection, "sync_session") else connection.sync_connection
         if owner not in _await_checks:
             _await_checks[owner] = _AwaitCheck(owner)
-        return _await_checks[owner].watch(functools.partial(connection.run_sync, _add, events))
+        return _await_checks[owner].watch(functools.partial(connection.run_sync, _add, self.table, events))
 
     def relay(self, *, name: str, events: EventTypes) -> AnyFunction:
         """Returns the function that publishes this outbox. `events` must have the classes of all its events."""
@@ -92,12 +99,12 @@ class Outbox:
         @contextlib.asynccontextmanager
         async def begin_async() -> AsyncIterator[Transaction]:
             async with pool.begin() as connection:
-                yield _create_transaction(connection)
+                yield lambda work, **_: connection.run_sync(lambda plain: work(_Cursor(_connect(plain, self.table))))
 
         @contextlib.contextmanager
         def begin_plain() -> Iterator[Cursor]:
             with pool.begin() as connection:
-                yield _Cursor(connection)
+                yield _Cursor(_connect(connection, self.table))
 
         if _is_async_pool(pool, self._opener):
             yield begin_async
@@ -173,15 +180,11 @@ class Inbox:
         """Returns the plain kind of the engine that has the inbox's table. Raises DeclarationError."""
         bind = getattr(pool, "sync_engine", pool)
         if _is_sessionmaker(pool):
-            try:
-                bind = pool().get_bind(clause=self.table.insert())
-            except sa.exc.UnboundExecutionError:
-                bind = None
+            session = pool()
+            bind = _find_bind(getattr(session, "sync_session", session), self.table)
         if not isinstance(bind, sa.Engine):
-            description = "none" if bind is None else f"a {type(bind).__name__}"
             raise errors.DeclarationError(
-                f"expected a session with an engine for {self.table.name}, found {description}; pass the engine as "
-                "`bind=`, or add inbox.table to `binds=`"
+                f"expected a session on an engine, found one on a {type(bind).__name__}; pass the engine as `bind=`"
             )
         return bind
 
@@ -275,8 +278,37 @@ def _guard_transaction(connection: sa.Connection, handler: Callable[..., Any]) -
         sa.event.remove(connection, "commit", on_commit)
 
 
-def _add(owner: Any, events: Sequence[AnyEvent | Tombstone]) -> None:
-    cursor = _Cursor(owner)
+def _connect(owner: Any, table: sa.Table) -> sa.Connection:
+    """Returns the connection on which a plain connection or session writes to `table`. Raises DeclarationError."""
+    if isinstance(owner, sa.Connection):
+        return owner
+    if not hasattr(owner, "get_bind"):
+        raise errors.DeclarationError(f"expected a connection or a session, found a {type(owner).__name__}")
+    connection: sa.Connection = owner.connection(bind_arguments={"bind": _find_bind(owner, table)})
+    return connection
+
+
+def _find_bind(session: Any, table: sa.Table) -> Any:
+    """A bind for a base class reaches only mapped tables, but its user expects it for the whole `MetaData`."""
+    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})  # public since SQLAlchemy 2.1
+    related = {key: bind for key, bind in binds.items() if getattr(key, "metadata", None) is table.metadata}
+    base_binds = {bind for key, bind in related.items() if isinstance(key, type) and "metadata" in vars(key)}
+    if table not in binds and len(base_binds) == 1 and base_binds == set(related.values()):
+        return session.get_bind(bind=base_binds.pop())  # in an inbox's session, that is the inbox's connection
+    if all(name.startswith("sixfold_") for name in table.metadata.tables):  # any of them may have the user's rows
+        related = binds
+    with contextlib.suppress(sa.exc.UnboundExecutionError):
+        bind = session.get_bind(clause=table.insert())
+        if table in binds or set(related.values()) <= {bind, bind.engine}:
+            return bind
+    raise errors.DeclarationError(
+        f"expected one database for {table.name} in the session, found none or several; add the `table` of the outbox "
+        "or the inbox to `binds=`, with the engine that its opener yields"
+    )
+
+
+def _add(owner: Any, table: sa.Table, events: Sequence[AnyEvent | Tombstone]) -> None:
+    cursor = _Cursor(_connect(owner, table))
     if not isinstance(owner, sa.Connection):
         try:
             owner.flush()  # its updates lock their rows first, so that concurrent events are in the order of the commits
@@ -383,6 +415,6 @@ def _check_arguments(metadata: object, opener: object) -> None:
         raise errors.UsageError(f"expected a function that yields an engine, found a {type(opener).__name__}")
 
 
-def _define_table(name: str, metadata: sa.MetaData, *columns: sa.Column[Any], **options: Any) -> sa.Table:
+def _define_table(name: str, metadata: sa.MetaData, *columns: sa.Column[Any] | sa.Index, **options: Any) -> sa.Table:
     """The table is in the connection's default schema, whatever that of `metadata` is."""
     return sa.Table(name, metadata, *columns, schema=sa.BLANK_SCHEMA, keep_existing=True, **options)

@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, declarative_base, sessionmaker
 from tests.runtime.sql.bank import Bank, Deposited
 from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
@@ -96,14 +96,20 @@ async def test_a_session_on_the_handlers_connection_stores_all_or_nothing(bank: 
 
 @only_sqlite
 @pytest.mark.parametrize("has_default", [True, False])
-async def test_the_transaction_is_on_the_bind_of_the_inboxs_table(bank: Bank, has_default: bool) -> None:
+@pytest.mark.parametrize("has_base", [True, False])
+async def test_the_transaction_is_on_the_bind_of_the_inboxs_table(
+    bank: Bank, has_default: bool, has_base: bool
+) -> None:
     def work(session: Session) -> None:
+        bank.outbox.add(session, deposit(1))
         bank.book(session, deposit(1))
         session.commit()
 
     default = sa.create_engine("sqlite://") if has_default else None
-    sessions = sessionmaker(default, binds={bank.journal: bank.engine, bank.inbox.table: bank.engine})
+    keys = [declarative_base(metadata=bank.journal.metadata)] if has_base else [bank.inbox.table, bank.outbox.table]
+    sessions = sessionmaker(default, binds=dict.fromkeys([bank.journal, *keys], bank.engine))
     await check_all_or_nothing(bank, work, [1], resources={bank.opener: sessions})
+    assert len(bank.read(bank.outbox.table)) == 1
 
 
 @pytest.mark.parametrize("method", ["begin", "commit", "rollback", "close"])
