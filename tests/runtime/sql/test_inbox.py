@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 
 from sixfold import App, Context, PermanentError, Retry, Run, errors, function, step, workflow
 from sixfold.declaration.functions import AnyFunction
-from sixfold.sql import outbox
+from sixfold.sql.relay import RETRY_INTERVAL
 from sixfold.testing import Harness
 
 pytestmark = pytest.mark.integrity
@@ -170,7 +170,7 @@ async def test_the_hooks_of_an_app_do_not_run_around_its_relay(bank: Bank) -> No
 
     async with Harness(App("bank", functions=[bank.relay], around=note)) as harness:
         await harness.until_idle()
-        await harness.advance(2 * outbox.RETRY_INTERVAL)
+        await harness.advance(2 * RETRY_INTERVAL)
     assert events == []
 
 
