@@ -22,6 +22,7 @@ from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
 from sixfold.sql import database, inbox, outbox
 from sixfold.sql.database import Begin, Cursor, Parameters, Result, Transaction
+from sixfold.worker.call_limits import CallLimit
 from sixfold_events import AnyEvent, Tombstone
 
 if TYPE_CHECKING:
@@ -48,13 +49,14 @@ class Outbox:
             metadata,
             sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
             sa.Column("event_id", sa.String(32), nullable=False),
-            sa.Column("key_hash", sa.String(32), nullable=False, index=True),
+            sa.Column("key_hash", sa.String(32), nullable=False),
             sa.Column("payload", _LONG_TEXT, nullable=False),
             sa.Column("created_at_ms", sa.BigInteger, nullable=False),
             sa.Column("attempts", sa.BigInteger, nullable=False),
             sa.Column("attempted_at_ms", sa.BigInteger),
             sa.Column("is_stopping_key", sa.SmallInteger, index=True),
             sa.Column("error", sa.Text),
+            sa.Index("ix_sixfold_outbox_key_hash", "key_hash", "id", "is_stopping_key"),
             sqlite_autoincrement=True,  # otherwise the id of a deleted row returns
         )
         _define_table(
@@ -132,6 +134,7 @@ class Inbox:
         """Gives a handler or a step a connection or session with an open transaction, as its third argument.
 
         The transaction commits if it returns. A repeat is skipped, and has the first call's events, timers and result.
+        A session's own `commit()` and `rollback()` end only a savepoint in it.
         Put it below `@function` or `@step`, whose `resources=` must list the opener. Raises FunctionDefinitionError.
         """
         expiry = self._expiry
@@ -139,31 +142,56 @@ class Inbox:
         async def call_async(argument: Any, ctx: Any) -> Any:
             entry = inbox.Entry(ctx, expiry.retention)
             pool = self._check_pool(await ctx.resource(self._opener), handler)
+            engine = self._find_async_engine(pool)
             if expiry.is_due(ctx.process):
-                async with pool.begin() as connection:
+                async with engine.begin() as connection:
                     await _create_transaction(connection)(functools.partial(expiry.delete, ctx.process))
-            async with pool.begin() as connection:
+            async with engine.begin() as connection:
                 transaction = _create_transaction(connection)
                 if not await transaction(entry.claim):
                     return entry.first_result
-                call: Any = handler(argument, ctx, connection)
-                return await transaction(functools.partial(entry.complete, await call))
+                async with _lend_async(pool, connection, handler) as owner:
+                    call: Any = handler(argument, ctx, owner)
+                    return await transaction(functools.partial(entry.complete, await call))
 
         def call_plain(argument: Any, ctx: Any) -> Any:
             entry = inbox.Entry(ctx, expiry.retention)
             pool = self._check_pool(ctx.resource(self._opener), handler)
+            engine = self._find_engine(pool)
             if expiry.is_due(ctx.process):
-                with pool.begin() as connection:
+                with engine.begin() as connection:
                     expiry.delete(ctx.process, _Cursor(connection))
-            with pool.begin() as connection:
+            with engine.begin() as connection:
                 if not entry.claim(_Cursor(connection)):
                     return entry.first_result
-                result = handler(argument, ctx, connection)
-                return entry.complete(result, _Cursor(connection))
+                with _lend(pool, connection, handler) as owner:
+                    result = handler(argument, ctx, owner)
+                    return entry.complete(result, _Cursor(connection))
+
+        def find_limit(function: AnyFunction, resources: FunctionResources) -> CallLimit:
+            pool = self._check_pool(resources.get(function, self._opener), handler)
+            return _compute_limit(self._find_engine(pool))
 
         wrapper = call_async if is_async(handler) else call_plain
-        wrapped: Callable[[A, C], R] = inbox.wrap(handler, wrapper, ("event", "ctx", "connection"))
+        wrapped: Callable[[A, C], R] = inbox.wrap(handler, wrapper, ("event", "ctx", "connection"), find_limit)
         return wrapped
+
+    def _find_engine(self, pool: Any) -> sa.Engine:
+        """Returns the plain kind of the engine that has the inbox's table. Raises DeclarationError."""
+        bind = getattr(pool, "sync_engine", pool)
+        if _is_sessionmaker(pool):
+            session = pool()
+            bind = _find_bind(getattr(session, "sync_session", session), self.table)
+        if not isinstance(bind, sa.Engine):
+            raise errors.DeclarationError(
+                f"expected a session on an engine, found one on a {type(bind).__name__}; pass the engine as `bind=`"
+            )
+        return bind
+
+    def _find_async_engine(self, pool: Any) -> Any:
+        from sqlalchemy.ext.asyncio import AsyncEngine  # it needs greenlet
+
+        return AsyncEngine(self._find_engine(pool)) if _is_sessionmaker(pool) else pool
 
     def _check_pool(self, pool: Any, handler: Callable[..., Any]) -> Any:
         if _is_async_pool(pool, self._opener) != is_async(handler):
@@ -173,6 +201,81 @@ class Inbox:
                 f"with `{keyword}`"
             )
         return pool
+
+
+def _is_sessionmaker(pool: object) -> bool:
+    return callable(pool)
+
+
+def _compute_limit(engine: sa.Engine) -> CallLimit:
+    """The pool's overflow is left for a relay and other code."""
+    if engine.dialect.name == "sqlite":  # it has one writer at a time
+        return CallLimit(engine.url.database, 1)
+    size = engine.pool.size() if isinstance(engine.pool, sa.QueuePool) else 0
+    return CallLimit(engine.pool, size or inbox.TRANSACTIONS_MAX)
+
+
+@contextlib.contextmanager
+def _lend(pool: Any, connection: sa.Connection, handler: Callable[..., Any]) -> Iterator[Any]:
+    """Yields the argument for `handler`: `connection`, or a session on it. Neither can commit the transaction."""
+    with _guard_transaction(connection, handler):
+        if not _is_sessionmaker(pool):
+            yield connection
+            return
+        with pool() as session:
+            _join_transaction(session, connection)
+            yield session
+            session.commit()
+
+
+@contextlib.asynccontextmanager
+async def _lend_async(pool: Any, connection: Any, handler: Callable[..., Any]) -> AsyncIterator[Any]:
+    """Does the same as `_lend` for an async connection."""
+    with _guard_transaction(connection.sync_connection, handler):
+        if not _is_sessionmaker(pool):
+            yield connection
+            return
+        async with pool() as session:
+            _join_transaction(session.sync_session, connection.sync_connection)
+            yield session
+            await session.commit()
+
+
+def _join_transaction(session: Any, connection: sa.Connection) -> None:
+    """Makes a plain session use savepoints on `connection` wherever it would use that connection's engine.
+
+    The transaction must have written already: only then Python's sqlite3 begins it, and RELEASE commits nothing.
+    """
+    get_bind = session.get_bind  # it covers `bind=`, `binds=` and a subclass that routes statements
+
+    def get_joined_bind(*arguments: Any, **options: Any) -> Any:
+        bind = get_bind(*arguments, **options)
+        return connection if bind is connection.engine else bind
+
+    session.get_bind = get_joined_bind
+    session.join_transaction_mode = "create_savepoint"
+
+
+@contextlib.contextmanager
+def _guard_transaction(connection: sa.Connection, handler: Callable[..., Any]) -> Iterator[None]:
+    """Raises DeclarationError if the block begins or commits a transaction, or uses `connection` after its end."""
+    advice = "use begin_nested(), or let the opener yield a sessionmaker, and call these methods on its session"
+
+    def on_commit(_connection: object) -> None:
+        connection.invalidate()  # otherwise it returns to its pool with the transaction open
+        raise inbox.transaction_control_error(handler, advice)
+
+    sa.event.listen(connection, "commit", on_commit)
+    try:
+        yield
+    except sa.exc.InvalidRequestError as error:
+        # Not NoResultFound, for example, which a handler may raise again after a rollback.
+        is_misuse = type(error) in (sa.exc.InvalidRequestError, sa.exc.PendingRollbackError, sa.exc.ResourceClosedError)
+        if is_misuse and (not connection.in_transaction() or "can't call begin() here" in str(error)):
+            raise inbox.transaction_control_error(handler, advice) from error
+        raise
+    finally:
+        sa.event.remove(connection, "commit", on_commit)
 
 
 def _connect(owner: Any, table: sa.Table) -> sa.Connection:
@@ -191,10 +294,12 @@ def _find_bind(session: Any, table: sa.Table) -> Any:
     related = {key: bind for key, bind in binds.items() if getattr(key, "metadata", None) is table.metadata}
     base_binds = {bind for key, bind in related.items() if isinstance(key, type) and "metadata" in vars(key)}
     if table not in binds and len(base_binds) == 1 and base_binds == set(related.values()):
-        return base_binds.pop()
+        return session.get_bind(bind=base_binds.pop())  # in an inbox's session, that is the inbox's connection
+    if all(name.startswith("sixfold_") for name in table.metadata.tables):  # any of them may have the user's rows
+        related = binds
     with contextlib.suppress(sa.exc.UnboundExecutionError):
         bind = session.get_bind(clause=table.insert())
-        if table in binds or set(related.values()) <= {bind}:
+        if table in binds or set(related.values()) <= {bind, bind.engine}:
             return bind
     raise errors.DeclarationError(
         f"expected one database for {table.name} in the session, found none or several; add the `table` of the outbox "
@@ -310,6 +415,6 @@ def _check_arguments(metadata: object, opener: object) -> None:
         raise errors.UsageError(f"expected a function that yields an engine, found a {type(opener).__name__}")
 
 
-def _define_table(name: str, metadata: sa.MetaData, *columns: sa.Column[Any], **options: Any) -> sa.Table:
+def _define_table(name: str, metadata: sa.MetaData, *columns: sa.Column[Any] | sa.Index, **options: Any) -> sa.Table:
     """The table is in the connection's default schema, whatever that of `metadata` is."""
     return sa.Table(name, metadata, *columns, schema=sa.BLANK_SCHEMA, keep_existing=True, **options)
