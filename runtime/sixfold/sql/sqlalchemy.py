@@ -224,7 +224,11 @@ def _lend(pool: Any, connection: sa.Connection, handler: Callable[..., Any]) -> 
             return
         with pool() as session:
             _join_transaction(session, connection)
-            yield session
+            try:
+                yield session
+            except inbox.RollbackError:
+                session.flush()  # a dry run shows the errors of pending objects
+                raise
             session.commit()
 
 
@@ -237,7 +241,11 @@ async def _lend_async(pool: Any, connection: Any, handler: Callable[..., Any]) -
             return
         async with pool() as session:
             _join_transaction(session.sync_session, connection.sync_connection)
-            yield session
+            try:
+                yield session
+            except inbox.RollbackError:
+                await session.flush()  # a dry run shows the errors of pending objects
+                raise
             await session.commit()
 
 

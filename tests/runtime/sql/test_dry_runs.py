@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm import registry
 from tests.runtime.sql.bank import RETENTION, Bank, Booked, Deposited
 
 from sixfold import Context, errors, function
@@ -100,3 +101,21 @@ async def test_lambdas_invoke_commits_once_unless_it_fails(bank: Bank) -> None:
         assert bank.read_numbers() == [1]
         with pytest.raises(lambda_invoke.NotInvocableError, match="relay"):
             await lambda_invoke.call(bank.relay, b"{}", process=harness.process, request_id="3")
+
+
+@pytest.mark.parametrize("style", ["session", "async_session"])
+async def test_invoke_reports_an_object_that_the_commit_would_reject(url: sa.URL, style: str) -> None:
+    bank = Bank(url, style)
+    model = type("Entry", (), {})
+    registry().map_imperatively(model, bank.journal)
+
+    def book(event: Deposited, ctx: Context, session: Any) -> None:
+        session.add(model(id="no number"))
+
+    async def book_async(event: Deposited, ctx: Context, session: Any) -> None:
+        book(event, ctx, session)
+
+    handler: Any = book_async if bank.is_async else book
+    declared = function(resources=[bank.opener])(bank.inbox.transactional(handler))
+    async with Harness(declared) as harness:
+        assert "IntegrityError" in str((await invoke(declared, DEPOSIT, process=harness.process)).error)
