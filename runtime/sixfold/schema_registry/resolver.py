@@ -207,8 +207,8 @@ class SchemaResolver:
 
     async def register_version(self, cls: type[Event], schema_text: str) -> avro.SchemaIdPrefix:
         """As `get_schema_prefix`, for the Avro schema of an older or newer version of `cls`."""
-        if known := self._version_prefixes.get((cls, schema_text)):
-            return known
+        if cached_prefix := self._version_prefixes.get((cls, schema_text)):
+            return cached_prefix
         schema = json.loads(schema_text)
         class_prefix = await self.get_schema_prefix(cls)
         if self._client is not None:

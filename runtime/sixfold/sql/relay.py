@@ -321,8 +321,8 @@ class Relay:
                 claimed = dict(zip(rows, events.values(), strict=True))
                 delivery = await self._publisher.publish(claimed, now_ms)
             self._log_failures(delivery.failures.reasons)
-            known = [row for row in rows if row not in delivery.uncertain]
-            finish = functools.partial(outbox_table.finish, known, delivery.published, delivery.failures.reasons)
+            certain_rows = [row for row in rows if row not in delivery.uncertain]
+            finish = functools.partial(outbox_table.finish, certain_rows, delivery.published, delivery.failures.reasons)
             await (_run(begin, finish) if batch.is_sqlite else transaction(finish))
         return bool(delivery.published) or is_ready_batch
 

@@ -151,7 +151,7 @@ async def test_a_relay_without_progress_fails_readiness_and_the_doctor(sixfold: 
     command = [*sixfold.command, "run", "--port", "0", str(sixfold.app)]
     with pods.start(command, sixfold.environment | {logs.FORMAT_VARIABLE: "json"}, tmp_path / "log", tmp_path) as pod:
         await pod.wait_for_status("/readyz", 200)
-        with contextlib.closing(sqlite3.connect(tmp_path / "shop.db", timeout=600)) as connection:
+        with contextlib.closing(sqlite3.connect(tmp_path / "shop.db", timeout=pods.START_S)) as connection:
             connection.execute("BEGIN EXCLUSIVE")
             await pod.wait_for_status("/readyz", 503)
             doctor = await asyncio.to_thread(sixfold.spawn, "doctor", "--json")

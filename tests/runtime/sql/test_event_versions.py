@@ -8,10 +8,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 import pytest
 from tests.functions.schema_registry import local_server
-from tests.runtime.sql.bank import Bank
+from tests.runtime.sql.bank import Bank, Deposited
 from tests.support import buses
 
-from sixfold import Event, Field, Tombstone
+from sixfold import Context, Event, Field, Tombstone, function
 from sixfold.clock import SystemClock
 from sixfold.schema_registry.resolver import decode_with_lookup
 from sixfold.schema_registry.settings import from_environment
@@ -56,7 +56,8 @@ def create_new(**options: Any) -> Any:
 async def test_a_relay_with_another_version_publishes_the_same_record(
     bank: Bank, tmp_path: Path, options: dict[str, Any], identifier: str | None, *, is_relay_newer: bool
 ) -> None:
-    old, new = create_old(**options), create_new(**options)
+    old = create_old(**options)
+    new = create_new(**options)
     event, other = (old, new) if is_relay_newer else (new, old)
     events = [event, Tombstone(type(event), "1")]
     bank.add(*events)
@@ -98,7 +99,8 @@ async def relay_with(bank: Bank, event: Event) -> list[Any]:
 
 async def test_a_row_with_only_json_is_upgraded_but_never_downgraded(bank: Bank) -> None:
     """Sixfold 0.1.0 stores such rows."""
-    old, new = create_old(), create_new()
+    old = create_old()
+    new = create_new()
     bank.add(old)
     edit_row(bank, record=None)
     assert await relay_with(bank, new) == [msgspec.structs.replace(new, currency="EUR")]
@@ -130,3 +132,21 @@ async def test_any_error_of_a_validator_fails_only_its_row(bank: Bank) -> None:
     bank.add(OrderPlaced(order_id=2))
     assert await relay_with(bank, OrderPlaced(order_id=2)) == [OrderPlaced(order_id=2)]
     assert "KeyError" in bank.read(bank.outbox.table)[0].error
+
+
+@pytest.mark.parametrize("is_upgrade", [False, True])
+async def test_an_inbox_repeats_the_outputs_of_another_version(bank: Bank, *, is_upgrade: bool) -> None:
+    async def deliver(output: Event) -> bytes | None:
+        @function(resources=[bank.opener], emits=type(output))
+        @bank.inbox.transactional
+        def place(event: Deposited, ctx: Context, connection: Any) -> None:
+            ctx.emit(output)
+
+        async with Harness(place) as harness:
+            await harness.publish(Deposited(account="ada", number=1), event_id="d-1")
+            await harness.until_idle()
+            [record] = await harness.records("order.placed")
+            return record.value
+
+    first, second = (create_old(), create_new()) if is_upgrade else (create_new(), create_old())
+    assert await deliver(first) == await deliver(second)
