@@ -377,17 +377,10 @@ def _not_awaited_error(later: str) -> errors.DeclarationError:
 
 
 class _Cursor:
-    """Implements `Cursor` for a plain connection or session."""
+    """Implements `Cursor` for a plain connection."""
 
-    def __init__(self, owner: Any) -> None:
-        if not isinstance(owner, sa.Connection) and not hasattr(owner, "get_bind"):
-            raise errors.DeclarationError(f"expected a connection or a session, found a {type(owner).__name__}")
-        try:
-            self._connection: sa.Connection = owner if isinstance(owner, sa.Connection) else owner.connection()
-        except sa.exc.UnboundExecutionError:
-            raise errors.DeclarationError(
-                "expected a session with `bind=`, found none; pass the engine that has the outbox or the inbox"
-            ) from None
+    def __init__(self, connection: sa.Connection) -> None:
+        self._connection = connection
         dialect = self._connection.dialect
         self.dialect = database.check_dialect(dialect.name)
         with contextlib.suppress(AttributeError, NotImplementedError):  # before SQLAlchemy 2.0.43, or another driver
@@ -402,7 +395,7 @@ class _Cursor:
 
 
 def _create_transaction(connection: Any) -> Transaction:
-    """Returns the `Transaction` of an async connection or session."""
+    """Returns the `Transaction` of an async connection."""
     return lambda work, **_: connection.run_sync(lambda plain: work(_Cursor(plain)))
 
 
