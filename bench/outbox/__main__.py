@@ -1,6 +1,6 @@
 """`python -m bench.outbox [--only=PART,…]`: each measurement as it comes; the last line is one JSON object.
 
-The exit code is 1 if a guarantee is broken, or if a run has stopped before its last fault.
+The exit code is 1 if a guarantee is broken, if an event has waited too long, or if a run has stopped before its last fault.
 """
 
 from __future__ import annotations
@@ -11,42 +11,81 @@ import json
 import os
 import platform
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import NamedTuple
 
 from tests.support.buses import BusLocation
 
 from bench.broker import create_directory
 from bench.mysql.databases import start_bus
-from bench.outbox import burst, checker, crashes, databases, speed
+from bench.outbox import burst, checker, crashes, databases, failed_rows, speed
 from bench.runtime import rounds, scale
 from bench.runtime.outcome import Outcome
 from bench.workflows.sides import PINNED
 
 ROUNDS = 3
 TRANSFERS = 5_000
-CRASH_PARTS = tuple(f"{server}-{bus}" for server in databases.SERVERS for bus in ("embedded", "kafka"))
-PARTS = (*CRASH_PARTS, "burst", "speed")
+
+
+class CrashPart(NamedTuple):
+    """A run of `crashes.measure`."""
+
+    run_server: Callable[[Path], AbstractContextManager[databases.Server]]
+    bus: str = "embedded"
+    targets: Sequence[str] = crashes.FAULTS
+    transfers: int = TRANSFERS
+
+
+CRASH_PARTS = {
+    "postgresql-embedded": CrashPart(databases.run_postgresql),
+    "postgresql-kafka": CrashPart(databases.run_postgresql, "kafka"),
+    "mysql-embedded": CrashPart(databases.run_mysql),
+    "mysql-kafka": CrashPart(databases.run_mysql, "kafka"),
+    "pgbouncer": CrashPart(databases.run_pgbouncer),
+    "upgrade": CrashPart(databases.run_postgresql, targets=crashes.UPGRADE, transfers=TRANSFERS // 2),
+}
+FAILED_ROWS = {"failed-20k": 20_000, "failed-200k": 200_000}
+PARTS = (*CRASH_PARTS, *FAILED_ROWS, "burst", "speed")
 
 
 def check_crashes(parts: Collection[str], size: scale.Scale) -> Outcome:
     """Adds up the violations of all `parts`. Each has a new server and a new bus."""
     outcome = Outcome()
     reports = []
+    faults_missed = []
     for part in parts:
         print(part, flush=True)
-        kind, bus = part.split("-")
-        with create_directory() as directory, databases.SERVERS[kind](directory) as server, start_bus(bus) as (url, _):
+        run_server, bus, targets, transfers = CRASH_PARTS[part]
+        with create_directory() as directory, run_server(directory) as server, start_bus(bus) as (url, _):
             place = BusLocation(url, directory / "bank")
-            report = asyncio.run(crashes.measure(server, place, size.records(TRANSFERS, 10)))
+            report = asyncio.run(crashes.measure(server, place, size.records(transfers, 10), targets))
         print(f"  {report.transfers} transfers in {report.duration_s} s: {report.violations}", flush=True)
         outcome.details[part] = report._asdict()
         reports.append(report)
+        faults_missed.append(len(targets) - len(report.faults))
 
     counts = {name: [report.violations[name] for report in reports] for name in checker.VIOLATIONS}
-    counts["faults_missed"] = [len(crashes.FAULTS) - len(report.faults) for report in reports]
+    counts["faults_missed"] = faults_missed
     for name, values in counts.items():
         outcome.add(name, rounds.Figure(sum(values), min(values), max(values)))
     return outcome
+
+
+def check_failed_rows(part: str, size: scale.Scale, outcome: Outcome) -> bool:
+    """Adds the results to `outcome`. Returns whether each wait during the retries was within its limit."""
+    print(part, flush=True)
+    rows = size.records(FAILED_ROWS[part], 10)
+    with create_directory() as directory, databases.run_postgresql(directory) as server:
+        place = BusLocation("embedded:", directory / "bank")
+        report = asyncio.run(failed_rows.measure(server, place, rows, failed_rows.RETRIES_S * min(size.share, 1)))
+    name = part.replace("-", "_")
+    for prefix, phase in ((f"{name}_first", report.first_failures), (name, report.retries)):
+        outcome.add(f"{prefix}_wait_s", rounds.figure([phase.wait_max_s]))
+        outcome.add(f"{prefix}_log_lines", rounds.figure([phase.log_lines]))
+        outcome.details[prefix] = phase._asdict()
+    return report.retries.wait_max_s <= failed_rows.WAIT_S_MAX
 
 
 def main() -> int:
@@ -63,6 +102,9 @@ def main() -> int:
     has_failed = any(outcome.values.values())
     if "burst" in parts:
         has_failed |= not burst.check(outcome, size)
+    for part in parts:
+        if part in FAILED_ROWS:
+            has_failed |= not check_failed_rows(part, size, outcome)
     if "speed" in parts:
         print("speed", flush=True)
         with create_directory() as directory, databases.run_postgresql(directory) as server:

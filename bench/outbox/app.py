@@ -1,9 +1,12 @@
-"""Sixfold's side: `bank` for the crashes, and `journal_only` for the speed."""
+"""Sixfold's side: `bank` for the crashes, `canary` for the upgrade, and `journal_only` for the speed."""
 
 from __future__ import annotations
 
+import os
+import random
 from collections.abc import Iterator
 
+import msgspec
 import sqlalchemy as sa
 
 from bench.outbox import schema
@@ -12,17 +15,22 @@ from sixfold import App, Event, Retry, Run, SyncContext, SyncStepContext, functi
 from sixfold.sql.sqlalchemy import Inbox, Outbox
 
 RETRY = Retry(attempts_max=300, backoff_s=0.1, backoff_max_s=1)
-"""Lasts longer than the restart of a database. A dead letter would count as lost."""
+"""Lasts longer than the restart of a database."""
+UPGRADE_VARIABLE = "BENCH_UPGRADED"
+"""A process with this variable has version 2 of `Debited`."""
 
+_IS_UPGRADED = UPGRADE_VARIABLE in os.environ
 _CREDIT = schema.payees.update().where(schema.payees.c.id == sa.bindparam("payee"))
 _CREDIT = _CREDIT.values(balance=schema.payees.c.balance + sa.bindparam("amount"))
 
 
-class Debited(Event, key="payer", topic="debited"):
+class Debited(Event, key="payer", topic="debited", version=2 if _IS_UPGRADED else 1):
     transfer_id: int
     payer: int
     payee: int
     amount: int
+    if _IS_UPGRADED:
+        reference: int = 0
 
 
 class Accepted(Event, key="transfer_id", topic="accepted"):
@@ -50,7 +58,17 @@ relay = outbox.relay(name="relay", events=[Debited])
 
 def enqueue(connection: sa.Connection, transfer: Transfer) -> None:
     event = Debited(transfer_id=transfer.id, payer=transfer.payer, payee=transfer.payee, amount=transfer.amount)
+    if _IS_UPGRADED:
+        event = msgspec.structs.replace(event, reference=random.randint(1, 1_000_000))
+        connection.execute(schema.sent_references.insert(), {"transfer_id": transfer.id, "reference": event.reference})
     outbox.add(connection, event)
+
+
+@function(resources=[open_target], retry=RETRY)
+@inbox.transactional
+def store_reference(event: Debited, ctx: SyncContext, connection: sa.Connection) -> None:
+    row = {"transfer_id": event.transfer_id, "reference": event.reference}
+    connection.execute(schema.received_references.insert(), row)
 
 
 @function(resources=[open_target], ordering="key", concurrency=schema.THREADS)
@@ -79,4 +97,5 @@ async def pay(event: Accepted, run: Run) -> None:
 
 
 bank = App("bank", functions=(relay, accept, pay))
+canary = App("bank", functions=(relay, store_reference))
 journal_only = App("journal", functions=(relay, record))

@@ -6,7 +6,16 @@ import collections
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-VIOLATIONS = ("lost", "twice", "from_rollback", "out_of_order", "wrong_balances", "money_difference")
+VIOLATIONS = (
+    "lost",
+    "twice",
+    "from_rollback",
+    "out_of_order",
+    "wrong_balances",
+    "money_difference",
+    "wrong_values",
+    "dead_letters",
+)
 
 
 class Transfer(NamedTuple):
@@ -32,6 +41,11 @@ class History(NamedTuple):
     """The same for the workflow's step."""
     payer_balances: Mapping[int, int]
     payee_balances: Mapping[int, int]
+    sent_references: Mapping[int, int]
+    """The new field of each transfer whose event has version 2."""
+    received_references: Mapping[int, int]
+    """The same for each transfer, as a function with version 2 got it. Empty in a run without that version."""
+    dead_letters: int = 0
 
 
 def count_violations(history: History) -> dict[str, int]:
@@ -54,7 +68,16 @@ def count_violations(history: History) -> dict[str, int]:
         "out_of_order": _count_overtaken(handled),
         "wrong_balances": _count_wrong_balances(history),
         "money_difference": abs(sum(history.payer_balances.values()) + sum(history.payee_balances.values())),
+        "wrong_values": _count_wrong_values(history),
+        "dead_letters": history.dead_letters,
     }
+
+
+def _count_wrong_values(history: History) -> int:
+    if not history.sent_references:
+        return 0
+    expected = {transfer.id: history.sent_references.get(transfer.id, 0) for transfer in history.committed}
+    return len(expected.items() - history.received_references.items())
 
 
 def _count_overtaken(transfers: Sequence[Transfer]) -> int:

@@ -1,4 +1,4 @@
-"""Sends transfers through `app.bank`, while processes get `kill -9` and the database crashes."""
+"""Sends transfers through `app.bank`, while processes get `kill -9`, the database crashes or the event changes."""
 
 from __future__ import annotations
 
@@ -16,11 +16,17 @@ from tests.support.buses import BusLocation
 
 from bench.outbox import app, checker, processes
 from bench.outbox.databases import Databases, Progress, Server
+from sixfold.bus import open_bus
+from sixfold.bus.base import TopicPartition
 from sixfold.workflows.functions import build_functions
 
 KILLS = ("web", "relay", "function", "workflow", "web", "relays", "router", "function", "relays", "workflow")
 """Each kills one of two processes. `relays` kills both, because only one of them has claimed rows."""
 FAULTS = (*KILLS, "database", *KILLS)
+UPGRADE = ("web", "relays", "new-web", "relays", "new-relay", "relay", "function", "new-workers", "relays", "new-web")
+"""Rows of both versions of the event meet only old relays, then both kinds, and then only new ones."""
+MIXED_TRANSFERS = 50
+"""At least this many pass through the outbox after each step of the upgrade."""
 PROCESSES = 2
 IN_FLIGHT_MAX = 400
 """Requests wait at this backlog. So they last as long as the run, and do not all precede the faults."""
@@ -53,6 +59,8 @@ class Report(NamedTuple):
     responses: dict[str, int]
     faults: list[Fault]
     duration_s: float
+    upgraded_transfers: int
+    """Those whose event has version 2."""
 
 
 class _Scenario:
@@ -62,7 +70,7 @@ class _Scenario:
         self._databases = databases
         self._workers = workers
         self._site = site
-        self._progress = self._previous = Progress(0, 0, 0, 0, 0)
+        self._progress = self._previous = Progress(0, 0, 0, 0, 0, 0)
         self._is_sending = True
         self._started_s = time.monotonic()
 
@@ -76,12 +84,16 @@ class _Scenario:
         try:
             for number, target in enumerate(targets, 1):
                 await self._wait_for_transfers(number * interval)
-                await self._inject(target)
+                fault = await (self._upgrade(target) if target.startswith("new-") else self._inject(target))
+                self.faults.append(fault)
+                print(f"  {number:2} {fault}", flush=True)
             await self._wait_for_transfers(max(transfers, self._progress.transfers + interval // 2))
         finally:
             self._is_sending = False
             await clients
         await self._wait_until(lambda: not self._progress.outbox and self._count_in_flight() <= 0)
+        if "new-relay" in targets:
+            await self._wait_until(lambda: self._progress.references >= self._progress.transfers)
         await asyncio.sleep(LINGER_S)
 
     async def _send_requests(self) -> None:
@@ -111,7 +123,7 @@ class _Scenario:
                     changed_s = time.monotonic()
         raise TimeoutError(f"expected progress within {SILENCE_S:g} s, found none since {self._progress}")
 
-    async def _inject(self, target: str) -> None:
+    async def _inject(self, target: str) -> Fault:
         await self._wait_until(lambda: self._count_work(target) > 0)
         fault = Fault(target, self.read_elapsed_s(), self._progress.transfers, self._count_work(target))
         if target == "database":
@@ -120,8 +132,24 @@ class _Scenario:
             pids = self._list_pids(target)
             for pid in pids if target == "relays" else pids[:1]:
                 os.kill(pid, signal.SIGKILL)
-        self.faults.append(fault)
-        print(f"  {len(self.faults):2} {fault}", flush=True)
+        return fault
+
+    async def _upgrade(self, target: str) -> Fault:
+        await self._wait_until(lambda: len(self._site.ports) == PROCESSES)
+        fault = Fault(target, self.read_elapsed_s(), self._progress.transfers, self._count_in_flight())
+        if target == "new-web":
+            pids = set(self._site.ports)
+            self._site.upgrade_one()
+            await self._wait_until(lambda: self._site.ports.keys() - pids)
+        elif target == "new-relay":
+            self._workers.start_canary()
+            await self._wait_until(lambda: self._progress.references)
+        else:
+            await asyncio.to_thread(self._workers.start, is_upgraded=True)
+            await self._wait_until(lambda: True)  # reads the progress since then
+        count = self._progress.transfers + MIXED_TRANSFERS
+        await self._wait_until(lambda: self._progress.transfers - self._progress.outbox >= count)
+        return fault
 
     def _list_pids(self, target: str) -> list[int]:
         """The first one is the next to be killed."""
@@ -150,6 +178,13 @@ class _Scenario:
         return 0
 
 
+async def _count_dead_letters(place: BusLocation) -> int:
+    topics = {function.dead_letter_topic for function in (*_FUNCTIONS.values(), app.store_reference)}
+    async with open_bus(place.url, data_dir=place.data_dir) as bus:
+        # Workers write only to partition 0.
+        return sum([(await bus.offsets(TopicPartition(topic, 0))).end for topic in await bus.topics(topics)])
+
+
 async def measure(server: Server, place: BusLocation, transfers: int, targets: Sequence[str] = FAULTS) -> Report:
     """A run that stops early reports fewer faults than `targets`, or lost transfers."""
     with (
@@ -164,6 +199,13 @@ async def measure(server: Server, place: BusLocation, transfers: int, targets: S
                 processes.print_logs(place)
                 print(error, file=sys.stderr)
             duration_s = scenario.read_elapsed_s()
-        history = databases.read_history(site.committed_us)
+        history = databases.read_history(site.committed_us)._replace(dead_letters=await _count_dead_letters(place))
     violations = checker.count_violations(history)
-    return Report(violations, len(history.committed), dict(site.responses), scenario.faults, duration_s)
+    return Report(
+        violations,
+        len(history.committed),
+        dict(site.responses),
+        scenario.faults,
+        duration_s,
+        len(history.sent_references),
+    )

@@ -12,13 +12,15 @@ from typing import NamedTuple
 
 import sqlalchemy as sa
 from tests.functions.mysql import databases as mysql
-from tests.support import postgresql
+from tests.support import pgbouncer, postgresql
 
 from bench.outbox import app, checker, schema
 
 _OUTBOX = app.outbox.table.name
 _COUNT_SOURCE = sa.text(f"SELECT (SELECT COUNT(*) FROM transfers), COUNT(*), COUNT(attempted_at_ms) FROM {_OUTBOX}")
-_COUNT_TARGET = sa.text("SELECT (SELECT COUNT(*) FROM journal), (SELECT COUNT(*) FROM credits)")
+_COUNT_TARGET = sa.text(
+    "SELECT (SELECT COUNT(*) FROM journal), (SELECT COUNT(*) FROM credits), (SELECT COUNT(*) FROM received_references)"
+)
 
 
 class Server(NamedTuple):
@@ -27,6 +29,8 @@ class Server(NamedTuple):
     url: sa.URL
     crash: Callable[[], None]
     """Ends it without a warning. It starts again, possibly after the call has returned."""
+    pgbouncer_port: int | None = None
+    """The application connects to it. The checks use `url`."""
 
 
 @contextlib.contextmanager
@@ -41,6 +45,15 @@ def run_postgresql(directory: Path) -> Iterator[Server]:
 
 
 @contextlib.contextmanager
+def run_pgbouncer(directory: Path) -> Iterator[Server]:
+    """PostgreSQL behind PgBouncer, which keeps running during a crash."""
+    with run_postgresql(directory) as server:
+        assert server.url.port is not None
+        with pgbouncer.run(directory, server.url.port) as port:
+            yield server._replace(pgbouncer_port=port)
+
+
+@contextlib.contextmanager
 def run_mysql(directory: Path) -> Iterator[Server]:
     """A primary and a replica, in a system with an embedded log of its own."""
     with mysql.system(directory) as sixfold:
@@ -49,9 +62,6 @@ def run_mysql(directory: Path) -> Iterator[Server]:
         access = database.access
         password = Path(access["password_file"]).read_text()
         yield Server(sa.URL.create("mysql+pymysql", access["user"], password, access["host"], access["port"]), crash)
-
-
-SERVERS = {"postgresql": run_postgresql, "mysql": run_mysql}
 
 
 class Progress(NamedTuple):
@@ -63,6 +73,7 @@ class Progress(NamedTuple):
     """Rows of the outbox that a relay has taken."""
     journal: int
     credits: int
+    references: int
 
 
 class Databases:
@@ -71,10 +82,13 @@ class Databases:
     def __init__(self, server: Server, prefix: str) -> None:
         self.source = _create_database(server, f"{prefix}_source", schema.source, schema.payers)
         self.target = _create_database(server, f"{prefix}_target", schema.target, schema.payees)
+        port = server.pgbouncer_port or server.url.port
         self.environment = {
-            schema.SOURCE_VARIABLE: self.source.url.render_as_string(hide_password=False),
-            schema.TARGET_VARIABLE: self.target.url.render_as_string(hide_password=False),
+            schema.SOURCE_VARIABLE: self.source.url.set(port=port).render_as_string(hide_password=False),
+            schema.TARGET_VARIABLE: self.target.url.set(port=port).render_as_string(hide_password=False),
         }
+        if server.pgbouncer_port:
+            self.environment[schema.PGBOUNCER_VARIABLE] = "1"
 
     def close(self) -> None:
         self.source.dispose()
@@ -108,7 +122,13 @@ class Databases:
                 credits=list_transfers(schema.credits),
                 payer_balances={row.id: row.balance for row in source.execute(schema.payers.select())},
                 payee_balances={row.id: row.balance for row in target.execute(schema.payees.select())},
+                sent_references=_read_references(source, schema.sent_references),
+                received_references=_read_references(target, schema.received_references),
             )
+
+
+def _read_references(connection: sa.Connection, table: sa.Table) -> dict[int, int]:
+    return {row.transfer_id: row.reference for row in connection.execute(table.select())}
 
 
 def _create_database(server: Server, name: str, metadata: sa.MetaData, accounts: sa.Table) -> sa.Engine:

@@ -27,13 +27,43 @@ CLIENTS = 8
 """Concurrent requests."""
 START_S = 180.0
 RETRY_S = 0.1
+_UPGRADED = {app.UPGRADE_VARIABLE: "1"}
 
 
 class Workers:
     """The processes of `sixfold run --detach`, which restarts those that are killed."""
 
-    def __init__(self, place: BusLocation) -> None:
+    def __init__(self, name: str, place: BusLocation, count: int, environment: Mapping[str, str]) -> None:
+        self._name = name
         self._place = place
+        self._count = count
+        self._environment = {**os.environ, **environment}
+        self._canary: subprocess.Popen[bytes] | None = None
+
+    def start(self, *, is_upgraded: bool = False) -> None:
+        """Replaces the workers of an earlier call. Returns when the new ones are ready."""
+        command = self._create_command(self._name, "--detach", f"--workers={self._count}", "--member-prefix=bench")
+        environment = self._environment | _UPGRADED if is_upgraded else self._environment
+        subprocess.run(command, cwd=ROOT, env=environment, check=True, timeout=START_S)
+
+    def start_canary(self) -> None:
+        """Starts `app.canary` with the new version, beside the other workers."""
+        command = self._create_command("canary", "--workers=1", "--member-prefix=canary")
+        with (self._place.data_dir / "logs" / "canary.log").open("wb") as log:
+            self._canary = subprocess.Popen(
+                command, cwd=ROOT, env=self._environment | _UPGRADED, stdout=log, stderr=log
+            )
+
+    def close(self) -> None:
+        if self._canary is not None:
+            _kill_tree(self._canary.pid)
+            self._canary.wait()
+        if status := function_processes.read_detached_status(self._place.data_dir):
+            _kill_tree(status.pid)
+
+    def _create_command(self, name: str, *options: str) -> list[str]:
+        command = [sys.executable, "-m", "sixfold", "run", f"{app.__name__}:{name}", *options]
+        return [*command, f"--data-dir={self._place.data_dir}", f"--bus={self._place.url}"]
 
     def list_running(self, function: str) -> list[int]:
         """Returns the pids of the function's workers that are ready."""
@@ -46,19 +76,19 @@ class Workers:
 @contextlib.contextmanager
 def run_workers(name: str, place: BusLocation, count: int, environment: Mapping[str, str]) -> Iterator[Workers]:
     """Runs `count` workers of each function of `app.NAME`."""
-    command = [sys.executable, "-m", "sixfold", "run", f"{app.__name__}:{name}", "--detach", f"--workers={count}"]
-    command += ["--member-prefix=bench", f"--data-dir={place.data_dir}", f"--bus={place.url}"]
-    try:
-        subprocess.run(command, cwd=ROOT, env={**os.environ, **environment}, check=True, timeout=START_S)
-        yield Workers(place)
-    except Exception:
-        print_logs(place)
-        raise
-    finally:
-        if status := function_processes.read_detached_status(place.data_dir):
-            for pid in list_descendants(status.pid):
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+    with contextlib.closing(Workers(name, place, count, environment)) as workers:
+        try:
+            workers.start()
+            yield workers
+        except Exception:
+            print_logs(place)
+            raise
+
+
+def _kill_tree(root_pid: int) -> None:
+    for pid in list_descendants(root_pid):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 def print_logs(place: BusLocation) -> None:
@@ -79,15 +109,27 @@ class Site:
         """The time of each acknowledged transfer."""
         self.responses = collections.Counter[str]()
         self._ids = itertools.count(1)
+        self._upgraded_pids: set[int] = set()
+        """Processes whose successors have the new version."""
+
+    def upgrade_one(self) -> None:
+        """Kills a process with the old version. It starts again with the new one."""
+        pid = min(self.ports.keys() - self._upgraded_pids)
+        self._upgraded_pids.add(pid)
+        os.kill(pid, signal.SIGKILL)
 
     async def keep_running(self, command: list[str], environment: Mapping[str, str]) -> None:
         """Runs one web process, and starts it again when it ends."""
         while True:
             async with start_process(command, environment) as server:
                 pid = server.process.pid
+                if app.UPGRADE_VARIABLE in environment:
+                    self._upgraded_pids.add(pid)
                 self.ports[pid] = (await server.read_report(START_S))["port"]
                 await server.process.wait()
                 del self.ports[pid]
+            if pid in self._upgraded_pids:
+                environment = {**environment, **_UPGRADED}
 
     async def request(self) -> None:
         """Requests a new transfer. After an error it waits briefly, and does not repeat the request."""

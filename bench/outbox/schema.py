@@ -9,6 +9,8 @@ import sqlalchemy as sa
 
 SOURCE_VARIABLE = "BENCH_SOURCE_URL"
 TARGET_VARIABLE = "BENCH_TARGET_URL"
+PGBOUNCER_VARIABLE = "BENCH_PGBOUNCER"
+"""Set if both URLs lead to PgBouncer."""
 ACCOUNTS = 50
 """In each database. With so few, concurrent requests often have the same payer."""
 THREADS = 4
@@ -30,11 +32,16 @@ payees = _define_table("payees", target, "balance")
 # These have no unique key on `transfer_id`, which would hide a repeat.
 journal = _define_table("journal", target, "transfer_id", "handled_us")
 credits = _define_table("credits", target, "transfer_id", "handled_us")  # noqa: A001
+# The values of the field that version 2 of the event adds.
+sent_references = _define_table("sent_references", source, "transfer_id", "reference")
+received_references = _define_table("received_references", target, "transfer_id", "reference")
 
 
 def create_engine(variable: str) -> sa.Engine:
     """Returns an engine for the URL in this environment variable."""
-    return sa.create_engine(os.environ[variable], pool_size=8, max_overflow=0)
+    # Before 1.21, PgBouncer does not support prepared statements in transaction mode.
+    options = {"prepare_threshold": None} if PGBOUNCER_VARIABLE in os.environ else {}
+    return sa.create_engine(os.environ[variable], pool_size=8, max_overflow=0, connect_args=options)
 
 
 def read_clock_us() -> int:

@@ -17,6 +17,8 @@ from sixfold_functions.mysql.cli import creation
 from sixfold_functions.shared import debian
 
 USER = "postgres"
+AS_USER = ("unshare", "--map-user=1", "--map-group=1") if os.geteuid() == 0 else ()
+"""PostgreSQL refuses to run as root. In a user namespace it has another id, and can still read root's files."""
 _MAJOR_VERSIONS = {"bookworm": 15, "trixie": 17, "jammy": 14, "noble": 16}
 """Each release of Debian or Ubuntu has one."""
 
@@ -69,9 +71,7 @@ class Server:
             self._process.wait(HANG_TIMEOUT_S)
 
     def _create_command(self, program: str, *arguments: str) -> list[str]:
-        # PostgreSQL refuses to run as root. In a user namespace it has another id, and can still read root's files.
-        as_user = ["unshare", "--map-user=1", "--map-group=1"] if os.geteuid() == 0 else []
-        return [*as_user, str(self._programs / program), *arguments]
+        return [*AS_USER, str(self._programs / program), *arguments]
 
 
 @contextlib.contextmanager
