@@ -44,7 +44,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # By default, a logged exception shows the local variables of each frame, which takes up to seconds.
-structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
+# The public attribute needs structlog 25.5, and the tests also run with our lower bound.
+structlog.get_config()["processors"][-1]._exception_formatter = structlog.dev.plain_traceback
 
 examples.configure_hypothesis()
 

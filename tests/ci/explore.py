@@ -1,7 +1,8 @@
 """`.ci/run explore`: tries cases that the other stages never run, for about ten minutes.
 
-One thread runs the generated tests and each simulation with new seeds. Another one runs a random sample of the tests
-that are marked `long`. The last lines have the command that repeats each failure. The exit code is then 1.
+One thread runs the generated tests and each simulation with new seeds. Another one tests the lower bounds of the
+dependencies, and then runs a random sample of the tests that are marked `long`.
+The last lines have the command that repeats each failure. The exit code is then 1.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from sixfold import clock as clocks
 
 SEED_MIN = 1_000_000
 """Above all fixed seeds."""
-LONG_TESTS_S = 480
-"""No further file of long tests starts after this time."""
+LONG_TESTS_S = 600
+"""No further file of long tests starts after this time, which includes the test of the lower bounds."""
 TESTS_PER_FILE = 2
 SIMULATION_TIMEOUT_S = 1800
 PYTEST = (sys.executable, "-m", "pytest")
@@ -43,6 +44,9 @@ class Job(NamedTuple):
     command: Sequence[str]
     has_independent_cases: bool = True
     """Otherwise only the whole command repeats a failure."""
+
+
+LOWER_BOUNDS = Job("lower bounds", [sys.executable, "-m", "tests.ci.lower_bounds"], has_independent_cases=False)
 
 
 def iter_generated_jobs(seed: int) -> Iterator[Job]:
@@ -126,7 +130,8 @@ def main() -> int:
     _print(f"The new seeds begin at {seed}.")
     with concurrent.futures.ThreadPoolExecutor() as pool:
         generated = pool.submit(explorer.run_jobs, iter_generated_jobs(seed))
-        long = pool.submit(explorer.run_jobs, iter_long_jobs(random.Random(seed)), LONG_TESTS_S)
+        long_jobs = itertools.chain([LOWER_BOUNDS], iter_long_jobs(random.Random(seed)))
+        long = pool.submit(explorer.run_jobs, long_jobs, LONG_TESTS_S)
         try:
             commands = [*generated.result(), *long.result()]
         except KeyboardInterrupt:  # the running jobs get it too

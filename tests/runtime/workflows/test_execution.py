@@ -131,7 +131,8 @@ def test_queues_locks_generators_and_context_variables_work_inside_uvloop() -> N
         await asyncio.sleep(0)
         assert asyncio.current_task() is outer
 
-    uvloop.run(main())
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(main())
     assert driver.result == ["none", "a", "b", "c"]
 
 
