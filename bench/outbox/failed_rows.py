@@ -57,7 +57,7 @@ def _add_unlisted(engine: sa.Engine, count: int) -> sa.ColumnElement[bool]:
     }
     values |= {"event_id": unique, "key_hash": unique}
     with engine.begin() as connection:
-        app.outbox.add(connection, Unlisted(number=1))
+        app.outbox.add(connection, Unlisted(number=-1))  # no payer has this key
         template_id = connection.execute(sa.select(sa.func.max(_OUTBOX.c.id))).scalar_one()
         copies = sa.select(*values.values()).join_from(_OUTBOX, numbers, _OUTBOX.c.id == template_id)
         connection.execute(_OUTBOX.insert().from_select(list(values), copies))
