@@ -50,7 +50,10 @@ class OutboxEvent(models.Model):  # type: ignore[misc]  # Django has no types
     class Meta:
         abstract = True
         db_table = database.OUTBOX_TABLE
-        indexes = (models.Index(fields=["key_hash", "id", "is_stopping_key"], name="ix_sixfold_outbox_key_hash"),)
+        indexes = (
+            models.Index(fields=["key_hash", "id", "is_stopping_key"], name="ix_sixfold_outbox_key_hash"),
+            models.Index(fields=["is_stopping_key", "id"], name="ix_sixfold_outbox_state"),
+        )
 
 
 class InboxEntry(models.Model):  # type: ignore[misc]

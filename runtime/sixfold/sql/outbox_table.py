@@ -112,8 +112,13 @@ def measure(cursor: Cursor) -> Backlog:
     return Backlog(oldest[0][0], sum(counts.values()), blocked_rows, error or "")
 
 
-def select_ready(cursor: Cursor) -> list[Row]:
-    return _select("is_stopping_key IS NULL", cursor)
+def select_ready(cursor: Cursor, *, is_migrated: bool) -> list[Row]:
+    """PostgreSQL's statistics miss a new backlog. Unless an index has exactly this order, it would sort it for each batch."""
+    if cursor.dialect != "postgresql":
+        return _select("is_stopping_key IS NULL", cursor)
+    if is_migrated:
+        return _select("is_stopping_key IS NULL", cursor, order="is_stopping_key, id")
+    return _select("COALESCE(is_stopping_key, -1) < 0", cursor)
 
 
 def select_failed(after_id: int, cursor: Cursor) -> list[Row]:
@@ -195,8 +200,10 @@ def finish(claimed: Sequence[Row], published: Collection[Row], reasons: Mapping[
     mark_failed(reasons, cursor)
 
 
-def _select(condition: str, cursor: Cursor) -> list[Row]:
-    statement = f"SELECT {', '.join(Row._fields)} FROM {OUTBOX_TABLE} WHERE {condition} ORDER BY id LIMIT {BATCH_ROWS}"
+def _select(condition: str, cursor: Cursor, order: str = "id") -> list[Row]:
+    statement = (
+        f"SELECT {', '.join(Row._fields)} FROM {OUTBOX_TABLE} WHERE {condition} ORDER BY {order} LIMIT {BATCH_ROWS}"
+    )
     return [Row(*values) for values in cursor.execute(statement, {}).rows]
 
 

@@ -115,7 +115,7 @@ class Relay:
         async with self._open_database() as begin, self._failed_poller.lock, self._ready_poller.lock:
             await self._connect(begin, self._ready_poller)
             has_progress = await self._maintain(begin, is_alone=True)
-            outcome = await self._relay(begin, self._ready_poller, outbox_table.select_ready, is_alone=True)
+            outcome = await self._relay(begin, self._ready_poller, self._select_ready, is_alone=True)
             return has_progress or outcome.has_progress or self._retried_id is not None
 
     def update_gauges(self, counters: Counters) -> None:
@@ -174,7 +174,7 @@ class Relay:
 
     async def _poll_ready_rows(self, begin: Begin) -> float:
         await self._connect(begin, self._ready_poller)
-        outcome = await self._relay(begin, self._ready_poller, outbox_table.select_ready)
+        outcome = await self._relay(begin, self._ready_poller, self._select_ready)
         self._polled_s = self._clock.monotonic()
         first_id = outcome.selected[0].id if outcome.selected else 0
         if outcome.has_progress or not outcome.selected or first_id != self._first_ready_id:
@@ -275,6 +275,9 @@ class Relay:
             if not is_alone and any(abs(now_ms - attempt_ms) < CLAIM_MS for attempt_ms in attempts_ms):
                 return _Outcome(batch.rows)
             return _Outcome(batch.rows, await self._publish(begin, poller, batch, may_wait=is_alone))
+
+    def _select_ready(self, cursor: Cursor) -> list[Row]:
+        return outbox_table.select_ready(cursor, is_migrated=self._has_binding_table)
 
     def _read_batch(self, select: Select, cursor: Cursor) -> _Batch:
         rows = select(cursor)

@@ -57,6 +57,7 @@ class Outbox:
             sa.Column("is_stopping_key", sa.SmallInteger, index=True),
             sa.Column("error", sa.Text),
             sa.Index("ix_sixfold_outbox_key_hash", "key_hash", "id", "is_stopping_key"),
+            sa.Index("ix_sixfold_outbox_state", "is_stopping_key", "id"),
             sqlite_autoincrement=True,  # otherwise the id of a deleted row returns
         )
         _define_table(

@@ -95,7 +95,9 @@ async def test_the_id_of_an_embedded_log_survives_a_move(tmp_path: Path) -> None
 
 async def test_the_tables_of_the_first_version_work_with_a_warning(bank: Bank) -> None:
     execute(bank, "DROP TABLE sixfold_outbox_binding")
-    next(index for index in bank.outbox.table.indexes if "key_hash" in index.columns).drop(bank.engine)
+    for index in bank.outbox.table.indexes:
+        if "id" in index.columns:
+            index.drop(bank.engine)
     bank.add(deposit(1))
     with structlog.testing.capture_logs() as lines:
         async with Harness(bank.relay) as harness:

@@ -15,3 +15,4 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("id"),
     )
     op.create_index("ix_sixfold_outbox_key_hash", "sixfold_outbox", ["key_hash", "id", "is_stopping_key"], unique=False)
+    op.create_index("ix_sixfold_outbox_state", "sixfold_outbox", ["is_stopping_key", "id"], unique=False)
