@@ -28,6 +28,7 @@ C = TypeVar("C")
 R = TypeVar("R")
 
 _PARAMETER = re.compile(r":(\w+)")
+_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 _POOL_SIZE = 4
 """The default of psycopg's pool."""
 _REJECTIONS = ("This is forbidden when an 'atomic' block is active", "A durable atomic block cannot be nested")
@@ -97,16 +98,21 @@ models.signals.class_prepared.connect(_on_model_prepared)
 class Outbox:
     """Events that are published if, and only if, your transaction in the database `using` commits."""
 
-    def __init__(self, using: str = db.DEFAULT_DB_ALIAS) -> None:
-        self._using = using
+    def __init__(self, using: str | None = None) -> None:
+        self._using = using or db.DEFAULT_DB_ALIAS
+        self._has_alias = using is not None
 
     def add(self, *events: AnyEvent | Tombstone) -> None:
         """Adds `events` to the open transaction.
 
         Raises EventDataError for an event that could not be published, and DeclarationError outside a transaction.
         """
+        if not self._has_alias:
+            _check_routers(OutboxEvent, "Outbox")
         if transaction.get_autocommit(self._using):
-            raise database.no_transaction_error("use transaction.atomic(), or ATOMIC_REQUESTS")
+            raise database.no_transaction_error(
+                f'the outbox is in the database "{self._using}", so use transaction.atomic() or ATOMIC_REQUESTS there'
+            )
         outbox.add(_Cursor(self._using), events)
 
     def relay(self, *, name: str, events: EventTypes) -> AnyFunction:
@@ -120,9 +126,11 @@ class Outbox:
 class Inbox:
     """Makes the writes of handlers and steps to the database `using` take effect once, for `retention`."""
 
-    def __init__(self, using: str = db.DEFAULT_DB_ALIAS, *, retention: datetime.timedelta = inbox.RETENTION) -> None:
-        self._using = using
+    def __init__(self, using: str | None = None, *, retention: datetime.timedelta = inbox.RETENTION) -> None:
+        self._using = using or db.DEFAULT_DB_ALIAS
+        self._has_alias = using is not None
         self._expiry = inbox.Expiry(retention)
+        self._logged_aliases: set[str] = set()
 
     def transactional(self, handler: Callable[[A, C], R]) -> Callable[[A, C], R]:
         """Runs a plain `def` handler or step in `transaction.atomic()`.
@@ -134,6 +142,8 @@ class Inbox:
             raise FunctionDefinitionError(f"{format_callable(handler)}: Django's transactions need a plain `def`")
 
         def call(argument: Any, ctx: Any) -> Any:
+            if not self._has_alias:
+                _check_routers(InboxEntry, "Inbox")
             entry = inbox.Entry(ctx, self._expiry.retention)
             if self._expiry.is_due(ctx.process):
                 with _begin(self._using) as cursor:
@@ -141,11 +151,31 @@ class Inbox:
             with _begin(self._using) as cursor:
                 if not entry.claim(cursor):
                     return entry.first_result
-                with _guard_transaction(self._using, handler):
+                with _guard_transaction(self._using, handler), self._watch_other_databases(ctx):
                     return entry.complete(handler(argument, ctx), cursor)
 
         wrapped: Callable[[A, C], R] = inbox.wrap(handler, call, ("event", "ctx"), self._find_limit)
         return wrapped
+
+    @contextlib.contextmanager
+    def _watch_other_databases(self, ctx: Any) -> Iterator[None]:
+        """Warns of the first write to each other database. With a router, the handler's code does not show it."""
+
+        def on_execute(execute: Callable[..., Any], statement: object, values: Any, many: bool, context: Any) -> Any:
+            alias = context["connection"].alias
+            if alias not in self._logged_aliases and _WRITE.match(str(statement)):
+                self._logged_aliases.add(alias)
+                ctx.log.warning(
+                    "the handler writes to another database than its inbox's; that is not rolled back, and can repeat",
+                    action="inbox.other_database",
+                    database=alias,
+                )
+            return execute(statement, values, many, context)
+
+        with contextlib.ExitStack() as stack:
+            for alias in set(db.connections) - {self._using}:
+                stack.enter_context(db.connections[alias].execute_wrapper(on_execute))
+            yield
 
     def _find_limit(self, *_: object) -> CallLimit:
         if self._using not in db.connections:
@@ -159,6 +189,16 @@ class Inbox:
         options = {} if pool is True else pool
         size = options.get("max_size") or options.get("min_size", _POOL_SIZE)
         return CallLimit(self._using, max(1, size - 1))  # one is left for a relay and other code
+
+
+def _check_routers(base: Any, class_name: str) -> None:
+    """Raises DeclarationError if a router takes the user's subclass of `base` out of the default database."""
+    for model in base.__subclasses__():
+        if (alias := db.router.db_for_write(model)) != db.DEFAULT_DB_ALIAS:
+            raise errors.DeclarationError(
+                f'expected {model.__name__} in the default database, found a router that writes it to "{alias}"; use '
+                f'{class_name}("{alias}")'
+            )
 
 
 @contextlib.contextmanager

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
+from sqlalchemy.orm import Session
 
 from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, EventTypes, Opener, format_callable, is_async
@@ -27,7 +28,7 @@ from sixfold_events import AnyEvent, Tombstone
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
-    from sqlalchemy.orm import Session, scoped_session
+    from sqlalchemy.orm import scoped_session
 
 __all__ = ["Inbox", "Outbox"]
 
@@ -263,6 +264,20 @@ def _join_transaction(session: Any, connection: sa.Connection) -> None:
 
     session.get_bind = get_joined_bind
     session.join_transaction_mode = "create_savepoint"
+    _joined_sessions[connection] = weakref.ref(session)
+
+
+_joined_sessions = weakref.WeakKeyDictionary[sa.Connection, Callable[[], object]]()
+
+
+@sa.event.listens_for(Session, "after_begin")
+def _on_session_begin(session: Session, _transaction: object, connection: sa.Connection) -> None:
+    get_session = _joined_sessions.get(connection)
+    if get_session is not None and get_session() is not session:
+        raise errors.DeclarationError(
+            "expected one session in the transaction of an inbox, found a second one, whose commits a rollback of the "
+            "first would discard; pass the handler's session to that code"
+        )
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import msgspec
+import structlog
 from msgspec.structs import replace
 
 from sixfold import errors
@@ -204,8 +205,23 @@ def _convert(stored: StoredEvent, cls: type[Event]) -> Event:
             stored.avro, codec.resolve_schemas(None if stored.schema == codec.schema else stored.schema)
         )
     if stored.version < cls.__event__.version:
-        return json_format.convert_older(cls, stored.data)
+        try:
+            return json_format.convert(cls, stored.data)
+        except EventDataError as error:
+            event = json_format.convert_older(cls, stored.data)
+            _warn_of_former_field(cls, error.field)
+            return event
     return json_format.convert(cls, stored.data)
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_former_field(cls: type[Event], field: str) -> None:
+    structlog.get_logger().warning(
+        "stored events of an older version are built with the current class; they lose the fields that it has removed",
+        action="outbox.upgraded",
+        type=cls.__event__.type,
+        field=field,
+    )
 
 
 def to_text(value: msgspec.Struct) -> str:

@@ -8,11 +8,12 @@ import pytest
 from django import db
 from django.apps import apps
 from django.db import transaction
+from structlog.testing import capture_logs
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold import Event, Retry, Run, errors, function, step, workflow
-from sixfold.sql.django import Inbox
+from sixfold.sql.django import Inbox, Outbox
 from sixfold.testing import SyncHarness
 
 pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
@@ -115,6 +116,23 @@ def test_a_wrong_declaration_stops_the_function(using: str, message: str) -> Non
         pass
 
     check_stop(declare("function", pay, around=open_transaction), message)
+
+
+def test_a_router_takes_no_write_out_of_the_transaction_silently(settings: Any) -> None:
+    class Router:
+        def db_for_write(self, model: object, **hints: object) -> str:
+            return "plain"
+
+    def pay(event: Earned, ctx: Any) -> None:
+        bonuses.create(cents=1)
+
+    settings.DATABASE_ROUTERS = [Router()]
+    with transaction.atomic(), pytest.raises(errors.DeclarationError, match="found a router"):
+        Outbox().add(Earned(account="ada"))
+    check_stop(declare("function", Inbox().transactional(pay)), "found a router")
+    with capture_logs() as lines, SyncHarness(declare("function", Inbox("default").transactional(pay))) as harness:
+        deliver(harness, 2)
+    assert [line["database"] for line in lines if line.get("action") == "inbox.other_database"] == ["plain"]
 
 
 def check_stop(declared: Any, message: str) -> None:

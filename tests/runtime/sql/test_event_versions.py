@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 import pytest
+from structlog.testing import capture_logs
 from tests.functions.schema_registry import local_server
 from tests.runtime.sql.bank import Bank, Deposited
 from tests.support import buses
@@ -103,7 +104,9 @@ async def test_a_row_with_only_json_is_upgraded_but_never_downgraded(bank: Bank)
     new = create_new()
     bank.add(old)
     edit_row(bank, record=None)
-    assert await relay_with(bank, new) == [msgspec.structs.replace(new, currency="EUR")]
+    with capture_logs() as lines:
+        assert await relay_with(bank, new) == [msgspec.structs.replace(new, currency="EUR")]
+    assert "outbox.upgraded" in [line.get("action") for line in lines]
 
     bank.add(new)
     edit_row(bank, record=None)

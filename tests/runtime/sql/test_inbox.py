@@ -81,6 +81,20 @@ async def test_a_session_that_ends_its_transactions_stores_all_or_nothing(url: s
     await check_all_or_nothing(bank, work, [1, 3, 5])
 
 
+@only_sqlite
+async def test_a_second_session_whose_commit_could_be_lost_stops_the_function(url: sa.URL) -> None:
+    bank = Bank(url, "session")
+
+    def work(session: Session) -> None:
+        bank.book(session, deposit(1))
+        with Session(session.get_bind()) as other, other.begin():
+            bank.book(other, deposit(2))
+        session.rollback()
+
+    with pytest.raises(errors.DeclarationError, match="found a second one"):
+        await check_all_or_nothing(bank, work, [2])
+
+
 async def test_a_session_on_the_handlers_connection_stores_all_or_nothing(bank: Bank) -> None:
     def work(connection: sa.Connection) -> None:
         with Session(connection) as session:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import random
 import re
+import shutil
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -86,11 +87,14 @@ async def test_another_bus_gets_no_row_until_the_statement_in_its_error_moves_th
         assert (await read_numbers(first), await read_numbers(second)) == ([], [1])
 
 
-async def test_the_id_of_an_embedded_log_survives_a_move(tmp_path: Path) -> None:
-    async with Harness(events=[Deposited], data_dir=tmp_path / "old") as harness:
-        bus_id = await harness.bus.read_id("bank.deposits")
-    async with Harness(events=[Deposited], data_dir=(tmp_path / "old").rename(tmp_path / "new")) as harness:
-        assert await harness.bus.read_id("bank.deposits") == bus_id
+async def test_an_embedded_log_keeps_its_id_and_a_copy_has_another(tmp_path: Path) -> None:
+    async def read_id(directory: Path) -> str:
+        async with Harness(events=[Deposited], data_dir=directory) as harness:
+            return await harness.bus.read_id("bank.deposits")
+
+    bus_id = await read_id(tmp_path / "data")
+    assert await read_id(tmp_path / "data") == bus_id
+    assert await read_id(shutil.copytree(tmp_path / "data", tmp_path / "copy")) != bus_id
 
 
 async def test_the_tables_of_the_first_version_work_with_a_warning(bank: Bank) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 from collections.abc import Callable, Iterable, Sequence
 
@@ -122,13 +123,18 @@ class TopicCatalog:
 
 
 def ensure_log_id(store: Store) -> str:
-    """Returns the random id of the log, which the first call stores. Empty if the disk is too full for that."""
-    query = "SELECT printf('%016x', value) FROM marks WHERE name = 'id'"
+    """Returns a hash of the log's path and of a random number, so that a copy has another id.
+
+    The first call stores the number. The result is empty if the disk is too full for that.
+    """
+    query = "SELECT value FROM marks WHERE name = 'id'"
     if not store.execute(query).fetchall():
         with contextlib.suppress(apsw.FullError), store.transaction():
             store.execute("INSERT INTO marks VALUES('id', random())")
     rows = store.execute(query).fetchall()
-    return str(rows[0][0]) if rows else ""
+    if not rows:
+        return ""
+    return hashlib.blake2b(os.fsencode(f"{rows[0][0]} {store.path.resolve()}"), digest_size=8).hexdigest()
 
 
 # Shutdown markers: tell the next owner whether the last one crashed, and whether clients will reconnect.
