@@ -111,4 +111,5 @@ async def _stop(tasks: set[asyncio.Task[None]]) -> None:
     while tasks:
         for task in tasks:
             task.cancel()
-        _, tasks = await asyncio.wait(tasks, timeout=WATCH_INTERVAL_S)
+        ended, tasks = await asyncio.wait(tasks, timeout=WATCH_INTERVAL_S)
+        await asyncio.gather(*ended, return_exceptions=True)  # otherwise asyncio logs their errors
