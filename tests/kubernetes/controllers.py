@@ -23,6 +23,7 @@ class Controller:
 
     def __init__(self, cluster: Cluster, namespace: str, sixfold: Command) -> None:
         self.cluster = cluster
+        self.host = cluster.host
         self.namespace = namespace
         self.sixfold = sixfold
         self.token = secrets.token_hex(32)

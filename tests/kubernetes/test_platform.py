@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from tests.serverless.contract import PlatformContract
+from tests.serverless.contract import OutageContract, PlatformContract
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 """The first run builds the images."""
 
 
-class TestKubernetes(PlatformContract):
+class TestKubernetes(PlatformContract, OutageContract):
     pass

@@ -81,6 +81,8 @@ class Driver(Protocol):
     """What tests do differently on each platform."""
 
     sixfold: Command
+    host: str
+    """The address at which workers reach a server of the test."""
 
     def package(self, application: str, source: str) -> list[str]:
         """Returns the arguments with which `sixfold release` releases the module `source`."""
@@ -96,6 +98,7 @@ class Application:
         self.name = name
         self.function = f"{name}-count"
         self.sixfold = driver.sixfold
+        self.host = driver.host
         self.bus = bus
         self.portal = portal
         """Runs the coroutines of `bus` in another thread, because commands start an event loop in this one."""
@@ -160,6 +163,15 @@ class Application:
 
     def wait_for_labels(self, labels: list[str]) -> None:
         eventually_sync(lambda: self.probe() == labels, f"the partitions have {labels}", DEADLINE_S, every_s=POLL_S)
+
+    def wait_until_asleep(self) -> None:
+        def is_asleep() -> bool:
+            return all(function["sleep"] for function in self.describe()["functions"]) and not self.list_workers()
+
+        eventually_sync(is_asleep, "the functions sleep", DEADLINE_S, every_s=2 * POLL_S)
+
+    def has_crashed(self) -> bool:
+        return any(worker["crashes"] for function in self.describe()["functions"] for worker in function["workers"])
 
     def wait_for_end(self) -> Any:
         """Returns the last release, when it has ended."""

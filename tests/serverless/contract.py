@@ -1,7 +1,10 @@
-"""What releases guarantee on each `Platform`. A test class inherits `PlatformContract`, and has a fixture `app`."""
+"""What releases guarantee on each `Platform`. A test class inherits a contract, and has a fixture `app`."""
 
 from __future__ import annotations
 
+import socket
+
+import pytest
 from tests.serverless.applications import DEADLINE_S, EVENTS, POLL_S, Application, list_labels
 from tests.support.waiting import eventually_sync
 
@@ -20,6 +23,37 @@ async def order(added: Added, run: Run) -> None:
     second = await run.step(read_label)
     run.emit(Counted(key=added.key, sequence=2, total=0, label=first + " " + second))
 """
+DATABASE = """
+import asyncio
+
+async def connect():
+    _, writer = await asyncio.open_connection(*{address})
+    yield writer
+"""
+
+
+class OutageContract:
+    """The urgent release. On one machine, each run of CI checks it."""
+
+    @pytest.mark.parametrize("fault", ["cannot start", "crashes"])
+    def test_a_fix_passes_its_canary_although_the_live_version_is_broken(self, app: Application, fault: str) -> None:
+        if fault == "crashes":
+            source = app.format_source("old", "os._exit(3)").replace(
+                "workers=", "retry=Retry(attempts_max=999), workers="
+            )
+            app.release("from sixfold import Retry" + source)
+        else:
+            with socket.create_server((app.host, 0)) as database:
+                source = app.format_source("old", workers=(0, 1)).replace("workers=", "resources=connect, workers=")
+                app.release(DATABASE.format(address=database.getsockname()) + source)
+                app.wait_until_asleep()
+
+        with app.under_load():
+            eventually_sync(app.has_crashed, "the live version is broken", DEADLINE_S, every_s=POLL_S)
+            released = app.release(app.format_source("new"), "--canary", "1s")
+        [comparison] = released["comparisons"]
+        assert (released["state"], comparison["stable"]["successes"]) == ("released", 0)
+        assert app.probe() == list_labels("new")
 
 
 class PlatformContract:
@@ -75,12 +109,7 @@ class PlatformContract:
     def test_an_idle_function_has_no_worker_until_an_event_wakes_it(self, app: Application) -> None:
         app.release(app.format_source("old", workers=(0, 1)))
         assert app.probe() == list_labels("old")
-
-        def is_asleep() -> bool:
-            [function] = app.describe()["functions"]
-            return function["sleep"] is not None and not app.list_workers()
-
-        eventually_sync(is_asleep, "the function sleeps", DEADLINE_S, every_s=2 * POLL_S)
+        app.wait_until_asleep()
         assert app.probe() == list_labels("old")
 
     def test_a_function_that_falls_behind_gets_another_worker_and_its_deletion_leaves_none(

@@ -18,7 +18,7 @@ from sixfold import PermanentError, Retry, Run, step, workflow
 from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
-from sixfold.telemetry.metrics import STUCK_RUNS
+from sixfold.telemetry.metrics import NEWLY_STUCK_RUNS, STUCK_RUNS
 from sixfold.testing import Harness, simulation
 from sixfold.worker import pause, runner
 from sixfold.worker.dead_letters import MISSING, create_placeholder, to_dead_letter
@@ -142,7 +142,10 @@ def create_report(pid: int, priority: int, version: str = "old", **counters: Any
         started_at_ms=pid,
         reported_at_ms=0,
         functions=[FunctionReport(function="count", **counters)],
-        counts=[CountReport(metric=STUCK_RUNS.name, labels={"function": "count"}, count=int(version == "new"))],
+        counts=[
+            CountReport(metric=STUCK_RUNS.name, labels={"function": "count"}, count=50),
+            CountReport(metric=NEWLY_STUCK_RUNS.name, labels={"function": "count"}, count=int(version == "new")),
+        ],
         released_version=version,
         priority=priority,
     )

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 from tests.serverless.applications import Application, Command, open_application
-from tests.serverless.contract import PlatformContract
+from tests.serverless.contract import OutageContract, PlatformContract
 from tests.support.tree import run_detached
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 class Machine:
@@ -20,6 +20,7 @@ class Machine:
 
     def __init__(self, directory: Path) -> None:
         self.sixfold = Command(directory / "data", "embedded:")
+        self.host = "127.0.0.1"
         self._directory = directory
         self._pids: set[int] = set()
         """Those of all workers that were ever listed, so that one that outlives its status is noticed."""
@@ -59,5 +60,10 @@ def app(machine: Machine) -> Iterator[Application]:
         yield application
 
 
+class TestOutageOnOneMachine(OutageContract):
+    pass
+
+
+@pytest.mark.long
 class TestOneMachine(PlatformContract):
     pass

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
-from typing import Any
 
 import pytest
 from tests.runtime.cli.commands import Sixfold
@@ -20,14 +19,12 @@ from sixfold_functions.serverless.model import (
     Code,
     Comparison,
     Configuration,
-    FunctionStatus,
     Observation,
     Release,
     ReleaseState,
     Version,
-    WorkerStatus,
 )
-from sixfold_functions.serverless.release import env_file, plan, readiness, summary
+from sixfold_functions.serverless.release import env_file, plan, summary
 from sixfold_functions.shared.catalog import Change
 
 DRAFT = Version(
@@ -77,48 +74,6 @@ def test_rollbacks_go_back_like_a_stack_and_the_history_stays_bounded(seed: int)
         assert len(catalog[VERSIONS]) <= 2 * changes.PREVIOUS_VERSIONS_MAX + 1
         assert len(catalog[RELEASES]) <= 2 * changes.RELEASES_MAX
         assert release.id in catalog[RELEASES]
-
-
-def create_status(
-    name: str = "count", applied: int = 2, problem: str = "", revision: int = 2, **worker: Any
-) -> FunctionStatus:
-    fields = {"process": name, "version_id": "v", "number": 2, "revision": revision, "state": "running", **worker}
-    return FunctionStatus(
-        function=name,
-        application="shop",
-        applied_revision=applied,
-        wanted_revision=revision,
-        workers=(WorkerStatus(**fields),),
-        problem=problem,
-    )
-
-
-@pytest.mark.parametrize(
-    ("statuses", "after_s", "outcome"),
-    [
-        ([create_status()], 0.5, "waits"),
-        ([create_status()], 1, "ready"),
-        ([create_status(crashes=1)], 1, "ready"),
-        ([], 1, "waits"),
-        ([create_status(applied=1)], 1, "waits"),
-        ([create_status(applied=5, revision=5)], 1, "waits"),  # of a deleted application with the same name
-        ([create_status(), create_status("removed", revision=1)], 1, "waits"),
-        ([create_status(crashes=1, state="waiting")], 1, "waits"),
-        ([create_status(crashes=2, reason="exit code 3")], 0, "crashed 2 times: exit code 3"),
-        ([create_status(state="halted", reason="no topic")], 0, "has stopped: no topic"),
-        ([create_status(applied=1, problem="no role")], 1, "waits"),
-        ([create_status(applied=1, problem="no role")], readiness.PROBLEM_TIMEOUT_S, "cannot start: no role"),
-        ([create_status(applied=1, revision=1, problem="no role", crashes=9)], readiness.PROBLEM_TIMEOUT_S, "waits"),
-        ([create_status(applied=1)], readiness.TIMEOUT_S, "the workers of count were not ready"),
-    ],
-)
-def test_workers_are_ready_only_when_all_of_the_revision_have_run_for_a_while(
-    statuses: list[FunctionStatus], after_s: float, outcome: str
-) -> None:
-    state = readiness.Readiness(["count"], 2, 0.0, stable_s=1.0)
-    state.update(statuses, 0.0)
-    state.update(statuses, after_s)
-    assert outcome in (state.failure or ("ready" if state.is_ready else "waits"))
 
 
 def test_a_file_of_variables_is_read_literally_and_an_error_shows_no_value(tmp_path: Path) -> None:

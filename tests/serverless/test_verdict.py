@@ -181,6 +181,8 @@ EQUAL = {
     "outage, hot partition": Scenario(rates=HOT, outage=(10, 20)),
     "few events": Scenario(rates=(0.2,) * 6),
     "slow calls": Scenario(Behavior(duration_s=35, spread=0.1), rates=(0.05,) * 6),
+    "fix of a version that fails at once": Scenario(Behavior(rejected_rate=1), Behavior(duration_s=0.4)),
+    "slow fix of a version that fails at once": Scenario(Behavior(rejected_rate=1), Behavior(duration_s=8, spread=0.1)),
 }
 WORSE = {
     "raises": (Scenario(canary=Behavior(poison_rate=1)), 5),

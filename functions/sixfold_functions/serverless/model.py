@@ -146,6 +146,10 @@ class Canary(msgspec.Struct, frozen=True, kw_only=True):
     """Its partition numbers, in all topics of all functions."""
     stops_at_dead_letter: tuple[str, ...] = ()
     """Functions whose canary stops instead of writing a dead letter, so that a rollback keeps the order of events."""
+    function: str = ""
+    """The only function that has a canary now, because there is no room for those of all. Empty for all."""
+    passed: tuple[str, ...] = ()
+    """The functions that were tested before `function`."""
 
 
 class Alias(msgspec.Struct, frozen=True, kw_only=True):
@@ -253,6 +257,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     canary_ends_at_ms: int | None = None
     """The expected end, from when the canary's workers are first ready. It moves after a time that does not count."""
     canary_time: CanaryTime = CanaryTime()
+    canary_function: str = ""
+    """The function to which these two refer, if the functions are tested one at a time."""
     comparisons: tuple[Comparison, ...] = ()
     reason: str = ""
     """Why it was rejected or rolled back."""
@@ -306,6 +312,10 @@ class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
     crashes: int = 0
     reason: str = ""
     """Why it has last ended unexpectedly."""
+    problem: str = ""
+    """Why it does no work, if waiting is unlikely to help. It names the version."""
+    lacks_room: bool = False
+    """Whether it cannot be created or scheduled, because of a quota or of full nodes."""
 
 
 class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):

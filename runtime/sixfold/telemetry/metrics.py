@@ -76,6 +76,7 @@ class Counters:
     is_waiting: bool = False
     stuck_runs: int | None = None
     """Set for the owner of a workflow."""
+    newly_stuck_runs: int = 0
     failed_runs: int = 0
     completed_steps: Counter[str] = field(default_factory=Counter)
     """By name. It has each step of the workflow, also before its first attempt."""
@@ -109,7 +110,15 @@ class Counters:
         """Returns a copy of the counters, to be published in the process's metrics report."""
         lists = {name: list(value) for name, value in vars(self).items() if isinstance(value, list)}
         values: dict[str, Any] = {**vars(self), **lists, "skipped": self.skipped}
-        for name in ("skips", "stuck_runs", "failed_runs", "completed_steps", "failed_steps", "step_age_s"):
+        for name in (
+            "skips",
+            "stuck_runs",
+            "newly_stuck_runs",
+            "failed_runs",
+            "completed_steps",
+            "failed_steps",
+            "step_age_s",
+        ):
             del values[name]  # see `report_counts`
         del values["outbox_lag_s"], values["outbox_failed_rows"]
         return FunctionReport(**values)
@@ -118,7 +127,11 @@ class Counters:
         """Returns the values that only some functions have: skipped records by reason, and those of workflows and relays."""
         values: dict[Metric, int] = {}
         if self.stuck_runs is not None:
-            values |= {STUCK_RUNS: self.stuck_runs, FAILED_RUNS: self.failed_runs}
+            values |= {
+                STUCK_RUNS: self.stuck_runs,
+                NEWLY_STUCK_RUNS: self.newly_stuck_runs,
+                FAILED_RUNS: self.failed_runs,
+            }
         if self.completed_steps:
             values[STEP_AGE] = math.ceil(self.step_age_s)
         if self.outbox_lag_s is not None:
@@ -204,6 +217,7 @@ GAUGES: dict[str, Metric] = {
 }
 SKIPPED = Metric(skipped_records.METRIC, "counter", "Records that the function skipped, by reason.")
 STUCK_RUNS = Metric("sixfold_workflow_stuck_runs", "gauge", "Runs that wait for a fix of their workflow's code.")
+NEWLY_STUCK_RUNS = Metric("sixfold_workflow_newly_stuck_runs_total", "counter", "Runs that have become stuck.")
 FAILED_RUNS = Metric("sixfold_workflow_failed_runs_total", "counter", "Runs that have ended as failed.")
 COMPLETED_STEPS = Metric("sixfold_workflow_completed_steps_total", "counter", "Attempts that have succeeded, by step.")
 FAILED_STEPS = Metric("sixfold_workflow_failed_steps_total", "counter", "First attempts that have failed, by step.")
@@ -262,6 +276,7 @@ METRICS: tuple[Metric, ...] = (
     *GAUGES.values(),
     SKIPPED,
     STUCK_RUNS,
+    NEWLY_STUCK_RUNS,
     FAILED_RUNS,
     COMPLETED_STEPS,
     FAILED_STEPS,

@@ -107,6 +107,7 @@ class Owner:
         if not is_stored:
             return results  # the partition was lost meanwhile, so the worker drops them
         scheduler.queues[state].stuck_runs += transition.stuck_change
+        self._parts.counters.newly_stuck_runs += transition.stuck_change > 0
         self._parts.counters.failed_runs += transition.has_failed
         if transition.queued_ms is not None:
             scheduler.note_queued(state, transition.queued_ms)

@@ -142,7 +142,7 @@ async def test_a_changed_or_replaced_role_gives_no_credentials(system: System) -
     with pytest.raises(role.RoleError, match="was deleted; release"):
         await role.issue_credentials(system.process, version)
     await create_role(system)
-    assert "the role of that name is a new one" in await role.find_problem(system.process, [version])
+    assert "the role of that name is a new one" in await role.find_problem(system.process, version)
 
 
 def test_the_check_of_policies_knows_lambda() -> None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sixfold.telemetry.metrics import COMPLETED_STEPS, FAILED_RUNS, FAILED_STEPS, STEP_AGE, STUCK_RUNS, Metric
+from sixfold.telemetry.metrics import COMPLETED_STEPS, FAILED_RUNS, FAILED_STEPS, NEWLY_STUCK_RUNS, STEP_AGE, Metric
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 from sixfold_functions.serverless.canary.verdict import Sample, StepSample
 
@@ -50,9 +50,12 @@ class Reports:
 
 
 def _build_entry(process: ProcessMetricsReported, report: FunctionReport) -> _Entry:
-    """A workflow is judged by its steps and runs, because it handles the messages of its inbox also while they fail."""
+    """A workflow is judged by its steps and runs, because it handles the messages of its inbox also while they fail.
+
+    The stuck runs that it has found in its partitions do not count. They are those of the version before.
+    """
     counts = {count.metric: count.count for count in process.counts if count.labels == {"function": report.function}}
-    bad_runs = counts.get(STUCK_RUNS.name, 0) + counts.get(FAILED_RUNS.name, 0)
+    bad_runs = counts.get(NEWLY_STUCK_RUNS.name, 0) + counts.get(FAILED_RUNS.name, 0)
     if STEP_AGE.name not in counts:  # a function, or a workflow without steps
         report = replace(report, skipped=report.skipped + bad_runs)
     else:

@@ -96,6 +96,11 @@ class Sample:
         """The events that it has handled successfully."""
         return max(0, self.records - self.skipped - self.dead_letters)
 
+    @property
+    def has_mostly_failed(self) -> bool:
+        """If so, its durations do not say how long the work takes."""
+        return 2 * self.failures > self.attempts
+
 
 class Evidence(NamedTuple):
     """What is known about one function at one moment."""
@@ -127,7 +132,8 @@ class Judge:
         canary = evidence.canary
         if canary.halted:
             return f"it has stopped: {canary.halted}"
-        if canary.crashes > max(CRASHES_MAX - is_final, 2 * evidence.stable.crashes):
+        shared_crashes = evidence.stable.crashes if evidence.stable.successes else 0  # a broken version excuses none
+        if canary.crashes > max(CRASHES_MAX - is_final, 2 * shared_crashes):
             return f"it has crashed {canary.crashes} times, and the old version {evidence.stable.crashes} times"
         significance = FINAL_SIGNIFICANCE if is_final else SIGNIFICANCE
         reason = (
@@ -240,6 +246,8 @@ def _compare_durations(evidence: Evidence, significance: float) -> str:
     """Finds a canary that has more delay because its calls take longer."""
     canary = evidence.canary
     reference = evidence.reference
+    if reference.has_mostly_failed:
+        return ""
     mean_s, other_mean_s = (sample.duration_sum_s / max(1, _count_events(sample)) for sample in (canary, reference))
     is_delayed = canary.delay_s > evidence.stable.delay_s + DELAY_MARGIN_S or mean_s > other_mean_s + DELAY_MARGIN_S
     if not is_delayed or not reference.attempts or canary.duration_sum_s < DELAY_MARGIN_S or mean_s < 2 * other_mean_s:
@@ -272,7 +280,7 @@ def _compare_progress(evidence: Evidence) -> str:
     if evidence.stops_at_dead_letter and is_failing and not has_lasting_failures and canary.stalled_s >= limit_s:
         return f"an event keeps failing for {canary.stalled_s:.0f} s, which does not happen with the old version"
     bounds_s = (bound for bound, count in zip((*BOUNDS_S, math.inf), recent.duration_counts, strict=False) if count)
-    longest_s = max(bounds_s, default=math.inf)
+    longest_s = math.inf if evidence.reference.has_mostly_failed else max(bounds_s, default=math.inf)
     if canary.running and canary.stalled_s >= max(HANGING_S, 10 * longest_s):
         return f"no event was finished for {canary.stalled_s:.0f} s; the old version takes at most {longest_s:g} s"
     return ""

@@ -199,7 +199,7 @@ def _judge(evidence_by_pair: Mapping[_Pair, Evidence], now_s: float, *, is_due: 
     comparisons = []
     for pair, evidence in evidence_by_pair.items():
         if reason := pair.judge.judge(evidence, now_s, is_due=is_due, is_final=is_final):
-            reasons.append(f"the canary of {pair.function} does worse: {reason}")
+            reasons.append(f"version {pair.canary.version.number} of {pair.function} does worse: {reason}")
         stable = evidence.stable if evidence.stable.partitions or not pair.delays_s else evidence.recent
         comparisons.append(
             Comparison(function=pair.function, stable=_observe(stable), canary=_observe(evidence.canary))

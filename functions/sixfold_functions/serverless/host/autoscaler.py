@@ -17,7 +17,7 @@ from sixfold.worker.load import Idle, Load
 from sixfold_functions.serverless.host import waker as wakers
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import read_timeout_s
-from sixfold_functions.serverless.host.scaling import Scaler
+from sixfold_functions.serverless.host.scaling import Room, Scaler
 from sixfold_functions.serverless.model import Sleep
 
 IDLE_VARIABLE = "SIXFOLD_IDLE_TIMEOUT_S"
@@ -48,9 +48,9 @@ class Autoscaler:
         self.sleep = sleep
         self._waker.add(self._name, sleep, self._wake)
 
-    def update(self, specs: Sequence[WorkerSpec], *, count: int = 1) -> None:
-        """Sets what should run. A new revision starts with as many workers as the last one had, the first with `count`."""
-        count = max((scaler.count for scaler in self._scalers.values()), default=count)
+    def update(self, specs: Sequence[WorkerSpec], *, count: int | None = None) -> None:
+        """Sets what should run. A new revision starts with `count` workers; by default with as many as the last one."""
+        count = count or max((scaler.count for scaler in self._scalers.values()), default=1)
         now_s = self._process.clock.monotonic()
         self._scalers = {spec: self._scalers.get(spec) or Scaler(_get_range(spec), count, now_s) for spec in specs}
         self._idle = None
@@ -65,7 +65,7 @@ class Autoscaler:
     def count_wanted(self, spec: WorkerSpec) -> int:
         return 0 if self.sleep is not None or self._idle is not None else self._scalers[spec].count
 
-    def add_loads(self, spec: WorkerSpec, loads: Sequence[Load], *, is_alone: bool, start_ms: int) -> None:
+    def add_loads(self, spec: WorkerSpec, loads: Sequence[Load], room: Room, *, is_alone: bool, start_ms: int) -> None:
         """Takes the newest loads of the workers of `spec`.
 
         `is_alone`: the function has one worker and no other spec. `start_ms`: how long a worker takes to start.
@@ -73,7 +73,7 @@ class Autoscaler:
         clock = self._process.clock
         scaler = self._scalers[spec]
         before = self.count_wanted(spec)
-        scaler.update(loads, clock.monotonic())
+        scaler.update(loads, clock.monotonic(), room)
         may_stop = is_alone and not spec.declaration.workers_min and scaler.count == 1
         if may_stop and wakers.may_sleep(loads[0], self._idle_timeout_s, clocks.now_ms(clock), start_ms):
             self._idle = loads[0].idle

@@ -8,7 +8,6 @@ import dataclasses
 from collections.abc import Awaitable, Callable
 
 import structlog
-from msgspec.structs import replace
 
 from sixfold.bus import reader
 from sixfold.bus.base import BusError
@@ -111,7 +110,7 @@ class Host:
         self._changed.set()
 
     async def _start_group(self, workload: Workload, stored: FunctionStatus | None) -> None:
-        group = WorkerGroup(self._process, self._waker, workload, self._changed.set)
+        group = WorkerGroup(self._process, self._waker, workload, self._changed.set, self._has_room)
         await group.open(self._platform, stored)
         self._groups[workload.function] = group
         task = self._tasks.create_task(self._run_group(group), name=f"workers of {workload.function}")
@@ -134,9 +133,11 @@ class Host:
         await STATUS.write(self._process, *(change for change in changes if not stored.is_applied(change)))
 
     async def _read_status(self, group: WorkerGroup) -> FunctionStatus:
-        problem = await self._platform.find_problem(group.workload)
-        status = group.get_status()
-        return replace(status, problem=status.problem or problem)
+        versions = [spec.version for spec in group.workload.specs]
+        return group.get_status({version.id: await self._platform.find_problem(version) for version in versions})
+
+    def _has_room(self, application: str) -> bool:
+        return not any(group.lacks_room for group in self._groups.values() if group.workload.application == application)
 
 
 async def retry(process: Process, run: Callable[[], Awaitable[None]]) -> None:

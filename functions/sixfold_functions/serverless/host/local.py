@@ -71,8 +71,8 @@ class LocalPlatform:
     def _host_id(self) -> str:
         return member_names.read_identity(self._process.data_dir / control.DIRECTORY)
 
-    async def find_problem(self, workload: Workload) -> str:
-        return await role.find_problem(self._process, [spec.version for spec in workload.specs])
+    async def find_problem(self, version: Version) -> str:
+        return await role.find_problem(self._process, version)
 
     async def clean_up(self, workloads: Collection[Workload]) -> None:
         specs = [spec for workload in workloads for spec in (*workload.specs, workload.predecessor)]

@@ -26,8 +26,6 @@ class WorkerInfo(NamedTuple):
     """None if it is no longer wanted, and finishes its calls."""
     status: WorkerStatus
     has_been_ready: bool = False
-    problem: str = ""
-    """Why it does no work, if waiting is unlikely to help."""
     load: Load | None = None
 
     @property
@@ -64,7 +62,7 @@ class Platform(Protocol):
     async def open_workers(self, function: str, on_change: Callable[[], None], on_load: OnLoad) -> Workers:
         """Returns the workers of a function, with those that have outlived an earlier host. Raises BusError."""
 
-    async def find_problem(self, workload: Workload) -> str:
+    async def find_problem(self, version: Version) -> str:
         """Returns what prevents the work of all its workers; empty if nothing does."""
 
     async def clean_up(self, workloads: Collection[Workload]) -> None:

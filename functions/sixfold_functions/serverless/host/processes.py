@@ -41,7 +41,6 @@ class WorkerProcesses:
                 spec=None if worker.is_retired else worker.spec,
                 status=worker.get_status(),
                 has_been_ready=worker.has_been_ready,
-                problem=worker.find_problem(),
                 load=worker.load,
             )
             for worker in self.workers

@@ -32,6 +32,17 @@ AVERAGE_S = 10.0
 """The time over which busy shares are averaged."""
 
 
+class Room(NamedTuple):
+    """How a quota or full nodes limit the workers."""
+
+    missing: int = 0
+    """The number of wanted workers for which there is no room."""
+    may_grow: bool = True
+
+
+UNLIMITED = Room()
+
+
 class _Sample(NamedTuple):
     at_s: float
     shares: dict[int, float]
@@ -60,14 +71,15 @@ class Scaler:
         self._needed = 0
         """The most workers that the load has needed since `_low_since_s`."""
 
-    def update(self, loads: Sequence[Load], now_s: float) -> int:
+    def update(self, loads: Sequence[Load], now_s: float, room: Room = UNLIMITED) -> int:
         """Returns the wanted number of workers. `loads` has the newest report of each one that has reported."""
         self._partitions.update(*(load.partitions for load in loads))
-        if len(loads) != self.count or not self._partitions:  # workers are starting or stopping
+        if len(loads) + room.missing != self.count or not self._partitions:  # workers are starting or stopping
             self._behind_since_s = None
             return self.count
         if any(map(is_behind, loads)):
-            self._scale_up(min(2 * self.count, self._workers.max, len(self._partitions)), now_s)
+            count_max = self._workers.max if room.may_grow else self.count
+            self._scale_up(min(2 * self.count, count_max, len(self._partitions)), now_s)
         else:
             self._behind_since_s = None
             self._scale_down(loads, now_s)

@@ -146,6 +146,7 @@ class Worker:
 
     def get_status(self) -> WorkerStatus:
         status = self._child.status()
+        reason = ((self._error if self.has_ended else "") or status.reason)[:_REASON_CHARS_MAX]
         return WorkerStatus(
             process=self.name,
             version_id=self.spec.version.id,
@@ -155,19 +156,20 @@ class Worker:
             state="stopping" if self.is_retired else _STATES[self._child.state],
             pid=status.pid,
             crashes=self._crashes,
-            reason=((self._error if self.has_ended else "") or status.reason)[:_REASON_CHARS_MAX],
+            reason=reason,
+            problem=self._find_problem(reason),
         )
 
-    def find_problem(self) -> str:
+    def _find_problem(self, reason: str) -> str:
         """Returns why the worker does no work, if another restart is unlikely to help; otherwise an empty string."""
         if self.is_running or self.is_retired:
             return ""
-        status = self.get_status()
+        number = self.spec.version.number
         if self.has_ended:
-            return f"version {status.number} has stopped for good: {status.reason}"
+            return f"version {number} has stopped for good: {reason}"
         if self._child.failures >= self._failures_max:
             verb = "keeps crashing" if self.has_been_ready else "does not start"
-            return f"version {status.number} {verb}: {status.reason.removeprefix('cannot start: ')}"
+            return f"version {number} {verb}: {reason.removeprefix('cannot start: ')}"
         return ""
 
     def _on_child_change(self, child: Child) -> None:

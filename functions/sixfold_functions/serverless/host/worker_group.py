@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import collections
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import structlog
+from msgspec.structs import replace
 
 from sixfold.bus.base import BusError, Placement
 from sixfold.process import Process
@@ -15,6 +16,7 @@ from sixfold.topics import TICKS
 from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, build_predecessor
 from sixfold_functions.serverless.host.platform import Platform, WorkerInfo, Workers
+from sixfold_functions.serverless.host.scaling import Room
 from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.model import FunctionStatus
 
@@ -26,8 +28,20 @@ class WorkerGroup:
 
     _workers: Workers
 
-    def __init__(self, process: Process, waker: Waker, workload: Workload, on_change: Callable[[], None]) -> None:
-        """`on_change` is called when the result of `get_status` may have changed."""
+    def __init__(
+        self,
+        process: Process,
+        waker: Waker,
+        workload: Workload,
+        on_change: Callable[[], None],
+        has_room: Callable[[str], bool],
+    ) -> None:
+        """`on_change` is called when the result of `get_status` may have changed.
+
+        `has_room` says whether all workers of an application have room. Until then, the load adds none, because they
+        would take the room for which a release waits.
+        """
+        self._has_room = has_room
         self.workload = workload
         self._process = process
         self._on_change = on_change
@@ -51,7 +65,9 @@ class WorkerGroup:
         """Sets what should run. Without specs, all workers stop, and `run` returns."""
         if workload != self.workload:
             self.workload = workload
-            self._autoscaler.update(workload.specs)
+            placed = _count_active([worker for worker in self._workers.list_states() if not worker.status.lacks_room])
+            count = max(placed.values(), default=1) if self.lacks_room else None
+            self._autoscaler.update(workload.specs, count=count)
             self._changed.set()
 
     def stop(self) -> None:
@@ -79,22 +95,33 @@ class WorkerGroup:
                 return
             await self._changed.wait()
 
-    def get_status(self) -> FunctionStatus:
+    @property
+    def lacks_room(self) -> bool:
+        return any(worker.status.lacks_room for worker in self._workers.list_states())
+
+    def get_status(self, version_problems: Mapping[str, str] | None = None) -> FunctionStatus:
+        """`version_problems` has what prevents the work of all workers of a version, by its id."""
+        version_problems = version_problems or {}
         workers = self._workers.list_states()
-        problems = (worker.problem for worker in workers if worker.spec in self.workload.specs)
+        problems = [worker.status.problem for worker in workers if worker.spec in self.workload.specs]
+        statuses = [
+            replace(worker.status, problem=worker.status.problem or version_problems.get(worker.status.version_id, ""))
+            for worker in workers
+        ]
         return FunctionStatus(
             function=self.workload.function,
             application=self.workload.application,
             applied_revision=self._applied_revision,
             wanted_revision=self.workload.revision,
-            workers=tuple(worker.status for worker in workers),
+            workers=tuple(statuses),
             sleep=self._autoscaler.sleep,
-            problem=next(filter(None, problems), ""),
+            problem=next(filter(None, (*problems, *version_problems.values())), ""),
         )
 
     def get_counters(self) -> Counters | None:
-        """Returns what the host reports for the function: that it sleeps, or has a problem. Otherwise returns None."""
-        if not (problem := self.get_status().problem):
+        """Returns what the host reports for the function: that it sleeps, or cannot work. Otherwise returns None."""
+        problem = self.get_status().problem
+        if not problem or _is_ready(self._workers.list_states(), self._count_wanted()):
             return self._counters
         declaration = self.workload.specs[0].declaration
         topics = [topic for topic in declaration.topics if topic != TICKS.name]
@@ -114,13 +141,20 @@ class WorkerGroup:
         loads = [worker.load for worker in workers if worker.spec == spec and worker.load is not None]
         if loads and spec in self.workload.specs:
             is_alone = len(workers) == len(self.workload.specs) == 1
-            self._autoscaler.add_loads(spec, loads, is_alone=is_alone, start_ms=self._workers.start_ms)
+            room = Room(
+                missing=sum(worker.status.lacks_room for worker in workers if worker.spec == spec),
+                may_grow=self._has_room(self.workload.application),
+            )
+            self._autoscaler.add_loads(spec, loads, room, is_alone=is_alone, start_ms=self._workers.start_ms)
+
+    def _count_wanted(self) -> dict[WorkerSpec, int]:
+        return {spec: self._autoscaler.count_wanted(spec) for spec in self.workload.specs}
 
     async def _reconcile(self) -> None:
         if not self._workers.list_states():
             await self._autoscaler.prepare()
         workload = self.workload
-        counts = {spec: self._autoscaler.count_wanted(spec) for spec in workload.specs}
+        counts = self._count_wanted()
         is_ready = _is_ready(self._workers.list_states(), counts)
         if not is_ready:
             counts = self._count_substitutes() | counts
@@ -145,8 +179,12 @@ class WorkerGroup:
             if spec not in specs and (spec in capable or spec == predecessor)
             if not spec.is_canary or spec.version.id in version_ids  # otherwise it was rolled back
         }
-        if predecessor and not _covers_all([spec.placement for spec in counts]):
+        wanted = [worker for worker in workers if worker.spec in specs]
+        running = _count_active([worker for worker in wanted if worker.is_running])
+        if predecessor and not _covers_all([spec.placement for spec in (*counts, *running)]):
             counts[predecessor] = 1  # the function has slept, the host has restarted, or a pod was evicted
+        if len(specs) == 1 and wanted and all(worker.status.lacks_room for worker in wanted):
+            return {spec: min(count, max(1, len(wanted) - 1)) for spec, count in counts.items()}  # makes room for one
         return counts
 
 
@@ -155,9 +193,13 @@ def _count_active(workers: Sequence[WorkerInfo]) -> dict[WorkerSpec, int]:
 
 
 def _is_ready(workers: Sequence[WorkerInfo], counts: dict[WorkerSpec, int]) -> bool:
-    """Whether as many workers of each spec run as `counts` says."""
-    running = _count_active([worker for worker in workers if worker.is_running])
-    return all(running.get(spec, 0) >= count for spec, count in counts.items())
+    """Whether as many workers of each spec run as `counts` says, or as many as there is room for.
+
+    One is enough to take all partitions. The end of the workers before it then makes room for the others.
+    """
+    running = {worker.spec for worker in workers if worker.is_running}
+    settled = _count_active([worker for worker in workers if worker.is_running or worker.status.lacks_room])
+    return all(spec in running and settled[spec] >= count for spec, count in counts.items() if count)
 
 
 def _covers_all(placements: Collection[Placement]) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,14 +84,13 @@ async def assume_role(process: Process, version: Version) -> iam.Session:
         ) from error
 
 
-async def find_problem(process: Process, versions: Iterable[Version]) -> str:
-    """Returns why one of `versions` can no longer use its role; empty if all can. Raises BusError."""
-    for version in versions:
-        try:
-            if version.configuration.role_arn:
-                await assume_role(process, version)
-        except RoleError as error:
-            return f"version {version.number} gets no credentials: {error}"
+async def find_problem(process: Process, version: Version) -> str:
+    """Returns why `version` can no longer use its role; empty if it can. Raises BusError."""
+    try:
+        if version.configuration.role_arn:
+            await assume_role(process, version)
+    except RoleError as error:
+        return f"version {version.number} gets no credentials: {error}"
     return ""
 
 

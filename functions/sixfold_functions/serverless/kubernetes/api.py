@@ -69,6 +69,12 @@ class Api:
     def has_listed(self) -> bool:
         return self._objects.keys() == _KINDS.keys()
 
+    @property
+    def has_terminating_pods(self) -> bool:
+        """Whether room is about to become free. A pod on a lost node counts only during its grace period."""
+        now_s = self._clock.now()
+        return any(pod.deleted_at_s > now_s for pod in self.pods.values())
+
     async def run(self) -> None:
         """Runs until cancelled."""
         async with asyncio.TaskGroup() as tasks:
@@ -86,6 +92,16 @@ class Api:
             await self._client.patch(
                 resource, document["metadata"]["name"], document, patch_type=PatchType.APPLY, force=True
             )
+
+    async def retry_pods(self, deployment: str) -> None:
+        """Makes a Deployment try again to create its pods. Raises both errors.
+
+        A ReplicaSet does not notice that a quota has room again, and its backoff grows to 1,000 seconds. It reacts to
+        a change of its annotations, which it gets from its Deployment.
+        """
+        patch = {"metadata": {"annotations": {"sixfold/retried-at": f"{self._clock.now():.0f}"}}}
+        with _translate_errors():
+            await self._client.patch(apps_v1.Deployment, deployment, patch, patch_type=PatchType.MERGE)
 
     async def delete(self, kind: str, name: str) -> None:
         """Deletes an object if it exists. Raises both errors."""

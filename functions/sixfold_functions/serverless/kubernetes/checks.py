@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 import zlib
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -14,7 +15,7 @@ from sixfold.process import Process
 from sixfold.release.checks import protocol
 from sixfold_functions.serverless.kubernetes import images, objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError
-from sixfold_functions.serverless.kubernetes.pods import PodState
+from sixfold_functions.serverless.kubernetes.pods import PodState, is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, CheckReport, Reports
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.release import checking, readiness
@@ -23,6 +24,7 @@ from sixfold_functions.serverless.release.checking import Checked, OnResult
 START_TIMEOUT_S = 600.0
 """How long the pod may take to start while Kubernetes reports no problem, for example to pull a large image."""
 _POLL_INTERVAL_S = 0.1
+_QUOTA_RETRY_S = 1.0
 
 
 class PodError(errors.SixfoldError):
@@ -41,7 +43,7 @@ async def check(
     name = objects.format_check_name(candidate.application, uuid.uuid4().hex)
     reports.checks[name] = asyncio.get_running_loop().create_future()
     try:
-        await api.apply(objects.build_check_pod(name, candidate, live, process.bus_url))
+        await _create_pod(process, api, objects.build_check_pod(name, candidate, live, process.bus_url))
         report = await _wait_for_report(process, api, reports, name)
         version = _pin_image(candidate, api.pods[name].image_id, report.entry_point)
     except (ApiRejectedError, PodError) as error:
@@ -64,6 +66,23 @@ async def check(
     if results.has_problems():
         return results.finish(candidate)
     return results.finish(await checking.add_manifest(process, version, code))
+
+
+async def _create_pod(process: Process, api: Api, pod: dict[str, Any]) -> None:
+    """Waits for the quota of pods that are ending, such as those of the last release. Raises PodError and as `apply`."""
+    started_s = expected_s = process.clock.monotonic()
+    while True:
+        try:
+            return await api.apply(pod)
+        except ApiRejectedError as error:
+            if not is_over_quota(str(error)):
+                raise
+            now_s = process.clock.monotonic()
+            if api.has_terminating_pods and now_s - started_s < START_TIMEOUT_S:
+                expected_s = now_s
+            if now_s - expected_s >= readiness.PROBLEM_TIMEOUT_S:
+                raise PodError(f"{error}; {readiness.ROOM_ADVICE}") from error
+        await process.clock.sleep(_QUOTA_RETRY_S)
 
 
 async def _wait_for_report(process: Process, api: Api, reports: Reports, name: str) -> CheckReport:
@@ -89,7 +108,7 @@ async def _wait_for_report(process: Process, api: Api, reports: Reports, name: s
             raise PodError(f"the pod has ended without a result ({pod.ending}){advice}")
         # Later messages about an image only say that the kubelet waits.
         problem = pod.problem and (problem or pod.problem)
-        if not problem:
+        if not problem or (pod.is_unschedulable and api.has_terminating_pods):
             without_problem_s = now_s
         elif now_s - without_problem_s >= readiness.PROBLEM_TIMEOUT_S:
             raise PodError(f"the pod does not start: {problem}")

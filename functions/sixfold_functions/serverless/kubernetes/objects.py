@@ -19,6 +19,9 @@ DEPLOYMENT_LABEL = "sixfold/deployment"
 """On a Deployment and its pods. The pods of checks lack it."""
 CONTAINER = "functions"
 """The name of the first container, unless the template has one."""
+CONTAINER_ANNOTATION = "sixfold/container"
+"""Has the name of that container. The pods of earlier controllers have it only in `DEFAULT_CONTAINER`."""
+DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
 POD_VARIABLE = "SIXFOLD_POD"
 """The name of a pod of a release. The controller sets it."""
 READINESS_PORT = 6481
@@ -113,7 +116,8 @@ def _build_template(
     mounts = [{"name": "sixfold-data", "mountPath": _DATA}, {"name": "sixfold-tmp", "mountPath": _TMP}]
     _add_missing(container, "volumeMounts", mounts, "mountPath")
     _add_missing(spec, "volumes", [{"name": mount["name"], "emptyDir": {}} for mount in mounts], "name")
-    metadata.setdefault("annotations", {}).setdefault("kubectl.kubernetes.io/default-container", container["name"])
+    metadata.setdefault("annotations", {}).setdefault(DEFAULT_CONTAINER, container["name"])
+    metadata["annotations"][CONTAINER_ANNOTATION] = container["name"]
     return template
 
 

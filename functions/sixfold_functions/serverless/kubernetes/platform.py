@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection
 
 import structlog
@@ -23,6 +24,7 @@ from sixfold_functions.serverless.host.platform import OnLoad
 from sixfold_functions.serverless.host.worker import PREFIX
 from sixfold_functions.serverless.kubernetes import assignments, checks, objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError, ApiUnavailableError
+from sixfold_functions.serverless.kubernetes.pods import is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, SILENT_TICKS, PodReport, Reports
 from sixfold_functions.serverless.kubernetes.workers import PodWorkers
 from sixfold_functions.serverless.model import Assignment, Version
@@ -74,6 +76,7 @@ class KubernetesPlatform:
             await self._is_informed.wait()
             tasks.create_task(retry(self._process, self._follow_assignments), name="apply Deployments")
             tasks.create_task(retry(self._process, self._remove_dead_pods), name="remove dead pods")
+            tasks.create_task(self._retry_over_quota(), name="retry pods")
 
     async def check(self, plan: Plan, live: Version | None, on_result: OnResult) -> Checked:
         await self._is_informed.wait()
@@ -99,7 +102,7 @@ class KubernetesPlatform:
         self._functions[function] = workers
         return workers
 
-    async def find_problem(self, workload: Workload) -> str:
+    async def find_problem(self, version: Version) -> str:
         return ""  # each one belongs to a worker
 
     async def clean_up(self, workloads: Collection[Workload]) -> None:
@@ -173,6 +176,14 @@ class KubernetesPlatform:
             self._api.rejections[name] = str(error)
         else:
             self._api.rejections.pop(name, None)
+
+    async def _retry_over_quota(self) -> None:
+        while True:
+            await self._process.clock.sleep(_RECONCILE_S)
+            for name, deployment in self._api.deployments.items():
+                if is_over_quota(deployment.problem):
+                    with contextlib.suppress(ApiUnavailableError, ApiRejectedError):  # it may have been deleted
+                        await self._api.retry_pods(name)
 
     async def _delete(self, kind: str, name: str) -> None:
         await self._read_own_catalog()

@@ -145,9 +145,9 @@ class Pod:
 def _to_report(worker: WorkerInfo) -> WorkerReport:
     return WorkerReport(
         assigned=assignments.to_assigned(worker.spec) if worker.spec else None,
-        status=replace(worker.status, reason=_hide_secrets(worker.status.reason)),
+        status=replace(worker.status, reason=_hide_secrets(worker.status.reason), problem=""),
         has_been_ready=worker.has_been_ready,
-        problem=_hide_secrets(worker.problem),
+        problem=_hide_secrets(worker.status.problem),
         load=worker.load,
     )
 

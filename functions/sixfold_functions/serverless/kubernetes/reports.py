@@ -33,6 +33,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     status: WorkerStatus
     has_been_ready: bool
     problem: str
+    """That of `status`. The images of earlier versions report it here."""
     load: Load | None
 
 

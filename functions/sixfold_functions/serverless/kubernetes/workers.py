@@ -13,7 +13,7 @@ from sixfold_functions.serverless.catalog import ASSIGNMENTS, FUNCTIONS, STATUS,
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.platform import OnLoad, WorkerInfo
 from sixfold_functions.serverless.kubernetes import assignments
-from sixfold_functions.serverless.kubernetes.pods import PodState
+from sixfold_functions.serverless.kubernetes.pods import PodState, is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, PodReport, Reports, WorkerReport
 from sixfold_functions.serverless.model import Assignment, WorkerStatus
 
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 START_MS = 30_000
 """The expected start of a pod, until one is measured."""
+NEW_NODE_S = 15.0
+"""Within this time, an autoscaler has reported that it adds a node for a pod that cannot be scheduled."""
 _STARTS_KEPT = 5
 
 
@@ -102,7 +104,12 @@ class PodWorkers:
         deployment = self._api.deployments.get(name)
         reason = self._api.rejections.get(name) or (deployment.problem if deployment else "")
         problem = reason and f"version {spec.version.number}, Deployment {name}: {reason}"
-        return _describe_starting(name, spec, reason or "it has no pod yet")._replace(problem=problem)
+        state = _describe_starting(name, spec, reason or "it has no pod yet", problem)
+        return self._mark_without_room(state) if is_over_quota(reason) else state
+
+    def _mark_without_room(self, state: WorkerInfo) -> WorkerInfo:
+        problem = "" if self._api.has_terminating_pods else state.status.problem
+        return state._replace(status=replace(state.status, lacks_room=True, problem=problem))
 
     def on_report(self, report: PodReport) -> None:
         """Call it for each report of one of the function's pods."""
@@ -153,14 +160,21 @@ class PodWorkers:
             is_silent = pod.is_running and name in self._reports.by_pod and not self._list_reported(name)
             reason = pod.problem or pod.ending or ("its pod does not report" if is_silent else "")
             problem = pod.problem and f"version {spec.version.number}, pod {name}: {pod.problem}"
-            state = _describe_starting(name, spec, reason)._replace(problem=problem)
+            state = _describe_starting(name, spec, reason, problem)
         else:
-            state = WorkerInfo(spec, worker.status, worker.has_been_ready, worker.problem, worker.load)
+            state = WorkerInfo(spec, replace(worker.status, problem=worker.problem), worker.has_been_ready, worker.load)
+        if pod.is_unschedulable and not self._is_new(name):
+            state = self._mark_without_room(state)
         reason = state.status.reason or (pod.ending if restarts else "")
         return state._replace(status=replace(state.status, crashes=state.status.crashes + restarts, reason=reason))
 
+    def _is_new(self, pod: str) -> bool:
+        now_s = self._process.clock.monotonic()
+        created_s = self._created_s.get(pod, now_s)
+        return created_s is not None and now_s - created_s < NEW_NODE_S
 
-def _describe_starting(name: str, spec: WorkerSpec, reason: str) -> WorkerInfo:
+
+def _describe_starting(name: str, spec: WorkerSpec, reason: str, problem: str) -> WorkerInfo:
     status = WorkerStatus(
         process=name,
         version_id=spec.version.id,
@@ -169,5 +183,6 @@ def _describe_starting(name: str, spec: WorkerSpec, reason: str) -> WorkerInfo:
         is_canary=spec.is_canary,
         state="starting",
         reason=reason,
+        problem=problem,
     )
     return WorkerInfo(spec, status)

@@ -31,11 +31,13 @@ from sixfold_functions.serverless.catalog import (
     Catalog,
     format_key,
 )
+from sixfold_functions.serverless.host.desired import list_workloads
 from sixfold_functions.serverless.model import (
     LIVE,
     SUCCESSES_MIN,
     Application,
     Canary,
+    CanaryTime,
     CheckResult,
     Comparison,
     Release,
@@ -70,6 +72,10 @@ class ReleaseError(errors.SixfoldError):
 
 class UntestedError(ReleaseError):
     """A canary has not given enough evidence."""
+
+
+class _NoRoomError(Exception):
+    """There is no room for the canaries of all functions at once."""
 
 
 class Rollout(msgspec.Struct, frozen=True, kw_only=True):
@@ -208,7 +214,34 @@ async def shift_canary(rollout: Rollout, ctx: StepContext) -> None:
 @step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WATCH_TIMEOUT_S)
 async def watch_canary(argument: tuple[Rollout, int], ctx: StepContext) -> None:
     """Returns when the canary has passed or is promoted. Raises ReleaseError if it does worse, or cannot be tested."""
-    await _unless_aborted(ctx, race(_watch_canary(*argument, ctx), _wait_for_promotion(ctx)))
+    await _unless_aborted(ctx, race(_watch_turns(*argument, ctx), _wait_for_promotion(ctx)))
+
+
+async def _watch_turns(rollout: Rollout, started_at_ms: int, ctx: StepContext) -> None:
+    from sixfold_functions.serverless.canary import turns
+
+    name = rollout.version.application
+    while True:
+        with contextlib.suppress(_NoRoomError):
+            await _watch_canary(rollout, started_at_ms, ctx)
+            alias = (await STORE.read(ctx.process)).get_alias(name, LIVE)
+            if not (alias and alias.canary and alias.canary.function):
+                return
+        if (canary := await turns.plan_next_turn(ctx.process, name)) is None:
+            return
+        await asyncio.shield(_start_turn(name, canary, ctx))
+
+
+async def _start_turn(application: str, canary: Canary, ctx: StepContext) -> None:
+    """The time is reset first. So a crash between the two records repeats a turn, and never skips one."""
+    async with STORE.lock(ctx.process) as catalog:
+        release = _get_release(catalog, ctx)
+        if release.state is not ReleaseState.CANARY:  # it was promoted or aborted meanwhile
+            return
+        release = replace(release, canary_ends_at_ms=None, canary_time=CanaryTime(), canary_function=canary.function)
+        live_number = catalog[ALIASES][format_key(application, LIVE)].number
+        alias = changes.move_alias(catalog, application, LIVE, live_number, canary)
+        await STORE.write(ctx.process, RELEASES.put(release.id, release), changes.put_alias(alias))
 
 
 async def _watch_canary(rollout: Rollout, started_at_ms: int, ctx: StepContext) -> None:
@@ -235,12 +268,17 @@ async def _compare(application: str, started_at_ms: int, trial: Trial | None, ct
 
     due_s = 0.0
     ends_at_ms = 0
+    earlier = _get_release(await STORE.read(ctx.process), ctx).comparisons
+
+    def add_other_turns(comparisons: tuple[Comparison, ...]) -> tuple[Comparison, ...]:
+        return tuple({comparison.function: comparison for comparison in (*earlier, *comparisons)}.values())
 
     async def on_progress(comparisons: tuple[Comparison, ...]) -> None:
         nonlocal due_s, ends_at_ms
         if ctx.process.clock.monotonic() < due_s:
             return
         due_s = ctx.process.clock.monotonic() + _PROGRESS_INTERVAL_S
+        comparisons = add_other_turns(comparisons)
         if trial is None:
             await _update(ctx, comparisons=comparisons)
             return
@@ -250,7 +288,7 @@ async def _compare(application: str, started_at_ms: int, trial: Trial | None, ct
         await _update(ctx, comparisons=comparisons, canary_time=trial.time, canary_ends_at_ms=ends_at_ms)
 
     verdict = await watch(ctx.process, application, started_at_ms=started_at_ms, trial=trial, on_progress=on_progress)
-    await _update(ctx, comparisons=verdict.comparisons)
+    await _update(ctx, comparisons=add_other_turns(verdict.comparisons))
     if verdict.reason:
         raise (UntestedError if verdict.is_untested else ReleaseError)(verdict.reason[:REASON_CHARS_MAX])
 
@@ -366,24 +404,35 @@ STEPS = (
 
 
 async def _wait_for_workers(application: str, ctx: StepContext, stable_s: float = 0.0) -> None:
-    """Waits until the host runs what the alias `live` says. Raises ReleaseError."""
+    """Waits until the host runs what the alias `live` says. Raises ReleaseError, and for a canary _NoRoomError."""
     clock = ctx.process.clock
     catalog = await STORE.read(ctx.process)
-    alias = catalog.get_alias(application, LIVE)
-    version = catalog.get_version(application, alias.number) if alias else None
-    functions = [declaration.name for declaration in version.declarations] if version else []
     handover_s = 2 * _find_longest_timeout_s(catalog, application)
-    state = readiness.Readiness(
-        functions, alias.revision if alias else 0, clock.monotonic(), stable_s=stable_s, handover_s=handover_s
-    )
+    target = _find_target(catalog, application)
+    state = readiness.Readiness(target, clock.monotonic(), stable_s=stable_s, handover_s=handover_s)
     while True:
         statuses = (await STATUS.read(ctx.process))[FUNCTIONS].values()
         state.update([status for status in statuses if status.application == application], clock.monotonic())
         if state.failure:
             raise ReleaseError(state.failure[:REASON_CHARS_MAX])
+        if state.must_take_turns:
+            raise _NoRoomError
         if state.is_ready:
             return
         await clock.sleep(_POLL_INTERVAL_S)
+
+
+def _find_target(catalog: Catalog, application: str) -> readiness.Target:
+    alias = catalog.get_alias(application, LIVE)
+    version = catalog.get_version(application, alias.number) if alias else None
+    if alias is None or version is None:
+        return readiness.Target((), revision=0, number=0)
+    functions = [declaration.name for declaration in version.declarations]
+    if alias.canary is None:
+        return readiness.Target(functions, alias.revision, alias.number)
+    workloads = list_workloads(catalog)
+    with_canary = [name for name in functions if len(workloads[name].specs) > 1]
+    return readiness.Target(with_canary, alias.revision, alias.canary.number, is_canary=True)
 
 
 async def _wait_for_promotion(ctx: StepContext) -> None:

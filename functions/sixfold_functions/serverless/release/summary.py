@@ -18,11 +18,12 @@ def summarize(release: Release) -> str:
         canary_end = f", but this time does not count, because {release.canary_time.obstacle}"
     elif release.canary_time.missing:
         canary_end = f", and waits for {release.canary_time.missing}"
+    turn = f" of {release.canary_function} (room for one function at a time)" if release.canary_function else ""
     redriven = _describe_redrive(release)
     kind = "rollback" if release.is_rollback else "release"
     return {
         ReleaseState.CHECKING: f"checking the {kind} of {name}",
-        ReleaseState.CANARY: f"{version} runs as a canary{canary_end}",
+        ReleaseState.CANARY: f"{version} runs as a canary{turn}{canary_end}",
         ReleaseState.SHIFTING: f"{version} takes over",
         ReleaseState.ROLLING_BACK: f"rolling back {version}: {release.reason}",
         ReleaseState.RELEASED: f"{version} is live{_format_remarks(release)}",
