@@ -23,6 +23,8 @@ class Transfer(Event, topic="ledger.transfers", key="account"):
 async def open_database() -> AsyncIterator[None]:
     if DEFECT == "resource does not open":
         raise ConnectionRefusedError("this version has a wrong address")
+    if os.environ.get("OUTAGE") == "worker crashes":
+        asyncio.get_running_loop().call_later(2, os._exit, 3)
     yield
 
 

@@ -1,4 +1,8 @@
-"""A controller in a namespace and on a broker of its own, installed and used with the commands of a user."""
+"""A controller in a namespace and on a broker of its own, installed and used with the commands of a user.
+
+The namespace has Pod Security `restricted`, and a webhook that injects a first container. After the first release, a
+quota leaves room for one more pod.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from types import ModuleType
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
-from tests.kubernetes import images
+from tests.kubernetes import images, rules
 from tests.kubernetes.clusters import Cluster
 from tests.support.waiting import eventually
 
@@ -50,7 +54,8 @@ class Received(NamedTuple, Generic[E]):
 class Installation:
     """The cluster's blocking calls run in threads, so that the load stays steady."""
 
-    def __init__(self, cluster: Cluster, namespace: str, process: Process) -> None:
+    def __init__(self, cluster: Cluster, namespace: str, process: Process, stack: contextlib.ExitStack) -> None:
+        self._stack = stack
         self.process = process
         self.publisher = Publisher(process.require_bus(), source="/bench")
         self._cluster = cluster
@@ -60,11 +65,11 @@ class Installation:
         """Starts the controller with `variables`, and waits until it leads."""
         if variables:
             literals = [f"--from-literal={name}={value}" for name, value in variables.items()]
-            await self._kubectl("create", "configmap", release_controller.NAME, *literals)
+            await self.kubectl("create", "configmap", release_controller.NAME, *literals)
         manifests = await self._run_sixfold(
             "generate", "controller", self._cluster.images.sixfold_image(["kubernetes"])
         )
-        await self._kubectl("apply", "--filename=-", stdin=manifests)
+        await self.kubectl("apply", "--filename=-", stdin=manifests)
         await eventually(lambda: catalog.find_controller(self.process), "the controller leads", TIMEOUT_S, every_s=0.5)
 
     async def push(self, application: ModuleType, version: int = 1, *, broken: str = "", defect: str = "") -> str:
@@ -82,13 +87,15 @@ class Installation:
         printed = await self._run_sixfold("release", "--image", image, "--no-wait", "--json", *options)
         return msgspec.json.decode(printed, type=Release)
 
-    async def release_first(self, application: ModuleType) -> None:
+    async def release_first(self, application: ModuleType, *options: str) -> None:
         """Raises SideError if the release fails."""
-        started = await self.start_release(await self.push(application))
+        started = await self.start_release(await self.push(application), *options)
         release = await asyncio.wait_for(client.wait(self.process, started.id), TIMEOUT_S)
         print(client.summarize(release), flush=True)
         if release.has_failed:
             raise SideError(f"the first release has failed: {release.reason}")
+        pods = await self.list_pods(FUNCTIONS) + await self.list_pods(CONTROLLER)
+        self._stack.enter_context(rules.limit_pods(self._cluster, self._namespace, len(pods) + 1))
 
     async def list_pods(self, selector: str, *, is_running: bool = False) -> list[str]:
         """Without `is_running`, the result also has the pods that are starting or ending."""
@@ -124,7 +131,7 @@ class Installation:
             yield received
             reading.cancel()
 
-    async def _kubectl(self, *arguments: str, stdin: str = "") -> str:
+    async def kubectl(self, *arguments: str, stdin: str = "") -> str:
         return await asyncio.to_thread(self._cluster.kubectl, f"--namespace={self._namespace}", *arguments, input=stdin)
 
     async def _run_sixfold(self, *arguments: str) -> str:
@@ -136,12 +143,18 @@ class Installation:
 async def install(cluster: Cluster, variables: Mapping[str, str] | None = None) -> AsyncIterator[Installation]:
     """Runs a new broker, and a controller with the environment `variables`, during the block."""
     registry = TypeRegistry([*_EVENTS, *catalog.EVENTS])
-    with create_directory() as directory, cluster.new_bus() as bus_url, cluster.namespace() as namespace:
+    with (
+        create_directory() as directory,
+        cluster.new_bus() as bus_url,
+        cluster.namespace() as namespace,
+        rules.enforce(cluster, namespace),
+        contextlib.ExitStack() as stack,
+    ):
         print(f"a controller in the namespace {namespace}, on {bus_url}", flush=True)
         async with open_bus(bus_url, data_dir=directory) as bus:
             process = Process(name="bench", data_dir=directory, registry=registry, bus=bus)
             try:
-                installation = Installation(cluster, namespace, process)
+                installation = Installation(cluster, namespace, process, stack)
                 await installation.install(variables or {})
                 yield installation
             finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import random
 import statistics
 import time
@@ -22,12 +23,14 @@ from bench.kubernetes.traffic import Traffic
 from bench.runtime.outcome import Outcome
 from bench.serverless import ledger_checker
 from bench.serverless.releases import DRAIN_TIMEOUT_S
-from sixfold_functions.serverless import client
+from sixfold_functions.serverless import catalog, client
 from sixfold_functions.serverless.model import Release, ReleaseState
 
 VIOLATIONS = ("lost", "out_of_order", "wrong_totals", "bad_promoted", "good_rolled_back")
 GOOD_RELEASES = 10
 DEFECTS = ("permanent errors", "crashes", "step fails", "hangs", "resource does not open")
+OUTAGES = ("Secret is missing", "container crashes", "worker crashes")
+"""Of the live version, before a good release."""
 TARGETS = ("canary", "live") * 4 + ("controller",) * 2
 FUNCTION_NAMES = ("book", "pay")
 CANARY_S = 5
@@ -47,6 +50,7 @@ class Step(NamedTuple):
     defect: str
     """Empty if the version works."""
     kill: Kill | None
+    outage: str = ""
 
 
 def plan_steps(share: float, rng: random.Random) -> list[Step]:
@@ -57,7 +61,24 @@ def plan_steps(share: float, rng: random.Random) -> list[Step]:
     kills += [None] * (len(defects) - len(kills))
     rng.shuffle(defects)
     rng.shuffle(kills)
-    return list(itertools.starmap(Step, zip(defects, kills, strict=True)))
+    steps = list(itertools.starmap(Step, zip(defects, kills, strict=True)))
+    good = [index for index, step in enumerate(steps) if not step.defect]
+    count = max(1, round(len(OUTAGES) * share))
+    for index, outage in zip(rng.sample(good, count), rng.sample(OUTAGES, count), strict=True):
+        steps[index] = steps[index]._replace(outage=outage)
+    return steps
+
+
+async def _create_template(system: Installation, version: int) -> str:
+    """Returns the option for a pod template. Each version has a Secret of its own, by which it can be broken later."""
+    await system.kubectl("create", "secret", "generic", f"version-{version}")
+    container = {
+        "envFrom": [{"secretRef": {"name": f"version-{version}"}}],
+        "command": ["sh", "-c", 'test "$OUTAGE" != "container crashes" && exec "$@"', "wrapper"],
+    }
+    path = system.process.data_dir / "pod.yaml"
+    path.write_text(json.dumps({"spec": {"containers": [container]}}))
+    return f"--pod-template={path}"
 
 
 class _Run:
@@ -73,16 +94,20 @@ class _Run:
         self._system = system
         self._rng = rng
         self._versions = itertools.count(2)
+        self.outages: list[str] = []
 
     async def release(self, step: Step) -> None:
         version = next(self._versions)
         broken = "book" if step.defect == "permanent errors" else ""
         image = await self._system.push(bank, version, broken=broken, defect=step.defect)
+        template = await _create_template(self._system, version)
+        if step.outage:
+            await self._break_live_version(step.outage)
         if step.kill:
             self.due_kills.append(step.kill)
         started_s = time.time()
         async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
-            started = await self._system.start_release(image, "--canary", f"{CANARY_S}s")
+            started = await self._system.start_release(image, template, "--canary", f"{CANARY_S}s")
             killing = tasks.create_task(self._kill_during(started.id))
             release = await self._follow(started.id)
             ended_s = time.time()
@@ -93,14 +118,33 @@ class _Run:
         columns = f"{step.defect or 'works':22} {killing.result() or '-':26} {ended_s - started_s:3.0f} s"
         print(f"{columns}  {client.summarize(release)}", flush=True)
 
+    async def _break_live_version(self, outage: str) -> None:
+        """Returns when the controller reports the outage."""
+        system = self._system
+        version = max((verdict.version for verdict in self.verdicts if verdict.is_released), default=1)
+        await system.kubectl("delete", "secret", f"version-{version}")
+        if outage != "Secret is missing":
+            await system.kubectl("create", "secret", "generic", f"version-{version}", f"--from-literal=OUTAGE={outage}")
+        await system.kubectl("delete", "pods", f"--selector={installation.FUNCTIONS}")
+
+        async def find_problem() -> str:
+            status = (await catalog.STATUS.read(system.process))[catalog.FUNCTIONS]["book"]
+            return "" if any(worker.lacks_room for worker in status.workers) else status.problem
+
+        self.outages.append(await eventually(find_problem, "the outage", TIMEOUT_S, every_s=0.2))
+        print(f"outage: {self.outages[-1]}", flush=True)
+
     async def _follow(self, release_id: str) -> Release:
         """Prints each new state and check, and returns the last state."""
         printed = None
         async for release in client.follow(self._system.process, release_id):
-            if (progress := (release.state, len(release.checks))) != printed:
+            if (progress := (release.state, release.canary_function, len(release.checks))) != printed:
                 printed = progress
                 elapsed_s = time.time() - release.started_at_ms / 1000
-                print(f"  {elapsed_s:3.0f} s  {release.state}, after {len(release.checks)} checks", flush=True)
+                print(
+                    f"  {elapsed_s:3.0f} s  {release.state} {release.canary_function}, after {len(release.checks)} checks",
+                    flush=True,
+                )
         return release
 
     async def _kill_during(self, release_id: str) -> str:
@@ -140,7 +184,7 @@ async def measure(cluster: Cluster, share: float, seed: int) -> Outcome:
     rng = random.Random(seed)
     steps = plan_steps(share, rng)
     async with installation.install(cluster) as system:
-        await system.release_first(bank)
+        await system.release_first(bank, await _create_template(system, 1))
         run = _Run(system, rng)
         async with traffic.publish(system, seed, has_transfers=True) as load:
             for step in steps:
@@ -184,6 +228,7 @@ def _check(run: _Run, load: Traffic) -> Outcome:
         "median_release_s": round(statistics.median(run.durations_s), 1),
         "longest_pause_with_faults_s": round(max((pause.duration_s for pause in pauses), default=0.0), 1),
         "violations": {name: dict(+counts) for name, counts in by_function.items()},
+        "outages": run.outages,
         "reasons": run.reasons,
     }
     return Outcome({name: violations[name] for name in VIOLATIONS}, details={"releases": details})

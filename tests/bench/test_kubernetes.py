@@ -58,3 +58,4 @@ def test_full_plan_has_all_releases_and_kills() -> None:
     steps = releases.plan_steps(1.0, random.Random(1))
     assert Counter(bool(step.defect) for step in steps) == {False: 10, True: 5}
     assert Counter(step.kill.target for step in steps if step.kill) == {"canary": 4, "live": 4, "controller": 2}
+    assert sorted(step.outage for step in steps if step.outage and not step.defect) == sorted(releases.OUTAGES)
