@@ -79,6 +79,7 @@ items:
               envFrom: &settings [{configMapRef: {name: sixfold}}]
               securityContext: &container {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
               command: [install, -d, -m, "700", /data/sixfold, /data/sixfold/git, /data/sixfold/artifacts, /data/sixfold/pipeline]
+              resources: &small {requests: {cpu: 100m, memory: 128Mi}, limits: {cpu: "2", memory: 2Gi}}
               volumeMounts: [{name: data, mountPath: /data}]
           containers:
             - name: functions
@@ -90,7 +91,8 @@ items:
                 - {name: SIXFOLD_ZONE, value: a}
                 - {name: SIXFOLD_GATEWAY_NAMES, value: "sixfold-functions-a-0.sixfold-zones,sixfold-zones,sixfold,sixfold-home"}
                 - {name: SIXFOLD_ZONE_SECRET_FILE, value: /zones/secret}
-              resources: &memory {requests: {cpu: 500m, memory: 512Mi}}
+              # Databases and released functions run in this container, and count toward its limits.
+              resources: &memory {requests: {cpu: 500m, memory: 512Mi}, limits: {cpu: "4", memory: 8Gi}}
               volumeMounts: &mounts [{name: data, mountPath: /data}, {name: zones, mountPath: /zones, readOnly: true}]
               readinessProbe: &ready {exec: {command: [test, -e, /data/sixfold/run/gateway.ready]}}
             # Builds run commands that people push. They see no secret of Sixfold, and cannot write to a repository.
@@ -203,7 +205,7 @@ items:
               env:
                 - {name: SIXFOLD_ZONE, value: a}
                 - &number {name: NUMBER, valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}}
-              resources: &small {requests: {cpu: 100m, memory: 128Mi}}
+              resources: *small
               volumeMounts: [{name: data, mountPath: /data}]
               readinessProbe: &serves {exec: {command: [sh, -c, "test -e /data/sixfold/run/volume.storage.*.ready"]}}
 

@@ -44,7 +44,7 @@ spec:
           args: [topics, apply]
           envFrom: [{configMapRef: {name: $object_name}}]
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          resources: {requests: {cpu: 100m, memory: 128Mi}}
+          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {cpu: "1", memory: 1Gi}}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
@@ -91,7 +91,8 @@ spec:
           # A crash fails this probe for at least five seconds, and one failure restarts minReadySeconds.
           readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 1}
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          resources: {requests: {cpu: 500m, memory: 384Mi}}
+          # Each function has a process, so raise these values as you add functions.
+          resources: {requests: {cpu: 500m, memory: 384Mi}, limits: {cpu: "2", memory: 2Gi}}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}

@@ -65,7 +65,8 @@ def _build_pod_spec(image: str, bus_url: str) -> dict[str, Any]:
             "allowPrivilegeEscalation": False,
             "capabilities": {"drop": ["ALL"]},
         },
-        "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}},
+        # A ResourceQuota rejects a pod that lacks a value which it counts.
+        "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "1Gi"}},
         "volumeMounts": [
             {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108
             {"name": "secrets", "mountPath": "/secrets", "readOnly": True},

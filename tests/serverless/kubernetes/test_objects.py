@@ -105,11 +105,11 @@ def test_the_values_of_a_template_replace_the_defaults(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_objects_are_valid_for_the_oldest_kubernetes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("text", re.findall(r"```yaml\n(.*?)```", PAGE.read_text(), re.DOTALL), ids=["main", "proxy"])
+def test_the_objects_are_valid_for_the_oldest_kubernetes(tmp_path: Path, text: str) -> None:
     import kubernetes_validate
 
-    [text] = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    version = read_template(tmp_path, text)
+    version = objects.restrict(read_template(tmp_path, text))
     printed = Sixfold(tmp_path).run_ok("--bus", BUS_URL, "generate", "controller", "shop:1")
     check_pod = objects.build_check_pod("checks", version, None, BUS_URL)
     for document in (*yaml.safe_load_all(printed), build_deployment(version), check_pod):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import uuid
 import zlib
 
@@ -23,6 +24,20 @@ from sixfold_functions.serverless.release.checking import Checked, OnResult
 START_TIMEOUT_S = 600.0
 """How long the pod may take to start while Kubernetes reports no problem, for example to pull a large image."""
 _POLL_INTERVAL_S = 0.1
+_ADVICE = {
+    "failed quota: .* must specify": (
+        "give each container `resources` in --pod-template FILE, such as `spec: {containers: [{resources: "
+        "{requests: {cpu: 200m, memory: 256Mi}, limits: {cpu: 1, memory: 512Mi}}}]}`"
+    ),
+    "has runAsNonRoot and image": (
+        "give the image a numeric user, such as `USER 1000`, or pass --pod-template FILE with "
+        "`spec: {securityContext: {runAsUser: 1000}}`"
+    ),
+    "ErrImagePull|ImagePullBackOff": (
+        "if the registry is private, add `imagePullSecrets` to the pod's ServiceAccount or to --pod-template FILE"
+    ),
+}
+"""What to do next, by a pattern in Kubernetes' reason."""
 
 
 class PodError(errors.SixfoldError):
@@ -41,11 +56,12 @@ async def check(
     name = objects.format_check_name(candidate.application, uuid.uuid4().hex)
     reports.checks[name] = asyncio.get_running_loop().create_future()
     try:
-        await api.apply(objects.build_check_pod(name, candidate, live, process.bus_url))
+        admitted = await _create_pod(process, api, name, candidate, live)
         report = await _wait_for_report(process, api, reports, name)
-        version = _pin_image(candidate, api.pods[name].image_id, report.entry_point)
+        version = _pin_image(admitted, api.pods[name].image_id, report.entry_point)
     except (ApiRejectedError, PodError) as error:
-        await results.add("image", [str(error)])
+        advice = [text for pattern, text in _ADVICE.items() if re.search(pattern, str(error))]
+        await results.add("image", ["; ".join([str(error), *advice])])
         return results.finish(candidate)
     finally:
         del reports.checks[name]
@@ -64,6 +80,18 @@ async def check(
     if results.has_problems():
         return results.finish(candidate)
     return results.finish(await checking.add_manifest(process, version, code))
+
+
+async def _create_pod(process: Process, api: Api, name: str, candidate: Version, live: Version | None) -> Version:
+    """Returns `candidate` with a pod template that the namespace admits. Raises the errors of `Api.apply`."""
+    try:
+        await api.apply(objects.build_check_pod(name, candidate, live, process.bus_url))
+    except ApiRejectedError as error:
+        if 'violates PodSecurity "restricted' not in str(error):
+            raise
+        candidate = objects.restrict(candidate)
+        await api.apply(objects.build_check_pod(name, candidate, live, process.bus_url))
+    return candidate
 
 
 async def _wait_for_report(process: Process, api: Api, reports: Reports, name: str) -> CheckReport:

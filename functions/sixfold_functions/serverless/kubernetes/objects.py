@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from sixfold import kubernetes
 from sixfold.worker import settings
@@ -26,6 +27,8 @@ _PROGRAM = ("python3", "-P", "-m", "sixfold_functions.serverless.kubernetes.pod"
 _SHUTDOWN_S = 15
 _TMP = "/tmp"  # noqa: S108 (the pod's own)
 _DATA = "/sixfold"
+_CONTAINER_RESTRICTIONS = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+_POD_RESTRICTIONS = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
 
 
 def format_deployment_name(function: str, version: Version) -> str:
@@ -80,6 +83,20 @@ def build_check_pod(name: str, version: Version, live: Version | None, bus_url: 
     return {"apiVersion": "v1", "kind": "Pod", "metadata": template["metadata"] | {"name": name}, "spec": spec}
 
 
+def restrict(version: Version) -> Version:
+    """Adds the fields that the Pod Security level `restricted` requires to the pod template, where it lacks them.
+
+    They are no defaults, because an image that runs as root cannot start with them.
+    """
+    template = msgspec.json.decode(version.configuration.pod_template or "{}")
+    spec = template.setdefault("spec", {})
+    spec["securityContext"] = _POD_RESTRICTIONS | (spec.get("securityContext") or {})
+    for container in (*spec.get("initContainers", ()), *spec.get("containers", ())):
+        container["securityContext"] = _CONTAINER_RESTRICTIONS | (container.get("securityContext") or {})
+    pod_template = msgspec.json.encode(template, order="sorted").decode()
+    return replace(version, configuration=replace(version.configuration, pod_template=pod_template))
+
+
 def _add_common_labels(labels: Mapping[str, str], version: Version) -> dict[str, str]:
     return {**MANAGED_BY, "sixfold/application": _to_label(version.application), **labels}
 
@@ -102,8 +119,7 @@ def _build_template(
     container["command"] = [*container.get("command", ()), *_PROGRAM, *arguments]
     for other in (container, *spec.get("initContainers", ())):  # so that a failure has the last line of the log
         other.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
-    restrictions = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
-    container.setdefault("securityContext", restrictions)
+    container.setdefault("securityContext", _CONTAINER_RESTRICTIONS)
     variables: list[dict[str, Any]] = [
         {"name": POD_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
         {"name": "SIXFOLD_BUS", "value": bus_url},
