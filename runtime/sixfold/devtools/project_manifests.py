@@ -66,7 +66,11 @@ spec:
   template:
     metadata:
       labels: {app.kubernetes.io/name: $object_name}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "6480", prometheus.io/path: /metrics}
+      annotations:
+        kubectl.kubernetes.io/default-container: functions
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "6480"
+        prometheus.io/path: /metrics
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -124,18 +128,22 @@ apply settings.yaml
 
 kubectl delete job $object_name-topics --ignore-not-found --cascade=foreground
 apply topics.yaml
-# A Job gets its first condition when it succeeds or fails.
-kubectl wait job/$object_name-topics --for='jsonpath={.status.conditions[0].type}' --timeout=5m
-kubectl logs job/$object_name-topics
-case $$(kubectl get job $object_name-topics --output='jsonpath={.status.conditions[*].type}') in
-  *Complete* | *SuccessCriteriaMet*) ;;
-  *) echo "The Job $object_name-topics failed, so $$image was not deployed." >&2 && exit 1 ;;
-esac
+# An injected sidecar would keep the Job running, so this waits for its container.
+exit_code='jsonpath={.items[*].status.containerStatuses[?(@.name=="topics")].state.terminated.exitCode}'
+for _ in $$(seq 300); do
+  code=$$(kubectl get pods --selector job-name=$object_name-topics --output="$$exit_code")
+  [ -z "$$code" ] || break
+  sleep 1
+done
+[ -n "$$code" ] || { echo "The Job has not ended in five minutes; see: kubectl describe job $object_name-topics" >&2 && exit 1; }
+kubectl logs job/$object_name-topics --container topics
+kubectl delete job $object_name-topics --cascade=foreground
+[ "$$code" = 0 ] || { echo "The Job $object_name-topics failed, so $$image was not deployed." >&2 && exit 1; }
 
 apply deployment.yaml
 kubectl rollout status deployment/$object_name
 # That command also succeeds after `kubectl rollout undo`.
-running=$$(kubectl get deployment $object_name --output='jsonpath={.spec.template.spec.containers[0].image}')
+running=$$(kubectl get deployment $object_name --output='jsonpath={.spec.template.spec.containers[?(@.name=="functions")].image}')
 [ "$$running" = "$$image" ] || { echo "Expected $$image after the rollout, found $$running." >&2 && exit 1; }
 """
 

@@ -23,7 +23,8 @@ def build_objects(image: str, bus_url: str) -> list[dict[str, Any]]:
     labels = {"app.kubernetes.io/name": NAME}
     metadata = {"name": NAME, "labels": labels}
     rbac = "rbac.authorization.k8s.io"
-    template = {"metadata": {"labels": labels}, "spec": _build_pod_spec(image, bus_url)}
+    annotations = {"kubectl.kubernetes.io/default-container": "controller"}  # a webhook may inject another one first
+    template = {"metadata": {"labels": labels, "annotations": annotations}, "spec": _build_pod_spec(image, bus_url)}
     return [
         {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata},
         {"apiVersion": f"{rbac}/v1", "kind": "Role", "metadata": metadata, "rules": list(_RULES)},
