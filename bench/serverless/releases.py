@@ -120,7 +120,7 @@ class _Run:
         source = await asyncio.to_thread(Path(ledger.__file__).read_text)
         source = source.replace("VERSION = 0", f"VERSION = {next(self._versions)}")
         self._file.write_text(source.replace('BROKEN = ""', f'BROKEN = "{step.broken}"'))
-        options = ("--canary", f"{step.canary_s}s") if step.canary_s else ()
+        options = ("--canary", f"{step.canary_s}s") if step.canary_s else ("--no-canary",)
         async with asyncio.timeout(STEP_TIMEOUT_S):
             printed = await self._system.run("release", str(self._file), "--name", "ledger", "--no-wait", *options)
             release_id = msgspec.convert(printed, Release).id

@@ -112,10 +112,13 @@ async def test_the_button_of_a_canary_that_has_taken_over_does_nothing(system: S
     entries = await STORE.read(system.process)
     click = {"action": find_actions(await fetch_page(system, PAGE, operator))["Roll back"]}
     finished = replace(entries[RELEASES]["r-3"], state=ReleaseState.RELEASED, finished_at_ms=1)
+    finished = replace(finished, untested={"mail": "the canary got no event"})
     alias = changes.move_alias(entries, "shop", model.LIVE, 3)
     await STORE.write(system.process, RELEASES.put("r-3", finished), changes.put_alias(alias))
     assert (await send(system, "POST", f"pages/{PAGE}", operator, click)).status_code == 409
-    assert "Roll shop back to version 2?" in str(await fetch_page(system, PAGE, operator))
+    page = str(await fetch_page(system, PAGE, operator))
+    assert "Roll shop back to version 2?" in page
+    assert "not tested, because the canary got no event" in page
 
 
 async def test_pages_show_dead_letters_and_commits_and_redrive_what_a_rollback_has_left(system: System) -> None:

@@ -85,7 +85,7 @@ def test_a_version_keeps_its_code_when_its_tag_moves(
     evict(controller, pod)
     assert app.probe() == list_labels("old")
 
-    app.call("release", *same_tag)
+    app.call("release", *same_tag, "--no-canary")
     assert app.probe() == list_labels("new")
     app.call("releases", "rollback", app.name)
     assert app.probe() == list_labels("old")
@@ -162,7 +162,7 @@ def test_a_version_that_cannot_be_scheduled_after_its_checks_is_rolled_back(
     app.release(app.format_source("old"), template(affinity=affinity))
     pods = app.list_workers()
 
-    app.release(app.format_source("new"), "--no-wait")
+    app.release(app.format_source("new"), "--no-canary", "--no-wait")
     require_rollback(app, "old", "anti-affinity")
     wait_for(lambda: app.list_workers() == pods, "only the old pod is left")
 
@@ -230,7 +230,7 @@ def test_a_function_and_the_controller_continue_on_the_other_node_when_theirs_is
         assert app.probe() == list_labels("old")
         assert {node, find_pod(controller, app, 1)["spec"]["nodeName"]} == set(NODES)
         controller.wait_until_ready()
-        app.release(app.format_source("new"))
+        app.release(app.format_source("new"), "--no-canary")
         assert app.probe() == list_labels("new")
     finally:
         controller.cluster.restore_node(node)
@@ -259,7 +259,7 @@ def test_functions_continue_without_the_api_server_and_a_release_waits_for_it(
     members = app.list_members()
     controller.cluster.stop_api_server()
     try:
-        app.release(app.format_source("new"), "--no-wait")
+        app.release(app.format_source("new"), "--no-canary", "--no-wait")
         for _ in range(5):
             assert app.probe() == list_labels("old")
         assert app.list_members() == members
@@ -294,7 +294,7 @@ def test_a_second_controller_takes_over_from_a_frozen_one_which_then_writes_noth
         controller.cluster.signal(frozen, "SIGSTOP")
         try:
             wait_for(lambda: has_led(second), "the second controller leads")
-            app.release(app.format_source("new"))
+            app.release(app.format_source("new"), "--no-canary")
             pod = find_pod(controller, app, 2)["metadata"]["name"]
             records = app.portal.call(read_all, app.bus, STORE.topic.name)
         finally:
@@ -354,7 +354,7 @@ def read_page(client: httpx.Client, page: str) -> Any:
 
 def test_the_dashboard_rolls_back_and_the_metrics_have_the_functions(controller: Controller, app: Application) -> None:
     app.release(app.format_source("old"))
-    app.release(app.format_source("new"))
+    app.release(app.format_source("new"), "--no-canary")
     assert app.probe() == list_labels("new")
 
     [pod] = controller.list_pods()

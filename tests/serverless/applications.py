@@ -7,7 +7,7 @@ import collections
 import contextlib
 import json
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -185,13 +185,13 @@ class Application:
         return int(partition)
 
     @contextlib.contextmanager
-    def under_load(self) -> Iterator[None]:
-        """Publishes a round of events each second during the block."""
+    def under_load(self, add: Callable[[], None] | None = None) -> Iterator[None]:
+        """Publishes a round of events each second during the block, or calls `add` instead."""
         stopping = asyncio.Event()
 
         async def publish() -> None:
             while not stopping.is_set():
-                await asyncio.to_thread(self.add_round)
+                await asyncio.to_thread(add or self.add_round)
                 await asyncio.sleep(1)
 
         publishing = self.portal.start_task_soon(publish)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tests.serverless.applications import DEADLINE_S, EVENTS, POLL_S, Application, list_labels
+import pytest
+from tests.serverless.applications import DEADLINE_S, EVENTS, KEYS, POLL_S, Application, list_labels
 from tests.support.waiting import eventually_sync
 
 WORKFLOW = """
@@ -19,6 +20,14 @@ async def order(added: Added, run: Run) -> None:
     await run.receive(Approved)
     second = await run.step(read_label)
     run.emit(Counted(key=added.key, sequence=2, total=0, label=first + " " + second))
+"""
+SECOND_FUNCTION = """
+class Approved(Event, topic="{name}.approved", key="key", format="json"):
+    key: str
+
+@function(name="{name}-mail", on=Approved, timeout_s=10)
+async def mail(approved: Approved, ctx: Context) -> None:
+    {statement}
 """
 
 
@@ -68,7 +77,7 @@ class PlatformContract:
         app.publish("added", "order-1", sequence=1)
         app.wait_for_results(1)
 
-        app.release((EVENTS + WORKFLOW).format(name=app.name, label="new"))
+        app.release((EVENTS + WORKFLOW).format(name=app.name, label="new"), "--no-canary")
         app.publish("approved", "order-1")
         assert [result.label for result in app.wait_for_results(2)] == ["old", "old new"]
 
@@ -96,3 +105,34 @@ class PlatformContract:
         app.delete()
         assert app.call("releases", "list") == []
         assert app.list_members() == []
+
+    def test_a_default_release_tests_the_functions_with_traffic_and_names_the_others(self, app: Application) -> None:
+        mail = SECOND_FUNCTION.format(name=app.name, statement="pass")
+        assert app.release(app.format_source("first"))["untested"] == {app.function: "no version was live"}
+        idle = app.release(app.format_source("old") + mail)
+        assert idle["comparisons"] == []
+        assert idle["untested"] == {
+            app.function: "there was no traffic in the last minute",
+            f"{app.name}-mail": "a new function gets no canary",
+        }
+        with app.under_load():
+            app.wait_for_results(2 * len(KEYS))
+            busy = app.release(app.format_source("new") + mail)
+        assert busy["untested"] == {f"{app.name}-mail": "the canary got no event"}
+        assert app.probe() == list_labels("new")
+
+    @pytest.mark.parametrize("defect", ["raise ValueError('a bug')", "await asyncio.Event().wait()"])
+    def test_a_default_release_is_rolled_back_also_if_its_traffic_misses_the_first_partition(
+        self, app: Application, defect: str
+    ) -> None:
+        def format_source(statement: str) -> str:
+            return app.format_source("any") + SECOND_FUNCTION.format(name=app.name, statement=statement)
+
+        app.release(format_source("pass"))
+        app.publish("approved", KEYS[0])  # with these events, the canary prefers the first partition
+        app.publish("added", KEYS[0], sequence=1)
+        with app.under_load(lambda: app.publish("approved", KEYS[-1])):
+            app.wait_for_results(1)
+            failed = app.release(format_source(defect), code=1)
+        assert failed["state"] == "rolled_back"
+        assert f"{app.name}-mail" in failed["reason"]

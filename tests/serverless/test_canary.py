@@ -20,6 +20,7 @@ from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.telemetry.metrics import STUCK_RUNS
 from sixfold.testing import Harness, simulation
+from sixfold.topics import REPORTS
 from sixfold.worker import pause, runner
 from sixfold.worker.dead_letters import MISSING, create_placeholder, to_dead_letter
 from sixfold.worker.settings import WorkerSettings
@@ -27,8 +28,9 @@ from sixfold.workflows.functions import list_functions
 from sixfold_events.types.system import CountReport, FunctionReport, ProcessMetricsReported
 from sixfold_functions.serverless.canary import trial
 from sixfold_functions.serverless.canary.dead_letters import redrive
-from sixfold_functions.serverless.canary.planning import CanaryError, Traffic, plan_canary, rank_numbers
+from sixfold_functions.serverless.canary.planning import CanaryError, plan_canary, rank_numbers
 from sixfold_functions.serverless.canary.reports import Reports
+from sixfold_functions.serverless.canary.traffic import Activity, Traffic, measure_activity
 from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample, StepSample, find_missing_evidence
 from sixfold_functions.serverless.catalog import STORE, VERSIONS, format_key
 from sixfold_functions.serverless.model import CanaryTime, Code, Configuration, Declaration, Version
@@ -83,7 +85,7 @@ async def test_a_canary_gets_a_partition_with_traffic_and_stops_where_dead_lette
 
     with pytest.raises(CanaryError, match="1 to 3 of the 4 partitions, found 4"):
         await plan_canary(process, stable, candidate, 4)
-    with pytest.raises(CanaryError, match=r"reads refunds.*without a canary"):
+    with pytest.raises(CanaryError, match=r"reads refunds.*--no-canary"):
         await plan_canary(
             process, stable, create_version(3, Declaration(name=clean.name, topics=(topic, "refunds"))), 1
         )
@@ -112,6 +114,59 @@ def test_only_the_time_counts_in_which_a_canary_is_watched_and_can_run() -> None
         period.update("it is paused", now_s)
     assert not period.is_over(has_caught_up=True)
     assert period.failure == "the canary could not be tested for 300 s, because it is paused"
+
+
+@pytest.mark.parametrize(
+    ("activity", "is_idle", "wait_s"),
+    [
+        (Activity([]), True, 0),
+        (Activity([70, 71, 72]), True, 0),
+        (Activity([], has_backlog=True), False, 5),
+        (Activity([], has_new_events=True), False, 0),
+        (Activity([10, 11]), False, 0),
+        (Activity([0, 1, 2]), False, 5),
+        (Activity([8, 9, 19, 20]), False, 30),
+        (Activity([39, 79]), False, 55),
+        (Activity([30, 90, 150]), False, 0),
+    ],
+)
+def test_the_default_canary_waits_only_for_traffic_that_goes_on(activity: Activity, is_idle: bool, wait_s: int) -> None:
+    assert (activity.is_idle, activity.wait_s) == (is_idle, wait_s)
+
+
+async def test_an_old_backlog_counts_as_traffic(process: Process, bus: Bus, names: naming.Names) -> None:
+    await bus.create_topics([REPORTS])
+    topic = await create_topic(bus, names("orders"), 4)
+    function = await declare(bus, names("count"), topic)
+    assert (await measure_activity(process, [function]))[function.name].is_idle
+    an_hour_ago_ms = round(process.clock.now() - 3600) * 1000
+    await bus.publish([NewRecord(topic, b"", partition=3, timestamp_ms=an_hour_ago_ms)])
+    assert not (await measure_activity(process, [function]))[function.name].is_idle
+
+
+@pytest.mark.parametrize(
+    ("canary", "wait_s", "ends_s", "missing"),
+    [
+        (Sample(), 0, 5, ""),
+        (Sample(), 55, 60, ""),
+        (Sample(records=1, attempts=1), 55, 5, ""),
+        (Sample(running=1), 0, 65, "a successful event"),
+        (Sample(crashes=1, stalled_s=6), 0, 65, "a successful event"),
+        (Sample(records=1, attempts=1, failures=1, dead_letters=1), 0, 65, "5 successful events"),
+        (Sample(records=2, attempts=2, failures=1, dead_letters=1), 0, 125, "5 successful events"),
+    ],
+)
+def test_the_default_canary_passes_without_events_but_not_with_unsuccessful_ones(
+    canary: Sample, wait_s: int, ends_s: int, missing: str
+) -> None:
+    period = trial.DefaultTrial(CanaryTime(), {"count": wait_s})
+    for now_s in range(ends_s + 1):
+        assert not period.is_over(has_caught_up=True)
+        period.update("", now_s)
+        needed = period.count_needed_successes("count", canary)
+        text = find_missing_evidence(Evidence(canary, Sample(), Sample()), needed)
+        period.note_evidence(text, successes=canary.successes, is_busy=False)
+    assert (period.is_over(has_caught_up=True), period.time.missing) == (True, missing)
 
 
 def test_the_best_partition_serves_most_functions_and_has_typical_traffic() -> None:

@@ -85,7 +85,7 @@ def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(six
     namesake = Project(sixfold, tmp_path / "other" / "shop")
     assert "--name shop" in sixfold.run_failing("release", namesake.write("other"), code=2)
 
-    assert "version 2 of shop is live" in sixfold.run_ok("release", shop.write("two"))
+    assert "version 2 of shop is live" in sixfold.run_ok("release", shop.write("two"), "--no-canary")
     shop.add("ada")
     shop.read_results(2)
     assert shop.call("releases", "rollback", "shop-count", "--force")["number"] == 1
@@ -117,7 +117,7 @@ def test_commands_know_a_released_function_and_a_rollback_offers_its_dead_letter
     good = desk.file.read_text()
     desk.release()
     desk.file.write_text(good.replace("pass", f"print('about to fail'); {FAIL}"))
-    desk.release()
+    desk.release("--no-canary")
     sixfold.run_ok("publish", "desk.in", "--data", '{"key": "ada"}')
     secret = credentials.read_token(credentials.bootstrap(sixfold.data_dir))
     event = {"specversion": "1.0", "id": "1", "source": "/test", "type": "desk.in", "data": {"key": "ada"}}
@@ -255,7 +255,10 @@ def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, t
         assert (status, f"not authorized to perform: {action}" in summary) == ("Failed", True)
 
     commit = web.push(systems.format_app("web", "one"), 'env: {SUFFIX: "-#{source.BranchName}"}', "web-pipeline")
-    assert web.follow(commit) == ("Succeeded", "version 1 of web is live")
+    assert web.follow(commit) == (
+        "Succeeded",
+        "version 1 of web is live, but it was not tested, because no version was live",
+    )
     project = Project(sixfold, tmp_path / "local" / "web")
     project.add("ada")
     assert project.read_results(1)[0]["label"] == "one-main"
@@ -263,8 +266,10 @@ def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, t
     assert commit[:8] in sixfold.run_ok("releases", "show", "web")
 
     project.write("by hand")
-    project.release("--name", "web")
-    assert web.follow(web.push(systems.format_app("web", "three"), "", "web-pipeline"))[0] == "Succeeded"
+    sixfold.run_ok("pause", "web-count")
+    assert project.release("--name", "web")["untested"] == {"web-count": "a canary cannot test the paused web-count"}
+    status, summary = web.follow(web.push(systems.format_app("web", "three"), "canary: false", "web-pipeline"))
+    assert (status, "the canary was turned off" in summary) == ("Succeeded", True)
 
 
 @pytest.mark.integrity

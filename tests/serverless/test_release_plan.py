@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from tests.runtime.cli.commands import Sixfold
 from tests.support.examples import seeds
 
@@ -144,7 +145,8 @@ def test_two_files_of_one_project_get_different_valid_names() -> None:
         ((), "no system runs"),
         (("--canary", "10"), "such as 30s or 10m"),
         (("--canary-partitions", "2"), "no duration"),
-        (("--allow-untested",), "there is no canary"),
+        (("--allow-untested",), "no duration"),
+        (("--canary", "1m", "--no-canary"), "found both"),
         (("--env", "A=1", "--secret", "A=2"), "both a variable and a secret"),
         (("--memory", "1"), "128 to 10240"),
         (("--env", "NOT_IN_THE_SHELL"), "no such variable"),
@@ -175,3 +177,5 @@ def test_a_busy_function_does_not_hide_that_the_canary_of_another_had_no_events(
         id="r", application="shop", state=ReleaseState.RELEASED, started_at_ms=0, number=2, comparisons=comparisons
     )
     assert summary.summarize(release) == "version 2 of shop is live, but its canary had too few events to test mail"
+    default = replace(release, untested={"mail": "the canary got no event"})
+    assert summary.summarize(default).endswith("is live, but mail was not tested, because the canary got no event")

@@ -364,7 +364,7 @@ class _StageReader:
     def _read_release(self, value: Value) -> list[Action]:
         texts = {
             "application": ("ApplicationName", re.compile(r"[A-Za-z0-9_-]{1,64}"), "1 to 64 letters, digits, - or _"),
-            "canary": ("Canary", re.compile(r"[1-9][0-9]{0,5}[smh]"), "a duration such as 30s or 10m"),
+            "canary": ("Canary", re.compile(r"[1-9][0-9]{0,5}[smh]|false"), "a duration such as 30s or 10m, or false"),
             "role": ("Role", re.compile(r"[\w+=,.@:/-]*", re.ASCII), "the name or ARN of a role"),
         }
         numbers = {"canary_partitions": ("CanaryPartitions", 1, 10_000), "memory_mb": ("MemorySize", 128, 10_240)}

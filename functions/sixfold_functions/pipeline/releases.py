@@ -69,10 +69,16 @@ def _parse_options(configuration: dict[str, str]) -> serverless.Options:
         memory_mb=_parse_number(configuration, "MemorySize"),
         role=configuration.get("Role"),
         variables=variables,
-        canary_s=serverless.parse_duration_s(configuration["Canary"]) if "Canary" in configuration else 0,
+        canary_s=_parse_canary_s(configuration.get("Canary")),
         canary_partitions=_parse_number(configuration, "CanaryPartitions") or 1,
         allow_untested=_parse_flag(configuration, "AllowUntested"),
     )
+
+
+def _parse_canary_s(text: str | None) -> int | None:
+    if text is None:
+        return None
+    return 0 if text == "false" else serverless.parse_duration_s(text)
 
 
 def _parse_number(configuration: dict[str, str], key: str) -> int | None:

@@ -38,8 +38,14 @@ app = typer.Typer(no_args_is_help=True, help="Released applications. `sixfold re
 
 NameArgument = Annotated[str, typer.Argument(help="An application, or one of its functions.", show_default=False)]
 CanaryOption = Annotated[
-    str | None, typer.Option(metavar="DURATION", help="First run it on some partitions, for example for 10m.")
+    str | None,
+    typer.Option(
+        metavar="DURATION",
+        help="Require a canary of this duration, such as 10m.",
+        show_default="a short one, if there is traffic",
+    ),
 ]
+NoCanaryOption = Annotated[bool, typer.Option("--no-canary", help="Give it all partitions right after the checks.")]
 CanaryPartitionsOption = Annotated[int, typer.Option(metavar="N", help="How many partitions the canary gets.")]
 AllowUntestedOption = Annotated[
     bool, typer.Option("--allow-untested", help="Let the canary pass although it has had too few events.")
@@ -79,6 +85,7 @@ async def release(
         str | None, typer.Option(help="The application.", show_default="the name of the directory or of the image")
     ] = None,
     canary: CanaryOption = None,
+    no_canary: NoCanaryOption = False,
     canary_partitions: CanaryPartitionsOption = 1,
     allow_untested: AllowUntestedOption = False,
     memory: MemoryOption = None,
@@ -94,7 +101,7 @@ async def release(
     """Check your functions, and let the system run them as a new version.
 
     The memory limit, the role, the variables and the pod template carry over from the live version. Exits with 1 if
-    the release is rejected, rolled back or untested.
+    the release is rejected or rolled back.
 
     The checks call no handler. They open its resources, which are real.
 
@@ -110,7 +117,7 @@ async def release(
         variables=_read_variables(env_files, env),
         secrets=env_file.parse_options(secret or (), os.environ, "--secret"),
         unset_variables=tuple(unset_env or ()),
-        canary_s=0 if canary is None else client.parse_duration_s(canary),
+        canary_s=_parse_canary_s(canary, no_canary=no_canary),
         canary_partitions=canary_partitions,
         allow_untested=allow_untested,
         check_only=check,
@@ -124,8 +131,6 @@ async def release(
         else:
             archive = await _pack(call.process, code, env_files or ())
             started = await start(archive.data, replace(options, entry_point=archive.entry_point), source=str(code))
-        if canary and started.previous_number is None:
-            output.errors.print("No version is live yet, so this release has no canary.", highlight=False)
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
     return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
 
@@ -165,6 +170,7 @@ async def configure(
     memory: MemoryOption = None,
     role: RoleOption = None,
     canary: CanaryOption = None,
+    no_canary: NoCanaryOption = False,
     canary_partitions: CanaryPartitionsOption = 1,
     allow_untested: AllowUntestedOption = False,
     no_wait: base.NoWaitOption = False,
@@ -182,7 +188,7 @@ async def configure(
         variables=_read_variables(env_files, env),
         secrets=env_file.parse_options(secret or (), os.environ, "--secret"),
         unset_variables=tuple(unset_env or ()),
-        canary_s=0 if canary is None else client.parse_duration_s(canary),
+        canary_s=_parse_canary_s(canary, no_canary=no_canary),
         canary_partitions=canary_partitions,
         allow_untested=allow_untested,
     )
@@ -190,6 +196,14 @@ async def configure(
         started = await client.start_configuration(call, name, options)
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
     return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
+
+
+def _parse_canary_s(duration: str | None, *, no_canary: bool) -> int | None:
+    if duration is None:
+        return 0 if no_canary else None
+    if no_canary:
+        raise UsageError("expected --canary or --no-canary, found both; choose one")
+    return client.parse_duration_s(duration)
 
 
 def _read_variables(files: list[Path] | None, options: list[str] | None) -> dict[str, str]:

@@ -242,7 +242,8 @@ async def _apply_options(call: iam.ApiCall, plan: Plan, live: Version | None, op
         release=replace(plan.release, changed_settings=changed_settings),
         candidate=candidate,
         checks="only" if options.check_only else "first",
-        canary_s=options.canary_s,
+        has_default_canary=options.canary_s is None,
+        canary_s=options.canary_s or 0,
         canary_partitions=options.canary_partitions,
         allow_untested=options.allow_untested,
     )
@@ -292,7 +293,7 @@ async def start_rollback(
         release = replace(_create_release(call, name, previous), is_rollback=True)
         plan = Plan(release=release, candidate=candidate, previous=previous, redrive=redrive)
         live = catalog.get_version(name, previous.number) if previous else None
-        plan = await _apply_options(call, plan, live, Options())
+        plan = await _apply_options(call, plan, live, Options(canary_s=0))
         return await _start(call, replace(plan, checks="skip" if force else "first"))
 
 

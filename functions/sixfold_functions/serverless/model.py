@@ -254,6 +254,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     """The expected end, from when the canary's workers are first ready. It moves after a time that does not count."""
     canary_time: CanaryTime = CanaryTime()
     comparisons: tuple[Comparison, ...] = ()
+    untested: dict[str, str] | None = None
+    """By function: why it has taken over without a test. None for a rollback, and after a canary with a named duration."""
     reason: str = ""
     """Why it was rejected or rolled back."""
     changed_settings: tuple[str, ...] = ()

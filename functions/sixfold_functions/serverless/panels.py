@@ -39,6 +39,7 @@ from sixfold_functions.serverless.model import (
     Version,
 )
 from sixfold_functions.serverless.release import plan
+from sixfold_functions.serverless.release.summary import describe_untested
 
 NAME = "releases"
 APPLICATIONS_MAX = 200
@@ -371,7 +372,7 @@ def _build_releases_table(releases: Sequence[Release]) -> Table:
             _STATES[release.state],
             Time(release.started_at_ms),
             release.started_by,
-            blocks.shorten(release.reason, _REASON_CHARS_MAX),
+            blocks.shorten(release.reason or describe_untested(release), _REASON_CHARS_MAX),
         )
         for release in releases
     ]
@@ -384,6 +385,7 @@ async def _render_release(view: View, catalog: Catalog, application: Application
         "Started": Time(release.started_at_ms),
         "By": release.started_by,
         "Finished": Time(release.finished_at_ms) if release.finished_at_ms else None,
+        "Canary": describe_untested(release) or None,
         "Redriven dead letters": release.redriven or None,
         "Dead letters left": sum(release.left_letters.counts.values()) if release.left_letters else None,
     }

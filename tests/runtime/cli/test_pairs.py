@@ -339,7 +339,8 @@ def test_each_version_takes_over_and_checks_run_no_relay(unreleased_shop: Shop) 
     shop.call(*release, "--canary", "1h", "--no-wait")
     show = ("releases", "show", "shop")
     eventually_sync(lambda: shop.sixfold.json(*show)["releases"][0]["canary_ends_at_ms"], "the canary runs")
-    for command, version in ((["promote"], 2), (["rollback", "--no-redrive"], 1), (["configure", "--env", "A=1"], 1)):
+    configure = ["configure", "--env", "A=1", "--no-canary"]
+    for command, version in ((["promote"], 2), (["rollback", "--no-redrive"], 1), (configure, 1)):
         shop.call("releases", *command, "shop")
         shop.order()
         shop.wait_for_orders(version)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import errors
@@ -13,12 +14,13 @@ from sixfold.bus.base import Bus, Start, TopicPartition
 from sixfold.process import Process
 from sixfold.worker.dead_letters import parse_dead_letter
 from sixfold_functions.serverless import changes
+from sixfold_functions.serverless.canary.traffic import Traffic, measure_traffic, read_backlog
 from sixfold_functions.serverless.catalog import STORE
 from sixfold_functions.serverless.model import LIVE, Canary, Declaration, Version
 from sixfold_functions.serverless.pauses import list_paused
 
 TRAFFIC_MS = 10 * 60_000
-"""Events of this period count as a partition's traffic."""
+"""Events of this period, or older ones that still wait, count as a partition's traffic."""
 DEAD_LETTERS_MS = 24 * 3600_000
 """A function without a dead letter in this period normally has none."""
 
@@ -26,12 +28,9 @@ DEAD_LETTERS_MS = 24 * 3600_000
 class CanaryError(errors.UsageError):
     """The two versions cannot be compared side by side."""
 
-
-class Traffic(NamedTuple):
-    """The number of events in one partition of a topic."""
-
-    recent: int
-    stored: int
+    def __init__(self, reason: str, advice: str = "release with --no-canary") -> None:
+        super().__init__(f"{reason}; {advice}")
+        self.reason = reason
 
 
 async def plan_canary(process: Process, stable: Version, candidate: Version, partition_count: int) -> Canary:
@@ -44,17 +43,22 @@ async def plan_canary(process: Process, stable: Version, candidate: Version, par
     declarations = _list_common_functions(stable, candidate)
     if paused := await list_paused(process, [item.name for item in declarations]):
         raise CanaryError(
-            f"a canary cannot test the paused {', '.join(paused)}; run `sixfold resume {paused[0]}` first, or release "
-            "without a canary"
+            f"a canary cannot test the paused {', '.join(paused)}",
+            f"run `sixfold resume {paused[0]}` first, or release with --no-canary",
         )
     counts = await bus.count_partitions(sorted({topic for item in declarations for topic in item.topics}))
     available = max(counts.values(), default=1)
     if not 1 <= partition_count <= max(1, available - 1):
         raise CanaryError(
-            f"expected a canary with 1 to {max(1, available - 1)} of the {available} partitions, found {partition_count}"
+            f"expected a canary with 1 to {max(1, available - 1)} of the {available} partitions, found {partition_count}",
+            "change --canary-partitions",
         )
     partitions = [TopicPartition(topic, number) for topic, count in counts.items() for number in range(count)]
-    traffic = await _measure_traffic(bus, partitions, now_ms - TRAFFIC_MS)
+    traffic = await measure_traffic(bus, partitions, now_ms - TRAFFIC_MS)
+    for item in declarations:
+        for partition, lag in (await read_backlog(bus, item)).items():
+            if partition in traffic and lag > traffic[partition].recent:
+                traffic[partition] = traffic[partition]._replace(recent=lag)
     numbers = rank_numbers([item.topics for item in declarations], traffic)[:partition_count] or [0]
     failed_ids = await _list_failed_versions(process, stable)
     stopping = [
@@ -68,6 +72,14 @@ async def plan_canary(process: Process, stable: Version, candidate: Version, par
         partitions=tuple(sorted(numbers)),
         stops_at_dead_letter=tuple(stopping),
     )
+
+
+async def widen(bus: Bus, canary: Canary, declarations: Sequence[Declaration]) -> Canary:
+    """Returns `canary` with all partition numbers of these functions. Raises BusError."""
+    counts = await bus.count_partitions(sorted({topic for item in declarations for topic in item.topics}))
+    numbers = sorted({*canary.partitions, *range(max(counts.values(), default=1))})
+    weight = min(1.0, canary.weight * len(numbers) / len(canary.partitions))
+    return replace(canary, weight=weight, partitions=tuple(numbers))
 
 
 def rank_numbers(functions: Sequence[Collection[str]], traffic: Mapping[TopicPartition, Traffic]) -> list[int]:
@@ -96,25 +108,14 @@ def _list_common_functions(stable: Version, candidate: Version) -> list[Declarat
     new = {item.name: item for item in candidate.declarations}
     common = [item for item in stable.declarations if item.name in new]
     if not common:
-        raise CanaryError(f"version {stable.number} has none of the new version's functions; release without a canary")
+        raise CanaryError(f"version {stable.number} has none of the new version's functions")
     for item in common:
         if changed := set(item.topics).symmetric_difference(new[item.name].topics):
             raise CanaryError(
                 f"only one of the two versions of {item.name} reads {', '.join(sorted(changed))}, so some of these "
-                "events would wait until the canary ends; release without a canary"
+                "events would wait until the canary ends"
             )
     return common
-
-
-async def _measure_traffic(
-    bus: Bus, partitions: Sequence[TopicPartition], since_ms: int
-) -> dict[TopicPartition, Traffic]:
-    if not partitions:
-        return {}
-    async with bus.assign(partitions, start=Start("timestamp", since_ms)) as consumer:
-        positions = {partition: consumer.position(partition) for partition in partitions}
-    ranges = {partition: await bus.offsets(partition) for partition in partitions}
-    return {partition: Traffic(end - positions[partition], end - start) for partition, (start, end) in ranges.items()}
 
 
 async def _list_failed_versions(process: Process, stable: Version) -> set[str]:

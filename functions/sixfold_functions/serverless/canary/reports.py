@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -9,7 +10,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from sixfold.bus.base import Record
 from sixfold.telemetry.metrics import COMPLETED_STEPS, FAILED_RUNS, FAILED_STEPS, STEP_AGE, STUCK_RUNS, Metric
+from sixfold_events import DecodeError
+from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 from sixfold_functions.serverless.canary.verdict import Sample, StepSample
 
@@ -47,6 +51,17 @@ class Reports:
             if entry.function == function
         ]
         return _add_up(sorted(entries, key=lambda entry: entry.process.started_at_ms))
+
+
+def decode_reports(registry: TypeRegistry, records: Sequence[Record]) -> list[ProcessMetricsReported]:
+    """Returns the reports in `records`, without tombstones and invalid records."""
+    reports = []
+    for record in records:
+        with contextlib.suppress(DecodeError):
+            report = registry.decode_as(ProcessMetricsReported, record.value, record.headers)
+            if isinstance(report, ProcessMetricsReported):
+                reports.append(report)
+    return reports
 
 
 def _build_entry(process: ProcessMetricsReported, report: FunctionReport) -> _Entry:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
+from sixfold_functions.serverless.canary.verdict import Sample
 from sixfold_functions.serverless.model import SUCCESSES_MIN, CanaryTime
 
+DEFAULT_S = 5.0
+"""The duration of the default canary."""
 STEP_S_MAX = 2.0
 """Of a longer time between two observations, only this much counts, because the system may have stood still."""
 CATCH_UP_S = 30.0
@@ -22,12 +27,14 @@ _BRIEF_S = 2.0
 class Trial:
     """The time of a canary that must be tested for `duration_s`. It continues from `time`."""
 
+    ADVICE = "send it events, choose a longer canary, or accept the risk with --allow-untested"
+
     def __init__(
         self, duration_s: float, time: CanaryTime, *, timeout_s: float = 0.0, allow_untested: bool = False
     ) -> None:
         """`timeout_s` is the longest time limit of a call. With `allow_untested`, it needs no successful event."""
         self.time = time
-        self.successes_min = 0 if allow_untested else SUCCESSES_MIN
+        self._successes_min = 0 if allow_untested else SUCCESSES_MIN
         self._timeout_s = timeout_s
         self.failure = ""
         """Why the canary cannot be tested, once it has waited too long."""
@@ -61,6 +68,14 @@ class Trial:
         if obstacle and self.time.lost_s >= max(LOST_S_MAX + self._timeout_s, self._duration_s):
             self.failure = f"the canary could not be tested for {self.time.lost_s:.0f} s, because {obstacle}"
 
+    def count_needed_successes(self, function: str, canary: Sample) -> int:
+        """Returns how many successful events the canary of `function` needs to pass now."""
+        return self._successes_min
+
+    def may_leave_backlog(self, canary: Sample) -> bool:
+        """Whether a canary may pass before it has finished the events that wait."""
+        return False
+
     def note_evidence(self, missing: str, *, successes: int, is_busy: bool) -> None:
         """Takes the evidence that is missing; empty for none. `is_busy`: a running call may give it."""
         self.time = replace(self.time, missing="" if self.left_s else missing)
@@ -72,3 +87,23 @@ class Trial:
         catch_up_s = 0.0 if has_caught_up else CATCH_UP_S
         wait_s = self._evidence_s if self.time.missing else catch_up_s
         return not self._obstacle and self.time.tested_s >= self._duration_s + wait_s
+
+
+class DefaultTrial(Trial):
+    """The canary of a release that names none. A function without events passes, but one that has tried some must succeed."""
+
+    ADVICE = "fix the cause, or accept the risk with --no-canary"
+
+    def __init__(self, time: CanaryTime, waits_s: Mapping[str, float], *, timeout_s: float = 0.0) -> None:
+        """`waits_s` says how long after its duration it waits for the first event, by function."""
+        super().__init__(DEFAULT_S, time, timeout_s=timeout_s)
+        self._waits_s = waits_s
+
+    def count_needed_successes(self, function: str, canary: Sample) -> int:
+        if canary.failures or canary.dead_letters:
+            return SUCCESSES_MIN
+        has_event = canary.running or canary.stalled_s >= DEFAULT_S
+        return 1 if has_event or self.overtime_s < self._waits_s.get(function, 0.0) else 0
+
+    def may_leave_backlog(self, canary: Sample) -> bool:
+        return canary.successes >= SUCCESSES_MIN

@@ -153,7 +153,7 @@ def find_missing_evidence(evidence: Evidence, successes_min: int = SUCCESSES_MIN
     """
     canary = evidence.canary
     if canary.successes < successes_min:
-        return f"{successes_min} successful events"
+        return "a successful event" if successes_min == 1 else f"{successes_min} successful events"
     if canary.retrying and not _has_lasting_failures(evidence):
         return "the retry of a failed event"
     if canary.stalled_s >= STALLED_S and canary.stalled_s > 2 * evidence.stable.stalled_s:

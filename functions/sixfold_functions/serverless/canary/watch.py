@@ -11,13 +11,12 @@ from typing import NamedTuple
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
-from sixfold.bus.base import Bus, BusError, Record, Start, TopicPartition
+from sixfold.bus.base import Bus, BusError, Start, TopicPartition
 from sixfold.gateway.oldest_records import OldestRecordTimes
 from sixfold.process import Process
 from sixfold.worker.pause import PauseReader
-from sixfold_events import DecodeError
 from sixfold_events.types.system import ProcessMetricsReported
-from sixfold_functions.serverless.canary.reports import Reports
+from sixfold_functions.serverless.canary.reports import Reports, decode_reports
 from sixfold_functions.serverless.canary.trial import Trial
 from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample, find_missing_evidence
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
@@ -71,13 +70,16 @@ async def watch(
             # Before the reports are read, so that they include the events that it has caught up with.
             has_caught_up = trial is not None and not trial.left_s and await _check_caught_up(bus, pairs)
             async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, partitions)):
-                _add_reports(process, reports, records)
+                for report in decode_reports(process.registry, records):
+                    reports.add(report)
             statuses = (await STATUS.read(process))[FUNCTIONS]
             evidence = {pair: pair.collect(reports, statuses.get(pair.function), clock.monotonic()) for pair in pairs}
             if trial is not None:
                 obstacles = (pair.find_obstacle(reports, statuses.get(pair.function)) for pair in pairs)
                 trial.update(next(filter(None, obstacles), ""), clock.monotonic())
                 _note_evidence(trial, evidence)
+                behind = [own.canary for pair, own in evidence.items() if pair.due_offsets != {}]
+                has_caught_up = has_caught_up or all(map(trial.may_leave_backlog, behind))
             is_due = trial is not None and not trial.left_s
             is_final = trial is not None and trial.is_over(has_caught_up=has_caught_up)
             verdict = _judge(evidence, clock.monotonic(), is_due=is_due, is_final=is_final)
@@ -177,7 +179,8 @@ async def _check_caught_up(bus: Bus, pairs: Sequence[_Pair]) -> bool:
 
 def _note_evidence(trial: Trial, evidence: Mapping[_Pair, Evidence]) -> None:
     missing = {
-        pair: find_missing_evidence(own, trial.successes_min, trial.overtime_s) for pair, own in evidence.items()
+        pair: find_missing_evidence(own, trial.count_needed_successes(pair.function, own.canary), trial.overtime_s)
+        for pair, own in evidence.items()
     }
     lacking = [pair for pair, text in missing.items() if text]
     trial.note_evidence(
@@ -189,8 +192,7 @@ def _note_evidence(trial: Trial, evidence: Mapping[_Pair, Evidence]) -> None:
 
 def _explain_untested(trial: Trial, *, is_final: bool) -> str:
     if is_final and trial.time.missing:
-        advice = "send it events, choose a longer canary, or accept the risk with --allow-untested"
-        return f"its canary has waited in vain for {trial.time.missing}; {advice}"
+        return f"its canary has waited in vain for {trial.time.missing}; {trial.ADVICE}"
     return trial.failure
 
 
@@ -218,14 +220,6 @@ def _observe(sample: Sample) -> Observation:
         delay_s=round(sample.delay_s, 1),
         halted=sample.halted,
     )
-
-
-def _add_reports(process: Process, reports: Reports, records: Sequence[Record]) -> None:
-    for record in records:
-        with contextlib.suppress(DecodeError):
-            report = process.registry.decode_as(ProcessMetricsReported, record.value, record.headers)
-            if isinstance(report, ProcessMetricsReported):
-                reports.add(report)
 
 
 @contextlib.asynccontextmanager

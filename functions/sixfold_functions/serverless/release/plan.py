@@ -40,8 +40,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Variables that all versions get. A rollback keeps them."""
     unset_variables: tuple[str, ...] = ()
     """Names of variables or secrets."""
-    canary_s: int = 0
-    """How long a canary runs; 0 for none."""
+    canary_s: int | None = None
+    """How long a canary runs; 0 for none. None is the default canary: a short one, if it is possible and has traffic."""
     canary_partitions: int = 1
     allow_untested: bool = False
     """Whether a canary may pass without successful events."""
@@ -53,14 +53,14 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise UsageError(
                 f"expected a memory limit of {MEMORY_MB_MIN} to {MEMORY_MB_MAX} MB, found {self.memory_mb}"
             )
-        if not 0 <= self.canary_s <= CANARY_S_MAX:
+        if not 0 <= (self.canary_s or 0) <= CANARY_S_MAX:
             raise UsageError(f"expected a canary of at most 24 hours, found {self.canary_s} s")
         if not 1 <= self.canary_partitions <= 10_000:
             raise UsageError(f"expected 1 to 10,000 partitions for the canary, found {self.canary_partitions}")
         if self.canary_partitions != 1 and not self.canary_s:
             raise UsageError("the canary has a number of partitions, but no duration; add one, such as 10m")
         if self.allow_untested and not self.canary_s:
-            raise UsageError("an untested canary is allowed, but there is no canary; add a duration, such as 10m")
+            raise UsageError("an untested canary is allowed, but the canary has no duration; add one, such as 10m")
         if both := sorted(self.variables.keys() & self.secrets):
             raise UsageError(f"{both[0][:100]} is both a variable and a secret; choose one")
         if both := sorted((self.variables | self.secrets).keys() & self.unset_variables):
@@ -86,7 +86,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     checks: Literal["first", "only", "skip"] = "first"
     redrive: bool = False
     """Whether a rollback redrives the dead letters of the version that it replaces."""
+    has_default_canary: bool = False
     canary_s: int = 0
+    """The duration of a canary that the user has asked for."""
     canary_partitions: int = 1
     allow_untested: bool = False
     ends_digest: str = ""

@@ -20,7 +20,7 @@ from sixfold.bus.base import BusRejectedError
 from sixfold.concurrency.tasks import race
 from sixfold.worker.settings import HANDOVER_MAX_S
 from sixfold_functions.serverless import changes
-from sixfold_functions.serverless.canary.trial import Trial
+from sixfold_functions.serverless.canary.trial import DefaultTrial, Trial
 from sixfold_functions.serverless.catalog import (
     ALIASES,
     APPLICATIONS,
@@ -36,6 +36,7 @@ from sixfold_functions.serverless.model import (
     SUCCESSES_MIN,
     Application,
     Canary,
+    CanaryTime,
     CheckResult,
     Comparison,
     Release,
@@ -80,6 +81,10 @@ class Rollout(msgspec.Struct, frozen=True, kw_only=True):
     """With its dependencies and declarations. The step `publish` adds its number."""
     canary: Canary | None = None
     is_unchanged: bool = False
+    untested: dict[str, str] | None = None
+    """As in `Release`, unless the canary still tests a function."""
+    waits_s: dict[str, float] = {}
+    """For the second stage of the default canary: how long it waits for an event, by function."""
 
 
 class Ending(msgspec.Struct, frozen=True):
@@ -136,19 +141,38 @@ async def _check(plan: Plan, ctx: StepContext) -> Rollout:
     version = await latest.add_start_offsets(ctx.process, checked.version, live, plan.ends_digest)
     if live is not None and changes.has_same_content(live, version):
         has_canary = plan.previous is not None and plan.previous.canary is not None  # of a terminated run
-        return Rollout(plan=plan, version=live, is_unchanged=not has_canary and live.secrets == version.secrets)
-    if live is None or not plan.canary_s:
-        return Rollout(plan=plan, version=version)
-    return Rollout(plan=plan, version=version, canary=await _plan_canary(plan, live, version, ctx))
+        rollout = _skip_canary(plan, live, "its version has not changed, and secrets change for all versions at once")
+        return replace(rollout, is_unchanged=not has_canary and live.secrets == version.secrets)
+    if live is None:
+        return _skip_canary(plan, version, "no version was live")
+    if not (plan.canary_s or plan.has_default_canary):
+        return _skip_canary(plan, version, "the canary was turned off")
+    return await _plan_canary(plan, live, version, ctx)
 
 
-async def _plan_canary(plan: Plan, live: Version, version: Version, ctx: StepContext) -> Canary:
-    from sixfold_functions.serverless.canary import planning
+def _skip_canary(plan: Plan, version: Version, reason: str) -> Rollout:
+    return Rollout(plan=plan, version=version, untested={item.name: reason for item in version.declarations})
+
+
+async def _plan_canary(plan: Plan, live: Version, version: Version, ctx: StepContext) -> Rollout:
+    from sixfold_functions.serverless.canary import planning, traffic
 
     try:
-        return await planning.plan_canary(ctx.process, live, version, plan.canary_partitions)
+        canary = await planning.plan_canary(ctx.process, live, version, plan.canary_partitions)
     except planning.CanaryError as error:
+        if plan.has_default_canary:
+            return _skip_canary(plan, version, error.reason)
         raise ReleaseError(str(error)) from error
+    if not plan.has_default_canary:
+        return Rollout(plan=plan, version=version, canary=canary)
+    untested = {item.name: "a new function gets no canary" for item in version.declarations}
+    common = [item for item in live.declarations if item.name in untested]
+    activities = await traffic.measure_activity(ctx.process, common)
+    is_idle = all(activity.is_idle for activity in activities.values())
+    untested |= dict.fromkeys(
+        activities, "there was no traffic in the last minute" if is_idle else "the canary got no event"
+    )
+    return Rollout(plan=plan, version=version, canary=None if is_idle else canary, untested=untested)
 
 
 def _require_own_names(catalog: Catalog, version: Version) -> None:
@@ -198,11 +222,13 @@ async def publish(rollout: Rollout, ctx: StepContext) -> Rollout:
 async def shift_canary(rollout: Rollout, ctx: StepContext) -> None:
     """Gives the canary's partitions to the new version."""
     async with STORE.lock(ctx.process) as catalog:
-        _require_not_aborted(catalog, ctx)
+        release = _require_not_aborted(catalog, ctx)
         alias = catalog[ALIASES][format_key(rollout.version.application, LIVE)]
         if alias.canary != rollout.canary:
             alias = changes.move_alias(catalog, alias.application, LIVE, alias.number, rollout.canary)
-            await STORE.write(ctx.process, changes.put_alias(replace(alias, secrets=rollout.plan.candidate.secrets)))
+            alias = replace(alias, secrets=rollout.plan.candidate.secrets)
+            release = replace(release, canary_ends_at_ms=None, canary_time=CanaryTime())  # those of a first stage
+            await STORE.write(ctx.process, RELEASES.put(release.id, release), changes.put_alias(alias))
 
 
 @step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WATCH_TIMEOUT_S)
@@ -218,8 +244,44 @@ async def _watch_canary(rollout: Rollout, started_at_ms: int, ctx: StepContext) 
         await race(_compare(name, started_at_ms, None, ctx), _wait_for_workers(name, ctx))
     plan = rollout.plan
     timeout_s = _find_longest_timeout_s(await STORE.read(ctx.process), name)
-    trial = Trial(plan.canary_s, release.canary_time, timeout_s=timeout_s, allow_untested=plan.allow_untested)
+    if plan.has_default_canary:
+        trial: Trial = DefaultTrial(release.canary_time, rollout.waits_s, timeout_s=timeout_s)
+    else:
+        trial = Trial(plan.canary_s, release.canary_time, timeout_s=timeout_s, allow_untested=plan.allow_untested)
     await _compare(name, started_at_ms, trial, ctx)
+
+
+@step(retry=Retry(attempts_max=100, backoff_max_s=5.0))
+async def plan_wider_canary(rollout: Rollout, ctx: StepContext) -> Rollout:
+    """Plans a second stage with all partitions of the functions whose traffic has missed the default canary."""
+    from sixfold_functions.serverless.canary import planning, traffic
+
+    assert rollout.canary is not None
+    release = _require_not_aborted(await STORE.read(ctx.process), ctx)
+    untested = _find_untested(rollout, release) or {}
+    compared = {comparison.function for comparison in release.comparisons}
+    missed = [item for item in rollout.version.declarations if item.name in untested and item.name in compared]
+    if not missed or release.decision == "promote":
+        return rollout
+    activities = await traffic.measure_activity(ctx.process, missed)
+    waits_s = {name: activity.wait_s for name, activity in activities.items() if activity.wait_s}
+    if not waits_s:
+        return rollout
+    awaited = [item for item in missed if item.name in waits_s]
+    canary = await planning.widen(ctx.process.require_bus(), rollout.canary, awaited)
+    return replace(rollout, canary=canary, untested=untested, waits_s=waits_s)
+
+
+def _find_untested(rollout: Rollout, release: Release) -> dict[str, str] | None:
+    if rollout.untested is None:
+        return None
+    untested = dict(rollout.untested)
+    for comparison in release.comparisons:
+        if comparison.canary.successes:
+            untested.pop(comparison.function, None)
+        elif release.decision == "promote" and comparison.function in untested:
+            untested[comparison.function] = "the canary was promoted early"
+    return untested
 
 
 def _find_longest_timeout_s(catalog: Catalog, application: str) -> float:
@@ -262,7 +324,8 @@ async def shift_all(rollout: Rollout, ctx: StepContext) -> None:
     number = rollout.version.number
     secrets = rollout.plan.candidate.secrets
     async with STORE.lock(ctx.process) as catalog:
-        release = replace(_require_not_aborted(catalog, ctx), state=ReleaseState.SHIFTING)
+        release = _require_not_aborted(catalog, ctx)
+        release = replace(release, state=ReleaseState.SHIFTING, untested=_find_untested(rollout, release))
         alias = catalog.get_alias(name, LIVE)
         if alias is not None and number in alias.previous_numbers:
             alias = changes.roll_back_alias(alias, number)
@@ -360,7 +423,7 @@ async def finish(ending: Ending, ctx: StepContext) -> None:
 
 
 STEPS = (
-    *(admit, check, publish, shift_canary, watch_canary, shift_all, wait_for_new_workers),
+    *(admit, check, publish, shift_canary, watch_canary, plan_wider_canary, shift_all, wait_for_new_workers),
     *(restore_alias, wait_for_old_workers, redrive, handle_left_letters, finish),
 )
 

@@ -34,10 +34,28 @@ def summarize(release: Release) -> str:
     }[release.state]
 
 
+def describe_untested(release: Release) -> str:
+    """Returns which functions of a released version were not tested, and why; empty for none."""
+    if release.state is not ReleaseState.RELEASED:
+        return ""
+    if release.untested is None:
+        names = [item.function for item in release.comparisons if item.canary.successes < SUCCESSES_MIN]
+        return f"its canary had too few events to test {', '.join(names)}" if names else ""
+    by_reason: dict[str, list[str]] = {}
+    for function, reason in release.untested.items():
+        by_reason.setdefault(reason, []).append(function)
+    if len(by_reason) == 1 and not release.comparisons:
+        return f"it was not tested, because {next(iter(by_reason))}"
+    return "; ".join(
+        f"{', '.join(names)} {'was' if len(names) == 1 else 'were'} not tested, because {reason}"
+        for reason, names in by_reason.items()
+    )
+
+
 def _format_remarks(release: Release) -> str:
     remarks = " again" if release.is_rollback else ""
-    if untested := [item.function for item in release.comparisons if item.canary.successes < SUCCESSES_MIN]:
-        remarks += f", but its canary had too few events to test {', '.join(untested)}"
+    if untested := describe_untested(release):
+        remarks += f", but {untested}"
     if release.changed_settings:
         remarks += f"; it changes {', '.join(release.changed_settings)}"
     if release.paused:

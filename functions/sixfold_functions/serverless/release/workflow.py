@@ -38,12 +38,20 @@ async def _roll_out(plan: Plan, run: Run) -> Ending:
     if rollout.is_unchanged:
         return Ending(ReleaseState.UNCHANGED)
     if rollout.canary is not None:
-        started_at_ms = round(run.now().timestamp() * 1000)
-        await run.step(steps.shift_canary, rollout)
-        await run.step(steps.watch_canary, (rollout, started_at_ms))
+        await _run_canary(rollout, run)
+        if plan.has_default_canary:
+            rollout = await run.step(steps.plan_wider_canary, rollout)
+        if rollout.waits_s:
+            await _run_canary(rollout, run)
     await run.step(steps.shift_all, rollout)
     await run.step(steps.wait_for_new_workers, rollout)
     return await _end_rollback(plan, run) if plan.release.is_rollback else Ending(ReleaseState.RELEASED)
+
+
+async def _run_canary(rollout: steps.Rollout, run: Run) -> None:
+    started_at_ms = round(run.now().timestamp() * 1000)
+    await run.step(steps.shift_canary, rollout)
+    await run.step(steps.watch_canary, (rollout, started_at_ms))
 
 
 async def _end_rollback(plan: Plan, run: Run) -> Ending:
