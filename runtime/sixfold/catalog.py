@@ -56,7 +56,7 @@ SYSTEM = Capability(
         Store("topic", "*.dlq-handled", "one small record for each handled dead letter that its topic still has"),
         Store("topic", "*.sixfold-pause", "one record"),
         Store("topic", "*.sixfold-rate", "the newest 10 MB of claims for permits"),
-        Store("topic", "system.processes", "one record for each process name"),
+        Store("topic", "system.processes", "one record for each process name of the last week, or function"),
         Store("topic", "system.schemas", "one record for each version of an event type"),
     ),
     topics="sixfold.catalog:TOPICS",

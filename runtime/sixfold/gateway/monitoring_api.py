@@ -20,7 +20,7 @@ from sixfold import errors, zones
 from sixfold.auth.credentials import Principal
 from sixfold.catalog import Catalog
 from sixfold.concurrency.tasks import cancel_and_wait
-from sixfold.gateway import function_status
+from sixfold.gateway import function_status, report_retention
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route
@@ -78,14 +78,13 @@ class MonitoringApi:
         self._list_own_processes = gateway.list_own_processes
         self._monitor = FunctionMonitor(gateway.process, catalog, is_scoped=gateway.list_own_processes is not None)
         self._reporter = runner.Reporter(gateway.process, (), counts=self._collect_counts)
-        self._reporting: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
         self._cached: tuple[float, Health, Sequence[control.ProcessStatus]] | None = None
         self._refresh_lock = asyncio.Lock()
         gateway.on_start.append(self._monitor.start)
         gateway.on_stop.append(self._monitor.stop)
-        if not self._monitor.is_scoped:
-            gateway.on_start.append(self._start)
-            gateway.on_stop.append(self._stop)
+        gateway.on_start.append(self._start)
+        gateway.on_stop.append(self._stop)
 
     @property
     def monitor(self) -> FunctionMonitor:
@@ -108,11 +107,14 @@ class MonitoringApi:
         self._published[event_type] += 1
 
     async def _start(self) -> None:
-        self._reporting = [asyncio.create_task(self._reporter.run(), name="report requests")]
+        self._tasks = [asyncio.create_task(report_retention.run(self._process), name="delete old reports")]
+        if not self._monitor.is_scoped:
+            self._tasks.append(asyncio.create_task(self._reporter.run(), name="report requests"))
 
     async def _stop(self) -> None:
-        await cancel_and_wait(*self._reporting)
-        await self._reporter.finish()
+        await cancel_and_wait(*self._tasks)
+        if not self._monitor.is_scoped:
+            await self._reporter.finish()
 
     async def _serve_health(self, request: Request) -> Response:
         verbose = "verbose" in request.query_params

@@ -13,6 +13,7 @@ import pytest
 from tests.runtime.gateway.conftest import LateClock, RunningGateway, running
 from tests.runtime.sample_events import Order
 from tests.support import waiting
+from tests.support.records import read_all
 
 from sixfold import Batch, Breaker, Retry, bus, errors, topics
 from sixfold import clock as clocks
@@ -20,7 +21,7 @@ from sixfold import function as declare_function
 from sixfold.catalog import SAMPLES, load_catalog
 from sixfold.clock_guard import ClockGuard
 from sixfold.errors import UnknownNameError
-from sixfold.gateway import monitoring_api, problems
+from sixfold.gateway import monitoring_api, problems, report_retention
 from sixfold.gateway.function_monitor import STATUS_CACHE_TTL_S
 from sixfold.gateway.function_status import (
     LOST_AFTER_S,
@@ -36,6 +37,7 @@ from sixfold.gateway.routes import Gateway
 from sixfold.publisher import Publisher
 from sixfold.telemetry import metrics
 from sixfold.testing import Harness, ManualClock
+from sixfold_events import Tombstone
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 from sixfold_events.types.volume import NodeStatus, VolumeStatusChanged
 
@@ -350,6 +352,31 @@ async def test_a_new_gateway_ignores_the_reports_of_a_process_that_died_long_ago
             return processes if "alive" in processes else []
 
         assert await waiting.eventually(list_processes, "the reports are read") == ["alive"]
+
+
+async def test_old_reports_are_deleted_except_the_last_of_each_function(
+    tmp_path: Path, clock: LateClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(report_retention, "FIRST_DELAY_S", 0)
+    now_ms = clocks.now_ms(clock)
+    old_ms = now_ms - 2 * report_retention.RETENTION_MS
+    async with bus.open_bus("embedded:", data_dir=tmp_path) as event_bus:
+        await event_bus.create_topics([topics.REPORTS])
+        await Publisher(event_bus, source="/tests").publish(
+            report("deleted", at_ms=old_ms),
+            Tombstone(ProcessMetricsReported, "deleted"),
+            report("replaced", at_ms=old_ms),
+            report("last", at_ms=old_ms, function="removed"),
+            report("recent", at_ms=now_ms - 1, stopped=True),
+            report("alive", at_ms=now_ms),
+        )
+
+        async def list_new_tombstones() -> list[bytes | None]:
+            records = await read_all(event_bus, topics.REPORTS.name)
+            return [record.key for record in records if record.value is None][1:]
+
+        async with running(tmp_path, clock):
+            assert await waiting.eventually(list_new_tombstones, "a report is deleted") == [b"replaced"]
 
 
 def test_the_reports_of_several_processes_are_combined() -> None:
