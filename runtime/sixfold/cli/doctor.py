@@ -142,7 +142,12 @@ async def run_check(name: str, check: Check) -> CheckResult:
         if not problems:
             return CheckResult(check=name, status="skipped", note=str(skipped))
     except TimeoutError:
-        problems.append(Problem(f"no response within {CHECK_TIMEOUT_S:g} s", "see `sixfold status` and `sixfold logs`"))
+        problems.append(
+            Problem(
+                f"no response within {CHECK_TIMEOUT_S:g} s",
+                "see `sixfold status` and `sixfold logs`, or for pods `kubectl logs`",
+            )
+        )
     except Exception as error:  # one broken check must not hide the others
         problems.append(Problem.from_error(output.as_failure(error) or f"{type(error).__name__}: {error}"))
     if not problems:

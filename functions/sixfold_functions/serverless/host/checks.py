@@ -9,7 +9,8 @@ from sixfold.process import Process
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE, VERSIONS
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.isolation import variables
-from sixfold_functions.serverless.model import FunctionStatus
+from sixfold_functions.serverless.kubernetes import objects
+from sixfold_functions.serverless.model import Controller, FunctionStatus
 
 GROUP_DELAY = "group.initial.rebalance.delay.ms"
 
@@ -27,7 +28,7 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
     for problem in await variables.find_key_problems(process, versions):
         yield problem
     workloads = list_workloads(catalog)
-    for problem in find_problems(workloads, (await STATUS.read(process))[FUNCTIONS]):
+    for problem in find_problems(workloads, (await STATUS.read(process))[FUNCTIONS], catalog.controller):
         yield problem
     sleepers = [name for name, workload in workloads.items() if not workload.specs[0].declaration.workers_min]
     if sleepers and (delay_ms := int(await bus.read_broker_setting(GROUP_DELAY) or 0)):
@@ -38,7 +39,9 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
         )
 
 
-def find_problems(workloads: Mapping[str, Workload], statuses: Mapping[str, FunctionStatus]) -> Iterator[Problem]:
+def find_problems(
+    workloads: Mapping[str, Workload], statuses: Mapping[str, FunctionStatus], controller: Controller | None
+) -> Iterator[Problem]:
     """Finds the functions that the host cannot run, and those that no host has taken up."""
     unattended = []
     for name, workload in sorted(workloads.items()):
@@ -46,11 +49,18 @@ def find_problems(workloads: Mapping[str, Workload], statuses: Mapping[str, Func
         if status is None or status.wanted_revision != workload.revision:
             unattended.append(name)
         elif status.problem:
-            fix = f"see `sixfold logs {name}`; release a fix, or run `sixfold releases rollback {workload.application}`"
+            logs = f"sixfold logs {name}"
+            if controller:
+                selector = objects.format_function_selector(name)
+                logs = f"kubectl logs --namespace {controller.namespace} --selector {selector} --prefix"
+            fix = f"see `{logs}`; release a fix, or run `sixfold releases rollback {workload.application}`"
             yield Problem(f"{name}: {status.problem}", fix)
     if unattended:
+        fix = "start it with `sixfold up` or `sixfold start serverless.host`, or see `sixfold logs serverless.host`"
+        if controller:
+            fix = f"see `kubectl logs --namespace {controller.namespace} deployment/sixfold-controller`"
         yield Problem(
             f"the host has not taken up {len(unattended)} released functions, such as {unattended[0]}",
-            "start it with `sixfold up` or `sixfold start serverless.host`, or see `sixfold logs serverless.host`",
+            fix,
             is_warning=True,
         )

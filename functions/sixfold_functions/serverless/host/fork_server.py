@@ -167,7 +167,10 @@ class ForkServer:
                     os.set_inheritable(descriptor, False)
                     own_ends.callback(os.close, descriptor)
                 if message != FORKED or not received:
-                    raise StartError("the fork server has ended or cannot fork; see `sixfold logs forkserver`")
+                    raise StartError(
+                        "the fork server has ended or cannot fork; see `sixfold logs forkserver`, or on "
+                        "Kubernetes the log of its pod"
+                    )
                 limit = self._limit.create_separate(directory)
                 forked = ForkedChild(received[0], status, fork_channel.Channel(end), output, limit, cleanup.pop_all())
                 own_ends.pop_all()

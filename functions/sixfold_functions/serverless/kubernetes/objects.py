@@ -34,6 +34,11 @@ def format_deployment_name(function: str, version: Version) -> str:
     return f"{_to_name(function, 31)}-v{version.number}-{digest[:6]}"
 
 
+def format_function_selector(function: str) -> str:
+    """Returns the label selector for the pods of a function."""
+    return f"sixfold/function={_to_label(function)}"
+
+
 def format_check_name(application: str, unique_id: str) -> str:
     return f"{_to_name(application, 40)}-checks-{unique_id[:8]}"
 
