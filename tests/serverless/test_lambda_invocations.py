@@ -119,7 +119,11 @@ async def create_script(cloud: Cloud, **members: Any) -> None:
 
 @pytest.mark.needs("bwrap")
 async def test_each_execution_environment_has_its_own_limited_tmp(cloud: Cloud) -> None:
-    await create_script(cloud, Environment={"Variables": {"POWERTOOLS_TRACE_DISABLED": "false"}})
+    variables = {"POWERTOOLS_TRACE_DISABLED": "false", "AWS_LAMBDA_LOG_LEVEL": "TRACE"}
+    await create_script(cloud, Environment={"Variables": variables})
+    assert (await cloud.invoke(source="import logging; result = logging.root.level == logging.DEBUG"))[
+        "Payload"
+    ] is True
     response = await cloud.invoke(source="result = dict(os.environ), os.getcwd(), __file__")
     environment, directory, file = response["Payload"]
     assert (environment["LAMBDA_TASK_ROOT"], directory, file) == ("/var/task", "/var/task", "/var/task/script.py")

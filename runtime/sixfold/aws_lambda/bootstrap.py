@@ -345,6 +345,8 @@ def main(descriptor: int) -> None:
     logging.Formatter.converter = time.gmtime
     log = LogHandler()
     logging.getLogger().addHandler(log)
+    if level := os.environ.get("AWS_LAMBDA_LOG_LEVEL", "").upper():
+        logging.getLogger().setLevel("DEBUG" if level == "TRACE" else level)
     with open(descriptor, "rb") as requests, open(descriptor, "wb", closefd=False) as replies:
         if (first := read(requests)) is None:
             return

@@ -28,7 +28,7 @@ import msgspec
 import structlog
 
 from sixfold import errors
-from sixfold.aws_lambda import tmp_directory
+from sixfold.aws_lambda import runtime_variables, tmp_directory
 from sixfold.files.temporary import reserve_directory
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.process import Process
@@ -101,6 +101,8 @@ InterpreterOpener = Callable[[Configuration], contextlib.AbstractAsyncContextMan
 @contextlib.asynccontextmanager
 async def _open_local_interpreter(function: Configuration) -> AsyncIterator[Interpreter]:
     """Yields an interpreter like this process, with a home and temporary directory of its own."""
+    if message := runtime_variables.find_unsupported(os.environ):
+        structlog.get_logger().warning(message, action="lambda.unsupported_variable", function=function.name)
     async with reserve_directory(Path(tempfile.gettempdir()), "sixfold-lambda-") as home:
         # The user's credentials for AWS and the user's packages stay available.
         _link_aws_directory(home)

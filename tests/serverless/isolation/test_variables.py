@@ -129,6 +129,8 @@ async def test_a_users_key_needs_the_callers_permissions_and_a_grant_for_the_rol
     ("variables", "message"),
     [
         ({"AWS_REGION": SECRET}, "AWS_REGION is reserved"),
+        ({"AWS_LAMBDA_EXEC_WRAPPER": SECRET}, "WRAPPER is not supported"),
+        ({"AWS_LAMBDA_LOG_FORMAT": "json"}, "JSON is not supported"),
         ({"SIXFOLD_BUS": SECRET}, "SIXFOLD_BUS is reserved"),
         ({f"A={SECRET}": ""}, "expected names"),
         ({"A": f"{SECRET}\0"}, "without NUL"),

@@ -18,6 +18,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from sixfold.aws_lambda.runtime_variables import find_unsupported
 from sixfold.capability import Problem
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
@@ -84,7 +85,7 @@ class _Envelope(msgspec.Struct, frozen=True, array_like=True):
 
 
 def check_variables(variables: Mapping[str, str]) -> None:
-    """Raises VariablesError for an invalid or reserved name, an invalid value, or more than `BYTES_MAX`."""
+    """Raises VariablesError for an invalid, reserved or unsupported name, an invalid value, or more than `BYTES_MAX`."""
     for name, value in variables.items():
         if not _NAME.fullmatch(name):
             # The name may be a misplaced secret.
@@ -95,6 +96,8 @@ def check_variables(variables: Mapping[str, str]) -> None:
             raise VariablesError(_INVALID, f"the variable {name[:100]} is reserved; use another name")
         if re.search("[\0\ud800-\udfff]", value):
             raise VariablesError(_INVALID, f"the variable {name[:100]} is not UTF-8 text without NUL; use Base64")
+    if message := find_unsupported(variables):
+        raise VariablesError(_INVALID, message)
     size_bytes = len(msgspec.json.encode(variables))
     if size_bytes > BYTES_MAX:
         raise VariablesError(

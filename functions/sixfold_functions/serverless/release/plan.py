@@ -61,6 +61,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise UsageError("the canary has a number of partitions, but no duration; add one, such as 10m")
         if self.allow_untested and not self.canary_s:
             raise UsageError("an untested canary is allowed, but the canary has no duration; add one, such as 10m")
+        if "TMPDIR" in self.variables | self.secrets:
+            raise UsageError("the variable TMPDIR is reserved, because each worker gets its own directory; remove it")
         if both := sorted(self.variables.keys() & self.secrets):
             raise UsageError(f"{both[0][:100]} is both a variable and a secret; choose one")
         if both := sorted((self.variables | self.secrets).keys() & self.unset_variables):
