@@ -16,7 +16,7 @@ MODULES = {
     "services": (
         *_GATEWAY,
         *("asyncssh", "boto3", "dulwich", "h11", "joserfc", "markdown_it", "obstore", "packaging", "pygments"),
-        *("tzdata", "uv"),
+        *("dotenv", "tzdata", "uv"),
     ),
     "kubernetes": (*_GATEWAY, "lightkube"),
     "reload": ("watchfiles",),

@@ -124,7 +124,8 @@ def test_a_command_that_describes_functions_requires_the_app(core: Installation,
 @pytest.mark.parametrize("extra", extras.MODULES)
 def test_the_modules_of_an_extra_are_those_of_its_requirements(extra: str) -> None:
     requirements = releases.PROJECT["optional-dependencies"][extra]
-    expected = {Requirement(text).name.replace("markdown-it-py", "markdown_it") for text in requirements}
+    modules = {"markdown-it-py": "markdown_it", "python-dotenv": "dotenv"}
+    expected = {modules.get(item.name, item.name) for item in map(Requirement, requirements)}
     if "sixfold[gateway]" in requirements:
         expected = expected - {"sixfold"} | set(extras.MODULES["gateway"])
     assert set(extras.MODULES[extra]) == expected

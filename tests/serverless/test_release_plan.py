@@ -126,9 +126,11 @@ def test_a_file_of_variables_is_read_literally_and_an_error_shows_no_value(tmp_p
     path = tmp_path / "variables"
     path.write_text("# a comment\n\nexport A = 'x y' # why\nB=$HOME#1 # why\nC=\"a=b\"\nD=\n")
     assert env_file.read(path) == {"A": "x y", "B": "$HOME#1", "C": "a=b", "D": ""}
-    for line in ("secret", "A='secret", "A='secret' more"):
-        path.write_text(f"B=1\n{line}\n")
-        with pytest.raises(UsageError, match="line 2") as raised:
+    path.write_text('A="1\\n2"\nB="1\n2"\nC=\'${A}\\n\'\nD= # why\n')
+    assert env_file.read(path) == {"A": "1\n2", "B": "1\n2", "C": "${A}\\n", "D": ""}
+    for line in ("secret", "A='secret", "A='secret' more", "A=${secret}", 'A="${secret}"'):
+        path.write_text(f"B=1\n\n{line}\n")
+        with pytest.raises(UsageError, match="line 3") as raised:
             env_file.read(path)
         assert "secret" not in str(raised.value)
     assert env_file.parse_options(["A=b=c", "B"], {"B": "from the shell"}) == {"A": "b=c", "B": "from the shell"}
@@ -148,6 +150,7 @@ def test_two_files_of_one_project_get_different_valid_names() -> None:
         (("--allow-untested",), "no duration"),
         (("--canary", "1m", "--no-canary"), "found both"),
         (("--env", "A=1", "--secret", "A=2"), "both a variable and a secret"),
+        (("--env", "TMPDIR=/data"), "TMPDIR is reserved"),
         (("--memory", "1"), "128 to 10240"),
         (("--env", "NOT_IN_THE_SHELL"), "no such variable"),
         (("--env", "A=1", "--unset-env", "A"), "both set and removed"),

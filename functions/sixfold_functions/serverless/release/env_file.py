@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import re
-import shlex
+import io
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from sixfold import extras
 from sixfold.errors import UsageError
-
-_LINE = re.compile(r"(?:export\s+)?([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
 
 
 def parse_options(options: Iterable[str], environ: Mapping[str, str], flag: str = "--env") -> dict[str, str]:
@@ -24,28 +22,27 @@ def parse_options(options: Iterable[str], environ: Mapping[str, str], flag: str 
 
 
 def read(path: Path) -> dict[str, str]:
-    """Reads lines of `NAME=VALUE`. A value may be quoted, and nothing in it is expanded. Raises UsageError."""
+    """Reads a file in the format of python-dotenv, and expands no variable. Raises UsageError, which shows no value."""
+    extras.require("services", "--env-file")
+    from dotenv.parser import parse_stream  # `dotenv_values` skips invalid lines
+
     try:
-        lines = path.read_text(encoding="utf-8-sig").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"--env-file {path} cannot be read as UTF-8: {error}") from None
+        text = path.read_text(encoding="utf-8-sig")
+    except OSError as error:
+        raise UsageError(f"--env-file {path} cannot be read: {error}") from None
+    except UnicodeDecodeError as error:
+        raise UsageError(f"--env-file {path}: expected UTF-8, found an invalid byte at {error.start}") from None
     variables = {}
-    for number, line in enumerate(map(str.strip, lines), start=1):
-        if not line or line.startswith("#"):
+    for binding in parse_stream(io.StringIO(text)):
+        if binding.key is None and not binding.error:  # a comment
             continue
-        match = _LINE.fullmatch(line)
-        value = _unquote(match[2]) if match else None
-        if match is None or value is None:  # the message omits the line, which may have a secret
-            raise UsageError(f"{path}, line {number}: expected NAME=VALUE on one line, with matching quotes")
-        variables[match[1]] = value
+        source = binding.original.string
+        blank_lines = source.count("\n") - source.lstrip().count("\n")
+        place = f"{path}, line {binding.original.line + blank_lines}"
+        if binding.key is None or binding.value is None:
+            raise UsageError(f"{place}: expected NAME=VALUE, with matching quotes")
+        is_literal = source.partition("=")[2].lstrip().startswith("'")
+        if "${" in binding.value and not is_literal:
+            raise UsageError(f"{place}: ${{…}} is not expanded; write its value, or keep this text with single quotes")
+        variables[binding.key] = binding.value
     return variables
-
-
-def _unquote(text: str) -> str | None:
-    if not text.startswith(("'", '"')):
-        return re.split(r"\s+#", text)[0]
-    try:
-        words = shlex.split(text, comments=True)
-    except ValueError:
-        return None
-    return words[0] if len(words) == 1 else None
