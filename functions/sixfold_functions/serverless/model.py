@@ -260,6 +260,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     canary_function: str = ""
     """The function to which these two refer, if the functions are tested one at a time."""
     comparisons: tuple[Comparison, ...] = ()
+    untested: dict[str, str] | None = None
+    """By function: why it has taken over without a test. None for a rollback, and after a canary with a named duration."""
     reason: str = ""
     """Why it was rejected or rolled back."""
     changed_settings: tuple[str, ...] = ()
