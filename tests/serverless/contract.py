@@ -164,3 +164,12 @@ class PlatformContract:
             failed = app.release(format_source(defect), code=1)
         assert failed["state"] == "rolled_back"
         assert f"{app.name}-mail" in failed["reason"]
+
+    def test_a_paused_function_does_not_keep_the_default_canary_from_the_others(self, app: Application) -> None:
+        mail = SECOND_FUNCTION.format(name=app.name, statement="pass")
+        app.release(app.format_source("old") + mail)
+        app.call("pause", f"{app.name}-mail")
+        with app.under_load():
+            failed = app.release(app.format_source("new", "raise PermanentError('a bug')") + mail, code=1)
+        assert [comparison["function"] for comparison in failed["comparisons"]] == [app.function]
+        assert app.probe() == list_labels("old")

@@ -56,6 +56,7 @@ def create_status(
         ([create_status()], 1, "ready"),
         ([create_status(crashes=1)], 1, "ready"),
         ([], 1, "waits"),
+        ([create_status(problem="another image")], 1, "waits"),
         ([create_status(applied=1)], 1, "waits"),
         ([create_status(applied=5, revision=5)], 1, "waits"),  # of a deleted application with the same name
         ([create_status(), create_status("removed", revision=1)], 1, "waits"),

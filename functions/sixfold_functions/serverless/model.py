@@ -148,8 +148,11 @@ class Canary(msgspec.Struct, frozen=True, kw_only=True):
     """Functions whose canary stops instead of writing a dead letter, so that a rollback keeps the order of events."""
     function: str = ""
     """The only function that has a canary now, because there is no room for those of all. Empty for all."""
-    passed: tuple[str, ...] = ()
-    """The functions that were tested before `function`."""
+    excluded: tuple[str, ...] = ()
+    """Functions that stay with the live version, because they were tested before, or cannot be."""
+
+    def includes(self, function: str) -> bool:
+        return self.function in ("", function) and function not in self.excluded
 
 
 class Alias(msgspec.Struct, frozen=True, kw_only=True):

@@ -30,7 +30,6 @@ class CanaryError(errors.UsageError):
 
     def __init__(self, reason: str, advice: str = "release with --no-canary") -> None:
         super().__init__(f"{reason}; {advice}")
-        self.reason = reason
 
 
 async def plan_canary(process: Process, stable: Version, candidate: Version, partition_count: int) -> Canary:
@@ -74,6 +73,28 @@ async def plan_canary(process: Process, stable: Version, candidate: Version, par
     )
 
 
+async def find_obstacles(process: Process, stable: Version, candidate: Version) -> dict[str, str]:
+    """Returns why functions that both versions have cannot have a canary, by function. Raises BusError."""
+    new = {item.name: item for item in candidate.declarations}
+    common = [item for item in stable.declarations if item.name in new]
+    paused = await list_paused(process, [item.name for item in common])
+    obstacles = {name: f"a canary cannot test the paused {name}" for name in paused}
+    for item in common:
+        if reason := _compare_topics(item, new[item.name]):
+            # Its router or its `key_by=` must agree with it on the topics.
+            obstacles |= {other.name: reason for other in common if _are_related(item.name, other.name)}
+    return obstacles
+
+
+def _are_related(first: str, second: str) -> bool:
+    return first in (second, second.rpartition(".")[0]) or second == first.rpartition(".")[0]
+
+
+def _compare_topics(stable: Declaration, candidate: Declaration) -> str:
+    changed = ", ".join(sorted(set(stable.topics).symmetric_difference(candidate.topics)))
+    return changed and f"only one of the two versions of {stable.name} reads {changed}"
+
+
 async def widen(bus: Bus, canary: Canary, declarations: Sequence[Declaration]) -> Canary:
     """Returns `canary` with all partition numbers of these functions. Raises BusError."""
     counts = await bus.count_partitions(sorted({topic for item in declarations for topic in item.topics}))
@@ -110,11 +131,8 @@ def _list_common_functions(stable: Version, candidate: Version) -> list[Declarat
     if not common:
         raise CanaryError(f"version {stable.number} has none of the new version's functions")
     for item in common:
-        if changed := set(item.topics).symmetric_difference(new[item.name].topics):
-            raise CanaryError(
-                f"only one of the two versions of {item.name} reads {', '.join(sorted(changed))}, so some of these "
-                "events would wait until the canary ends"
-            )
+        if reason := _compare_topics(item, new[item.name]):
+            raise CanaryError(f"{reason}, so some of these events would wait until the canary ends")
     return common
 
 

@@ -78,7 +78,7 @@ def _list_specs(
 ) -> tuple[WorkerSpec, ...]:
     priority = alias.revision + 1  # above the workers of `sixfold run`
     stable = WorkerSpec(version, declaration, alias.revision, Placement(priority))
-    if alias.canary is None or candidate is None or alias.canary.function not in ("", declaration.name):
+    if alias.canary is None or candidate is None or not alias.canary.includes(declaration.name):
         return (stable,)
     partitions = select_partitions(alias.canary, _PARTITIONS)
     counterpart = next((other for other in candidate.declarations if other.name == declaration.name), None)

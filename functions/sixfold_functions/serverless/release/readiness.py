@@ -56,6 +56,7 @@ class Readiness:
         names = {*self._target.functions, *by_name}
         pending = {name for name in names if not self._is_applied(name, by_name.get(name), now_s)}
         pending |= {name for name, worker in workers if worker.crashes and worker.state != "running"}
+        pending |= {name for name, worker in workers if worker.problem and worker.state == "running"}
         if names - pending - self._applied:
             self._applied |= names - pending
             self._progress_s = now_s

@@ -150,34 +150,40 @@ async def _check(plan: Plan, ctx: StepContext) -> Rollout:
         return replace(rollout, is_unchanged=not has_canary and live.secrets == version.secrets)
     if live is None:
         return _skip_canary(plan, version, "no version was live")
-    if not (plan.canary_s or plan.has_default_canary):
+    if plan.has_default_canary:
+        return await _plan_default_canary(plan, live, version, ctx)
+    if not plan.canary_s:
         return _skip_canary(plan, version, "the canary was turned off")
-    return await _plan_canary(plan, live, version, ctx)
+    return Rollout(plan=plan, version=version, canary=await _plan_canary(plan, live, version, ctx))
 
 
 def _skip_canary(plan: Plan, version: Version, reason: str) -> Rollout:
     return Rollout(plan=plan, version=version, untested={item.name: reason for item in version.declarations})
 
 
-async def _plan_canary(plan: Plan, live: Version, version: Version, ctx: StepContext) -> Rollout:
-    from sixfold_functions.serverless.canary import planning, traffic
+async def _plan_canary(plan: Plan, live: Version, version: Version, ctx: StepContext) -> Canary:
+    from sixfold_functions.serverless.canary import planning
 
     try:
-        canary = await planning.plan_canary(ctx.process, live, version, plan.canary_partitions)
+        return await planning.plan_canary(ctx.process, live, version, plan.canary_partitions)
     except planning.CanaryError as error:
-        if plan.has_default_canary:
-            return _skip_canary(plan, version, error.reason)
         raise ReleaseError(str(error)) from error
-    if not plan.has_default_canary:
-        return Rollout(plan=plan, version=version, canary=canary)
-    untested = {item.name: "a new function gets no canary" for item in version.declarations}
-    common = [item for item in live.declarations if item.name in untested]
-    activities = await traffic.measure_activity(ctx.process, common)
-    is_idle = all(activity.is_idle for activity in activities.values())
-    untested |= dict.fromkeys(
-        activities, "there was no traffic in the last minute" if is_idle else "the canary got no event"
-    )
-    return Rollout(plan=plan, version=version, canary=None if is_idle else canary, untested=untested)
+
+
+async def _plan_default_canary(plan: Plan, live: Version, version: Version, ctx: StepContext) -> Rollout:
+    """A function that cannot have a canary does not keep the others from being tested."""
+    from sixfold_functions.serverless.canary import planning, traffic
+
+    obstacles = await planning.find_obstacles(ctx.process, live, version)
+    untested = {item.name: obstacles.get(item.name, "a new function gets no canary") for item in version.declarations}
+    testable = tuple(item for item in live.declarations if item.name in untested and item.name not in obstacles)
+    activities = await traffic.measure_activity(ctx.process, testable)
+    if all(activity.is_idle for activity in activities.values()):
+        untested |= dict.fromkeys(activities, "there was no traffic in the last minute")
+        return Rollout(plan=plan, version=version, untested=untested)
+    canary = await _plan_canary(plan, replace(live, declarations=testable), version, ctx)
+    untested |= dict.fromkeys(activities, "the canary got no event")
+    return Rollout(plan=plan, version=version, canary=replace(canary, excluded=tuple(obstacles)), untested=untested)
 
 
 def _require_own_names(catalog: Catalog, version: Version) -> None:
@@ -232,7 +238,7 @@ async def shift_canary(rollout: Rollout, ctx: StepContext) -> None:
         if alias.canary != rollout.canary:
             alias = changes.move_alias(catalog, alias.application, LIVE, alias.number, rollout.canary)
             alias = replace(alias, secrets=rollout.plan.candidate.secrets)
-            release = replace(release, canary_ends_at_ms=None, canary_time=CanaryTime())  # those of a first stage
+            release = replace(release, canary_ends_at_ms=None, canary_time=CanaryTime(), canary_function="")
             await STORE.write(ctx.process, RELEASES.put(release.id, release), changes.put_alias(alias))
 
 
@@ -252,7 +258,8 @@ async def _watch_turns(rollout: Rollout, started_at_ms: int, ctx: StepContext) -
             alias = (await STORE.read(ctx.process)).get_alias(name, LIVE)
             if not (alias and alias.canary and alias.canary.function):
                 return
-        if (canary := await turns.plan_next_turn(ctx.process, name)) is None:
+        canary = await turns.plan_next_turn(ctx.process, name, skips_idle=rollout.plan.has_default_canary)
+        if canary is None:
             return
         await asyncio.shield(_start_turn(name, canary, ctx))
 
@@ -301,6 +308,7 @@ async def plan_wider_canary(rollout: Rollout, ctx: StepContext) -> Rollout:
         return rollout
     awaited = [item for item in missed if item.name in waits_s]
     canary = await planning.widen(ctx.process.require_bus(), rollout.canary, awaited)
+    canary = replace(canary, excluded=tuple(item.name for item in rollout.version.declarations if item not in awaited))
     return replace(rollout, canary=canary, untested=untested, waits_s=waits_s)
 
 
