@@ -18,16 +18,18 @@ from collections.abc import Mapping
 import structlog
 from tests.kubernetes import clusters
 
-from bench.kubernetes import lost_pod, releases, timers
+from bench.kubernetes import lost_pod, memory, releases, timers
 from bench.runtime import scale
 from bench.runtime.outcome import Outcome
 
-PARTS = {"releases": releases.measure, "lost-pod": lost_pod.measure, "timers": timers.measure}
+PARTS = {"releases": releases.measure, "lost-pod": lost_pod.measure, "timers": timers.measure, "memory": memory.measure}
 LIMITS = {
     **dict.fromkeys((*releases.VIOLATIONS, "lost_pod_violations"), (0, 0)),
     "lost_pod_pause_s": (0, 5),
     "timers_fired_once": (timers.TIMERS, timers.TIMERS),
     "timer_late_s": (0, 2),
+    **{f"memory_{case}_pause_s": (0, 60) for case in memory.CASES},
+    "memory_violations": (0, 0),
 }
 """The lowest and the highest value that passes."""
 

@@ -99,6 +99,10 @@ class Installation:
             pods = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
         return sorted(pod["metadata"]["name"] for pod in pods)
 
+    @property
+    def namespace(self) -> str:
+        return self._namespace
+
     async def kill_pod(self, pod: str) -> float:
         """Returns the time just before its deletion was requested. Raises CommandError if it has ended."""
         return await asyncio.to_thread(self._cluster.kill_pod, self._namespace, pod)

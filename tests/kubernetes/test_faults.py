@@ -336,12 +336,30 @@ def test_the_namespace_can_enforce_the_pod_security_level_restricted(
     try:
         # Kubernetes warns if an existing pod, such as the controller's, violates the level.
         controller.kubectl("label", f"namespace/{controller.namespace}", f"{label}=restricted", "--warnings-as-errors")
-        assert "violates PodSecurity" in app.release(app.format_source("old"), code=1)["reason"]
-        context = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
-        app.release(app.format_source("old"), template(securityContext=context))
+        app.release(app.format_source("old"))
         assert app.probe() == list_labels("old")
+        assert app.release(app.format_source("old"))["state"] == "unchanged"
+        as_root = template(securityContext={"runAsUser": 0})
+        assert "violates PodSecurity" in app.release(app.format_source("old"), as_root, code=1)["reason"]
     finally:
         controller.kubectl("label", f"namespace/{controller.namespace}", f"{label}-")
+
+
+def test_under_a_quota_the_controller_starts_and_a_release_says_which_template_passes(
+    controller: Controller, app: Application, tmp_path: Path
+) -> None:
+    hard = {"requests.cpu": "4", "requests.memory": "4Gi", "limits.cpu": "8", "limits.memory": "8Gi"}
+    controller.create("ResourceQuota", "compute", spec={"hard": hard})
+    try:
+        controller.kubectl("wait", "resourcequota/compute", "--for=jsonpath={.status.used}")
+        controller.scale(0)
+        controller.scale(1)
+        reason = app.release(app.format_source("old"), code=1)["reason"]
+        (tmp_path / "pod.yaml").write_text(reason.split("`")[-2])
+        app.release(app.format_source("old"), f"--pod-template={tmp_path / 'pod.yaml'}")
+        assert app.probe() == list_labels("old")
+    finally:
+        controller.kubectl("delete", "resourcequota/compute")
 
 
 def read_page(client: httpx.Client, page: str) -> Any:

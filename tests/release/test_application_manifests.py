@@ -110,7 +110,7 @@ class Node:
         variables = {
             **dict(re.findall(r"(\w+)=(\S+)", IMAGE.partition("\nENV ")[2])),
             **OBJECTS["ConfigMap"]["data"],
-            **{variable["name"]: variable["value"] for variable in container.get("env", ())},
+            **{variable["name"]: variable["value"] for variable in container.get("env", ()) if "value" in variable},
             "TMPDIR": "/tmp",
         }
         variables = {name: f"{root}{value}" if value.startswith("/") else value for name, value in variables.items()}

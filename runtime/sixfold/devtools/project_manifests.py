@@ -85,6 +85,7 @@ spec:
           env:
             - {name: SIXFOLD_DASHBOARD_TOKEN_FILE, value: /secrets/dashboard/token}
             - {name: SIXFOLD_GATEWAY_NAMES, value: $object_name}
+            - {name: SIXFOLD_MEMORY_LIMIT_BYTES, valueFrom: {resourceFieldRef: {resource: limits.memory, divisor: "1"}}}
           ports: [{name: http, containerPort: 6480}]
           startupProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 90}
           livenessProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}

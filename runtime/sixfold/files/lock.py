@@ -60,6 +60,14 @@ class FileLock:
             os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
         self.descriptor = descriptor
 
+    def try_acquire(self) -> bool:
+        """Acquires the lock unless it is already held. Returns whether it has done so."""
+        try:
+            self.acquire()
+        except LockHeldError:
+            return False
+        return True
+
     def release(self) -> None:
         """Releases the lock. Does nothing if it is not held."""
         if self.descriptor >= 0:

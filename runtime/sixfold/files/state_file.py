@@ -26,6 +26,7 @@ RUNTIME: tuple[str, ...] = (
     "sixfold.bus.kafka.state.store:FILE_STATE",
     "sixfold.clock_guard:FILE",
     "sixfold.auth.credentials:RECORD",
+    "sixfold.state.journal:CONTAINER_ENDS",
     "sixfold.state.journal:PARTITIONS",
     "sixfold.supervisor.formats:STAMP",
     "sixfold.supervisor.member_names:IDENTITY",

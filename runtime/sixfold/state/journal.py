@@ -2,10 +2,14 @@
 
 If a process is killed, or replaced because a handler does not return, it cannot count the failed attempt itself. The
 next process with the same name reads here which records were being handled.
+
+Kubernetes restarts a container after waits that grow to five minutes, during which the whole pod does no work. So the
+attempts during which a container has ended are also counted separately, and a record gets fewer of them.
 """
 
 from __future__ import annotations
 
+import collections
 import itertools
 import math
 import mmap
@@ -17,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from sixfold.bus.base import Record, TopicPartition
+from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
 
 RUN = struct.Struct("<QIII")
@@ -37,6 +42,42 @@ class InFlightRecord(NamedTuple):
     partition: TopicPartition
     offset: int
     attempt: int
+
+
+class ContainerEnd(NamedTuple):
+    """An attempt during which all processes of a container have ended."""
+
+    journal: str
+    record: InFlightRecord
+
+
+_CONTAINER_ENDS_FILE = "container.ends"
+CONTAINER_ENDS = StateFile(f"{DIRECTORY}/{_CONTAINER_ENDS_FILE}", list[ContainerEnd], on_damage="recreate")
+"""The oldest comes first."""
+_CONTAINER_ENDS_KEPT = 50_000
+
+
+def record_container_end(directory: Path) -> None:
+    """Notes the attempts in all journals. The supervisor of a container calls it before it starts any process."""
+    ends = CONTAINER_ENDS.read(directory / _CONTAINER_ENDS_FILE) or []
+    for path in directory.glob("*.journal"):
+        partitions = PARTITIONS.read(path.with_suffix(".partitions")) or []
+        data = path.read_bytes()
+        for slot in range(len(data) // SLOT_BYTES):
+            ends += [ContainerEnd(path.stem, record) for record in _read_slot(data, slot, partitions)]
+    if ends:
+        distinct = list(dict.fromkeys(ends))  # a slot keeps its attempt until the next call
+        CONTAINER_ENDS.write(directory / _CONTAINER_ENDS_FILE, distinct[-_CONTAINER_ENDS_KEPT:])
+
+
+def _read_slot(data: bytes | mmap.mmap, slot: int, partitions: Sequence[TopicPartition]) -> list[InFlightRecord]:
+    records: list[InFlightRecord] = []
+    for index in range(RUNS_MAX):
+        first, count, number, attempt = RUN.unpack_from(data, slot * SLOT_BYTES + index * RUN.size)
+        if not count or number >= len(partitions):
+            break
+        records += [InFlightRecord(partitions[number], first + distance, attempt) for distance in range(count)]
+    return records
 
 
 class Journal:
@@ -78,18 +119,18 @@ class Journal:
         for slot in range(size // SLOT_BYTES):
             for record in self.read_in_flight(slot):
                 self.interrupted_attempts.setdefault(record.partition, {})[record.offset] = record.attempt
+        self.container_ends: dict[TopicPartition, dict[int, list[int]]] = collections.defaultdict(dict)
+        """The attempts during which the container has ended, by partition and offset."""
+        for end in CONTAINER_ENDS.read(directory / _CONTAINER_ENDS_FILE) or ():
+            # The worker of a released function can have another name in the next container.
+            if end.journal == name or (version and end.journal.endswith(f".{function}@{version}")):
+                self.container_ends[end.record.partition].setdefault(end.record.offset, []).append(end.record.attempt)
+        self.container_lock = FileLock(directory / "container.lock")
+        """Held during an attempt that is a record's last one if the container ends. All processes share it."""
 
     def read_in_flight(self, slot: int) -> list[InFlightRecord]:
         """Returns the records that the handler call with the number `slot` is working on."""
-        records: list[InFlightRecord] = []
-        for index in range(RUNS_MAX):
-            first, count, number, attempt = RUN.unpack_from(self.memory, slot * SLOT_BYTES + index * RUN.size)
-            if not count or number >= len(self._partitions):
-                break
-            records += [
-                InFlightRecord(self._partitions[number], first + distance, attempt) for distance in range(count)
-            ]
-        return records
+        return _read_slot(self.memory, slot, self._partitions)
 
     def assign_numbers(self, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, int]:
         """Returns the number that stands for each partition in the journal file. A partition's number never changes."""

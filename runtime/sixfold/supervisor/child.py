@@ -177,7 +177,7 @@ class Child:
         """Crashes and failed starts in a row."""
         self._restarts = 0
         self._reason = ""
-        self._is_unresponsive = False
+        self._abort_reason = ""
         self.was_killed = False
         """Whether a signal ended the last run, in contrast to an error of the process."""
         self._state_changed = asyncio.Event()
@@ -242,6 +242,11 @@ class Child:
     def kill(self) -> None:
         """Kills the process."""
         self.apply(ChildEvent.STOP)
+        self._signal(signal.SIGKILL)
+
+    def abort(self, reason: str) -> None:
+        """Kills the process. That counts as a crash, so it is restarted."""
+        self._abort_reason = reason
         self._signal(signal.SIGKILL)
 
     async def wait_for_state(self, *states: ChildState) -> None:
@@ -314,7 +319,7 @@ class Child:
         self._working_since_s = self._clock.monotonic()
         self.worker_state = None
         self._started_at_ms = clocks.now_ms(self._clock)
-        self._is_unresponsive = False
+        self._abort_reason = ""
         end_event = ChildEvent.EXITED
         try:
             code = await self._run()
@@ -385,14 +390,13 @@ class Child:
         self.apply(ChildEvent.READY)
         is_unresponsive = await supervisor_channel.wait_until_unresponsive(supervisor_end, self._on_worker_state)
         if is_unresponsive and self.state is ChildState.RUNNING:
-            self._is_unresponsive = True
             structlog.get_logger().error(
                 "killing a process that stopped responding: its event loop is blocked",
                 action="process_silent",
                 name=self.spec.name,
                 silent_s=supervisor_channel.HEARTBEAT_TIMEOUT_S,
             )
-            self._signal(signal.SIGKILL)
+            self.abort(f"its event loop was blocked for {supervisor_channel.HEARTBEAT_TIMEOUT_S:g} s")
 
     def _on_worker_state(self, state: WorkerState) -> None:
         if self.worker_state is None:
@@ -418,8 +422,8 @@ class Child:
                 self._process.send_signal(number)
 
     def _describe_exit(self, code: int) -> str:
-        if self._is_unresponsive:
-            return f"killed: its event loop was blocked for {supervisor_channel.HEARTBEAT_TIMEOUT_S:g} s"
+        if self._abort_reason:
+            return f"killed: {self._abort_reason}"
         return self._explain(code) or describe_exit(code, self._read_last_log_line())
 
     def _describe_finish(self) -> str:

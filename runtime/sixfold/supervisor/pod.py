@@ -25,7 +25,7 @@ from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError
 from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold.process import WorkerState
-from sixfold.supervisor import control
+from sixfold.supervisor import container_memory, control
 from sixfold.supervisor.child import Child, ChildEvent, ChildState
 
 PROBATION_S = 60.0
@@ -53,6 +53,8 @@ class PodMembers:
         self._tasks = [
             asyncio.create_task(self._watch_crashes(child), name=f"watch {child.spec.name}") for child in self._children
         ]
+        enforcement = container_memory.enforce_limit(self._clock, lambda: self._children)
+        self._tasks.append(asyncio.create_task(enforcement, name="enforce the memory limit"))
         return self
 
     async def __aexit__(self, *error: object) -> None:

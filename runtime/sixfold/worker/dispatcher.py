@@ -41,6 +41,10 @@ _DECISIVE_ATTEMPT = 4
 """From this attempt on, and in the last one, an interrupted record runs alone to its end."""
 _ISOLATED_ATTEMPT = 3
 """See `_find_isolated_attempt`. It is at most `CRASHES_MAX` of a workflow, so that no neighbor makes a run stuck."""
+_CATCH_UP_S = 3.0
+"""After a slow restart, how long the other records are handled before an interrupted one may cause the next."""
+_SLOW_RESTART_CRASHES = 6
+"""From this many crashes on, a supervisor waits for over five seconds. The restart of a container is always slow."""
 
 
 def _find_isolated_attempt(function: AnyFunction, settings: WorkerSettings) -> float:
@@ -98,6 +102,7 @@ class Dispatcher:
         self._limiter = limiter
         self._exclusive = asyncio.Lock()
         """Held while a record is handled alone, because a process died while it handled this and other records."""
+        self._caught_up_at_s: float | None = None
         self._slice_ended = asyncio.Event()
         self._idle: list[asyncio.Future[None]] = []
         self._delayed = DelayedQueues(process.clock, self._release)
@@ -355,7 +360,7 @@ class Dispatcher:
             started_s = clock.monotonic()
             try:
                 if queue.starts_with_suspect:
-                    await self._handle_exclusively(slot, queue)
+                    await self._handle_suspect(slot, queue)
                 else:
                     self._call_lock.add(slot)
                     await self._processor.process_queue(slot, queue)
@@ -376,42 +381,87 @@ class Dispatcher:
             else:
                 await asyncio.sleep(0)
 
-    async def _handle_exclusively(self, slot: executor.WorkerSlot, queue: queues.RecordQueue) -> None:
-        """Handles the first record of `queue` while no other record is being handled.
-
-        This record may have crashed the previous process. Its attempt count is committed first. If the process dies
-        again, this record must be the cause. Early attempts are alone only for `PROBATION_S`, so that a long call
-        does not hold up all others after an unrelated crash.
-        """
-        clock = self._process.clock
+    async def _handle_suspect(self, slot: executor.WorkerSlot, queue: queues.RecordQueue) -> None:
+        """Handles or postpones the first record of `queue`, which the end of a process or a container has interrupted."""
+        journal = self._journal
+        assert journal is not None
         async with contextlib.AsyncExitStack() as exclusion:
             await exclusion.enter_async_context(self._exclusive)
             if not queue.starts_with_suspect:
                 return  # another slot has taken it from their shared queue
-            first = queue.items[0]
-            attempt = first.partition.attempts.get(first.record.offset, 0) + 1
-            if self._journal is not None and attempt >= self._isolated_attempt:
-                await self._handle_in_isolation(slot, queue, self._journal)
-                return
-            is_on_probation = attempt < min(_DECISIVE_ATTEMPT, self._function.retry.attempts_max)
+            partition = queue.items[0].partition
+            offset = queue.items[0].record.offset
+            attempts_max = self._function.retry.attempts_max
+            container_ends = len(journal.container_ends[partition.tp].get(offset, ()))
+            ends_left = retry.count_container_ends_max(self._function) - container_ends
+            if ends_left <= 0:
+                partition.mark_suspects({offset: attempts_max})
+            attempts = partition.attempts.get(offset, 0)
 
-            async def end_probation() -> None:
-                await clock.sleep(PROBATION_S)
-                await exclusion.aclose()
+            was_slow = container_ends > 0 or attempts >= _SLOW_RESTART_CRASHES
+            if was_slow and attempts < attempts_max and self._is_catching_up():
+                self._postpone_suspect(queue)
+            elif ends_left != 1:
+                await self._handle_exclusively(slot, queue, exclusion)
+            elif journal.container_lock.try_acquire():
+                exclusion.callback(journal.container_lock.release)
+                await self._handle_exclusively(slot, queue, exclusion, is_decisive=True)
+                journal.end(slot.number)
+                await self._committer.commit_now()
+            else:  # the record of another function may be the cause
+                self._postpone_suspect(queue)
 
-            if is_on_probation:
-                await race(self._wait_until_alone(slot), clock.sleep(PROBATION_S))
-            else:
-                await self._wait_until_alone(slot)
-            await self._committer.commit_now()
-            await self._call_lock.wait_until_unlocked()
-            self._call_lock.add(slot)
+    def _is_catching_up(self) -> bool:
+        """That time starts with the first call."""
+        now_s = self._process.clock.monotonic()
+        if self._caught_up_at_s is None:
+            self._caught_up_at_s = now_s + _CATCH_UP_S
+        return now_s < self._caught_up_at_s
 
-            timers = [asyncio.create_task(end_probation())] if is_on_probation else []
-            try:
-                await self._processor.process_queue(slot, queue, exclusive=True)
-            finally:
-                await cancel_and_wait(*timers)
+    def _postpone_suspect(self, queue: queues.RecordQueue) -> None:
+        batch = self._function.batch
+        items = [queue.items.popleft()] if batch is None else self._queues.take(queue, batch.size)
+        self._postpone(queue, items, self._process.clock.monotonic() + _CATCH_UP_S)
+
+    async def _handle_exclusively(
+        self,
+        slot: executor.WorkerSlot,
+        queue: queues.RecordQueue,
+        exclusion: contextlib.AsyncExitStack,
+        *,
+        is_decisive: bool = False,
+    ) -> None:
+        """Handles the first record of `queue` while no other record is being handled.
+
+        This record may have crashed the previous process. Its attempt count is committed first. If the process dies
+        again, this record must be the cause. Early attempts are alone only for `PROBATION_S`, so that a long call
+        does not hold up all others after an unrelated crash. Closing `exclusion` lets them continue.
+        """
+        clock = self._process.clock
+        first = queue.items[0]
+        attempt = first.partition.attempts.get(first.record.offset, 0) + 1
+        if self._journal is not None and attempt >= self._isolated_attempt:
+            await self._handle_in_isolation(slot, queue, self._journal)
+            return
+        is_on_probation = not is_decisive and attempt < min(_DECISIVE_ATTEMPT, self._function.retry.attempts_max)
+
+        async def end_probation() -> None:
+            await clock.sleep(PROBATION_S)
+            await exclusion.aclose()
+
+        if is_on_probation:
+            await race(self._wait_until_alone(slot), clock.sleep(PROBATION_S))
+        else:
+            await self._wait_until_alone(slot)
+        await self._committer.commit_now()
+        await self._call_lock.wait_until_unlocked()
+        self._call_lock.add(slot)
+
+        timers = [asyncio.create_task(end_probation())] if is_on_probation else []
+        try:
+            await self._processor.process_queue(slot, queue, exclusive=True)
+        finally:
+            await cancel_and_wait(*timers)
 
     async def _handle_in_isolation(
         self, slot: executor.WorkerSlot, queue: queues.RecordQueue, journal: Journal

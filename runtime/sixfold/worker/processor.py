@@ -415,9 +415,15 @@ class Processor(abc.ABC):
         record = item.record
         partition = item.partition
         attempts_max = self._function.retry.attempts_max
-        if record.offset in partition.suspects:
+        ends = self._journal.container_ends[partition.tp].get(record.offset, ()) if self._journal else ()
+        error: Exception
+        if len(ends) >= retry.count_container_ends_max(self._function):
+            attempt = max(ends)
+            reason = f"{len(ends)} attempts ended the container"
+            error = retry.ProcessDiedError(f"the container ended during {len(ends)} attempts; check its memory limit")
+        elif record.offset in partition.suspects:
             reason = f"attempt {attempt} of {attempts_max} ended the process"
-            error: Exception = retry.ProcessDiedError(f"the process ended during attempt {attempt}")
+            error = retry.ProcessDiedError(f"the process ended during attempt {attempt}")
         else:
             reason = f"attempt {attempt} failed earlier, and attempts_max={attempts_max}"
             error = errors.TemporaryError(reason)

@@ -11,6 +11,7 @@ attempt.
 from __future__ import annotations
 
 import enum
+import math
 import random
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -204,6 +205,13 @@ class CircuitBreaker:
 # in the dead-letter topic before its offset is committed. The number of attempts survives restarts and rebalances: it
 # is stored in the metadata of the committed offset (`partition.py`) and, for attempts that end the process, in the
 # journal (`journal.py`).
+
+
+def count_container_ends_max(function: AnyFunction) -> float:
+    """Returns after how many ends of its container a record is a dead letter. Two can have other causes."""
+    if function.extension is not None:  # a workflow makes the run stuck instead
+        return math.inf
+    return max(3, function.retry.attempts_max // 10)
 
 
 class AttemptTimeoutError(errors.TemporaryError):

@@ -144,6 +144,23 @@ def test_an_unschedulable_pod_is_a_problem_unless_a_node_is_being_added(event: s
     assert pods.describe(pod, [pods.Event(event, "")]).problem == "Unschedulable: Insufficient cpu" * is_problem
 
 
+@pytest.mark.parametrize(
+    ("code", "last_line", "suffix"),
+    [
+        (137, '{"action":"ready","level":"info","event":"ready"}', ""),
+        (137, "printed by a handler", ""),
+        (1, '{"action":"ready","level":"info","event":"ready"}', ""),
+        (1, '{"level":"error","event":"failed","error":"no bus"}', ": no bus"),
+        (1, "no database", ": no database"),
+    ],
+)
+def test_the_end_of_a_container_has_only_a_line_that_explains_it(code: int, last_line: str, suffix: str) -> None:
+    termination = {"reason": "Error", "exitCode": code, "message": f"earlier\n{last_line}\n"}
+    status = {"containerStatuses": [{"name": objects.CONTAINER, "lastState": {"terminated": termination}}]}
+    pod = build_deployment(LIVE)["spec"]["template"] | {"status": status}
+    assert pods.describe(pod).ending == f"Error, exit code {code}{suffix}"
+
+
 def test_the_wait_for_another_pod_is_not_a_stall_of_the_canary() -> None:
     pair = watch._Pair(Workload(COUNT.name, "shop", 2, (STABLE, CANARY)))
     pair.delays_s = {1: 100.0}

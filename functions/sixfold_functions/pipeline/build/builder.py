@@ -27,6 +27,7 @@ from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
 from sixfold.process import Process
+from sixfold.supervisor import process_memory
 from sixfold_events.types.pipeline import ActionReported, Artifact
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, permission
@@ -46,7 +47,7 @@ from sixfold_functions.pipeline.build.cache import Cache
 from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
 from sixfold_functions.pipeline.build.shell import VALUE_BYTES_MAX, Shell
 from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Work
-from sixfold_functions.shared import disk_usage, process_memory, sandbox
+from sixfold_functions.shared import disk_usage, sandbox
 
 NETWORK_ACTION = "sixfold:BuildNetwork"
 IMAGE_ACTION = "sixfold:BuildImage"

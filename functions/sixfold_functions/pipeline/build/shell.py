@@ -18,11 +18,11 @@ import signal
 from collections.abc import Mapping
 
 from sixfold import errors, platform
+from sixfold.supervisor import process_tree
 from sixfold_functions.pipeline.build import isolation as isolations
 from sixfold_functions.pipeline.build import processes
 from sixfold_functions.pipeline.build.isolation import Isolation
 from sixfold_functions.pipeline.build.logs import BuildLog, find_partial_suffix
-from sixfold_functions.shared import process_tree
 
 GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL for a command that exceeds its time limit."""

@@ -119,6 +119,10 @@ class Worker:
         self._child.apply(ChildEvent.START)
 
     @property
+    def child(self) -> Child:
+        return self._child
+
+    @property
     def is_running(self) -> bool:
         return self._child.state is ChildState.RUNNING
 

@@ -21,7 +21,8 @@ from typing import NamedTuple
 from sixfold import platform
 from sixfold.aws_lambda.execution_environment import ExceededLimit
 from sixfold.clock import Clock
-from sixfold_functions.shared import disk_usage, process_memory, process_tree
+from sixfold.supervisor import process_memory, process_tree
+from sixfold_functions.shared import disk_usage
 
 THREADS_MAX = 1024
 """The limit for the threads of a process and its descendants. Each process has at least one."""
@@ -29,8 +30,6 @@ FILES_MB_MAX = 512
 INTERVAL_MIN_S = 0.05
 INTERVAL_MAX_S = 0.5
 """The time between two measurements, which is shorter near the limit."""
-_GROWTH_BYTES_PER_S = 2 << 30
-"""About the fastest that one thread fills new memory."""
 _SCAN_SHARE_MAX = 0.1
 """The share of the time that measuring the directories of a process may take. Many files are measured less often."""
 _MIB = 1 << 20
@@ -120,7 +119,8 @@ async def enforce_limits(
         return _Measurement(pids, exceeded, bytes_max - used_bytes)
 
     while (measurement := await asyncio.to_thread(measure)).exceeded is None:
-        await clock.sleep(min(max(measurement.free_bytes / _GROWTH_BYTES_PER_S, INTERVAL_MIN_S), INTERVAL_MAX_S))
+        wait_s = measurement.free_bytes / process_memory.GROWTH_BYTES_PER_S
+        await clock.sleep(min(max(wait_s, INTERVAL_MIN_S), INTERVAL_MAX_S))
     for member in measurement.pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(member, signal.SIGKILL)

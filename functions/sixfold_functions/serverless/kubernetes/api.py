@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import httpx2
 import lightkube
@@ -17,14 +17,13 @@ from lightkube.types import CascadeType, PatchType
 from sixfold import errors
 from sixfold.clock import Clock
 from sixfold.concurrency.backoff import Backoff
-from sixfold_functions.serverless.kubernetes import objects, pods
+from sixfold_functions.serverless.kubernetes import deployments, objects, pods
+from sixfold_functions.serverless.kubernetes.deployments import DeploymentState
 from sixfold_functions.serverless.kubernetes.pods import PodState
 
 _WATCH_S = 120.0
 """After this time, the objects are listed again, in case the watch has stalled."""
 _EVENTS_S = 3.0
-_CREATE_FAILURES = ("FailedCreate", "ReplicaSetCreateError")
-"""The reasons in the conditions of a Deployment whose pods, or whose ReplicaSet, the API server rejects."""
 _KINDS: Mapping[str, Any] = {"Deployment": apps_v1.Deployment, "Pod": core_v1.Pod}
 
 
@@ -36,21 +35,13 @@ class ApiRejectedError(errors.SixfoldError):
     """The API server has rejected a request. The message is its reason."""
 
 
-class DeploymentState(NamedTuple):
-    """What the controller needs to know about a Deployment."""
-
-    replicas: int
-    problem: str
-    """Why it cannot create pods, for example because of a quota."""
-
-
 class Api:
     """Keeps the controller's pods and Deployments in memory while `run` runs. They stay during an outage."""
 
     def __init__(self, clock: Clock) -> None:
         """Raises UsageError outside a pod, unless there is a kubeconfig."""
         try:
-            self._client = lightkube.AsyncClient(field_manager="sixfold-controller")
+            self._client = lightkube.AsyncClient(field_manager=deployments.FIELD_MANAGER)
         except lightkube.ConfigError as error:
             raise errors.UsageError(f"found no Kubernetes ({error}); see `sixfold generate controller`") from error
         self.namespace: str = self._client.namespace
@@ -81,11 +72,31 @@ class Api:
 
     async def apply(self, document: dict[str, Any]) -> None:
         """Creates or changes an object by server-side apply, which rejects unknown fields. Raises both errors."""
-        resource = _KINDS[document["kind"]]
-        with _translate_errors():
-            await self._client.patch(
-                resource, document["metadata"]["name"], document, patch_type=PatchType.APPLY, force=True
+        await self._patch(document, document, PatchType.APPLY)
+
+    async def apply_deployment(self, document: dict[str, Any]) -> DeploymentState:
+        """Like `apply`, but also removes what others have added to its `spec`."""
+        name = document["metadata"]["name"]
+        state = self.deployments.get(name)
+        if state is None or not state.editors:
+            state = deployments.describe(await self._patch(document, document, PatchType.APPLY))
+        if state.editors:
+            structlog.get_logger().warning(
+                "undoing a change of a Deployment; use `sixfold release` instead",
+                action="deployment.reset",
+                deployment=name,
+                editors=state.editors,
             )
+            reset = deployments.build_reset(document, state)
+            state = deployments.describe(await self._patch(document, reset, PatchType.JSON))
+        return state
+
+    async def _patch(self, document: Mapping[str, Any], patch: Any, patch_type: PatchType) -> Any:
+        resource = _KINDS[document["kind"]]
+        name = document["metadata"]["name"]
+        with _translate_errors():
+            result = await self._client.patch(resource, name, patch, patch_type=patch_type, force=True)
+        return result.to_dict()
 
     async def delete(self, kind: str, name: str) -> None:
         """Deletes an object if it exists. Raises both errors."""
@@ -147,15 +158,9 @@ class Api:
             name: pods.describe(pod, self._events.get(name, ())) for name, pod in self._objects.get("Pod", {}).items()
         }
         self.deployments = {
-            name: _describe_deployment(item) for name, item in self._objects.get("Deployment", {}).items()
+            name: deployments.describe(item) for name, item in self._objects.get("Deployment", {}).items()
         }
         self.on_change()
-
-
-def _describe_deployment(deployment: Mapping[str, Any]) -> DeploymentState:
-    conditions = deployment.get("status", {}).get("conditions", ())
-    failures = [item for item in conditions if item.get("reason") in _CREATE_FAILURES]
-    return DeploymentState(deployment["spec"]["replicas"], failures[0].get("message", "") if failures else "")
 
 
 @contextlib.contextmanager

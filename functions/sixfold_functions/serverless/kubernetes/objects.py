@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold import kubernetes
+from sixfold.supervisor import container_memory
 from sixfold.worker import settings
 from sixfold_functions.serverless.model import Assignment, Version
 
@@ -27,6 +28,7 @@ _PROGRAM = ("python3", "-P", "-m", "sixfold_functions.serverless.kubernetes.pod"
 _SHUTDOWN_S = 15
 _TMP = "/tmp"  # noqa: S108 (the pod's own)
 _DATA = "/sixfold"
+_MEMORY_LIMIT = {"resource": "limits.memory", "divisor": "1"}
 _CONTAINER_RESTRICTIONS = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 _POD_RESTRICTIONS = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
 
@@ -122,6 +124,7 @@ def _build_template(
     container.setdefault("securityContext", _CONTAINER_RESTRICTIONS)
     variables: list[dict[str, Any]] = [
         {"name": POD_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
+        {"name": container_memory.LIMIT_VARIABLE, "valueFrom": {"resourceFieldRef": _MEMORY_LIMIT}},
         {"name": "SIXFOLD_BUS", "value": bus_url},
         {"name": "SIXFOLD_DATA_DIR", "value": f"{_DATA}/data"},
     ]

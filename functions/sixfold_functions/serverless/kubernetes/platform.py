@@ -16,6 +16,7 @@ from sixfold.publisher import Publisher
 from sixfold.topics import REPORTS
 from sixfold_events import Event, Tombstone
 from sixfold_events.types.system import ProcessMetricsReported
+from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import ASSIGNMENTS, OBJECT_STORE, OBJECTS, STATUS, STORE, VERSIONS, Catalog
 from sixfold_functions.serverless.host.desired import Workload
 from sixfold_functions.serverless.host.host import retry
@@ -23,10 +24,12 @@ from sixfold_functions.serverless.host.platform import OnLoad
 from sixfold_functions.serverless.host.worker import PREFIX
 from sixfold_functions.serverless.kubernetes import assignments, checks, objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError, ApiUnavailableError
+from sixfold_functions.serverless.kubernetes.deployments import DeploymentState
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, SILENT_TICKS, PodReport, Reports
 from sixfold_functions.serverless.kubernetes.workers import PodWorkers
-from sixfold_functions.serverless.model import Assignment, Version
+from sixfold_functions.serverless.model import Assignment, CheckResult, Version
 from sixfold_functions.serverless.release import plan as plans
+from sixfold_functions.serverless.release import readiness
 from sixfold_functions.serverless.release.checking import Checked, OnResult
 from sixfold_functions.serverless.release.plan import Plan
 
@@ -60,6 +63,8 @@ class KubernetesPlatform:
         self._api = api
         self._reports = Reports(process, self._on_report, self._on_tick)
         self._functions: dict[str, PodWorkers] = {}
+        self._applied: dict[str, DeploymentState] = {}
+        """Each Deployment after this controller's last change of it."""
         self._dead_pods: set[str] = set()
         self._has_dead_pods = asyncio.Event()
         self._has_changes = asyncio.Event()
@@ -77,6 +82,49 @@ class KubernetesPlatform:
 
     async def check(self, plan: Plan, live: Version | None, on_result: OnResult) -> Checked:
         await self._is_informed.wait()
+        checked = await self._check_image(plan, live, on_result)
+        # Any other version gets new Deployments.
+        if live and changes.has_same_content(live, checked.version) and (drift := await self._wait_for_pods(live)):
+            return checked._replace(results=(*checked.results, CheckResult(name="pods", problems=(drift,))))
+        return checked
+
+    async def _wait_for_pods(self, live: Version) -> str:
+        """Waits until the pods of `live` run as it was released. Returns why they do not; empty if they do."""
+        clock = self._process.clock
+        started_s = without_problem_s = clock.monotonic()
+        while True:
+            stored = (await STATUS.read(self._process))[ASSIGNMENTS]
+            names = [name for name, item in stored.items() if item.version.id == live.id and self._differs(name, item)]
+            if not names:
+                return ""
+            problem = self._find_rollout_problem(names[0], live)
+            now_s = clock.monotonic()
+            if not problem:
+                without_problem_s = now_s
+            if now_s - without_problem_s >= readiness.PROBLEM_TIMEOUT_S or now_s - started_s >= readiness.TIMEOUT_S:
+                reason = problem or f"see `kubectl rollout status deployment/{names[0]}`"
+                return f"the Deployment {names[0]} was changed, and its pods are not replaced yet: {reason}"
+            await clock.sleep(_RECONCILE_S)
+
+    def _differs(self, name: str, assignment: Assignment) -> bool:
+        if not self._is_applied(name, assignment):
+            return True
+        deployment = self._api.deployments[name]
+        if deployment.has_old_pods or self._applied[name].has_changed_since(deployment):
+            return True
+        pods = [pod for pod in self._api.pods.values() if pod.deployment == name]
+        return any(pod.find_image_problem(assignment.version.code.digest) for pod in pods)
+
+    def _find_rollout_problem(self, name: str, version: Version) -> str:
+        deployment = self._api.deployments.get(name)
+        pods = [pod for pod in self._api.pods.values() if pod.deployment == name and not pod.is_leaving]
+        problems = [self._api.rejections.get(name), deployment.problem if deployment else ""]
+        problems += [pod.problem for pod in pods]
+        if deployment and not deployment.has_old_pods:  # Kubernetes does not replace a pod that was edited itself
+            problems += [pod.find_image_problem(version.code.digest) for pod in pods]
+        return next(filter(None, problems), "")
+
+    async def _check_image(self, plan: Plan, live: Version | None, on_result: OnResult) -> Checked:
         try:
             while True:
                 try:
@@ -152,9 +200,9 @@ class KubernetesPlatform:
     async def _apply_assignments(self) -> None:
         stored = dict((await STATUS.read(self._process))[ASSIGNMENTS])
         self._api.rejections = {name: reason for name, reason in self._api.rejections.items() if name in stored}
+        self._applied = {name: state for name, state in self._applied.items() if name in stored}
         for name, assignment in stored.items():
-            deployment = self._api.deployments.get(name)
-            if deployment is None or deployment.replicas != assignment.replicas:
+            if not self._is_applied(name, assignment):
                 await self._apply_deployment(name, assignment)
         for name in self._api.deployments.keys() - stored.keys():
             await self._delete("Deployment", name)
@@ -162,13 +210,21 @@ class KubernetesPlatform:
             if name not in self._reports.checks:
                 await self._delete("Pod", name)
 
+    def _is_applied(self, name: str, assignment: Assignment) -> bool:
+        current = self._api.deployments.get(name)
+        applied = self._applied.get(name)
+        if current is None or applied is None:
+            return False
+        return applied.replicas == assignment.replicas and not current.has_changed_since(applied)
+
     async def _apply_deployment(self, name: str, assignment: Assignment) -> None:
         catalog = await self._read_own_catalog()
         version = catalog.get_version(assignment.version.application, assignment.version.number)
         if version is None or version.id != assignment.version.id:  # its application was deleted
             return
+        document = objects.build_deployment(name, assignment, version, self._process.bus_url)
         try:
-            await self._api.apply(objects.build_deployment(name, assignment, version, self._process.bus_url))
+            self._applied[name] = await self._api.apply_deployment(document)
         except ApiRejectedError as error:
             self._api.rejections[name] = str(error)
         else:

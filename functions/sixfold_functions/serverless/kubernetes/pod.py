@@ -28,7 +28,9 @@ from sixfold.concurrency import commands
 from sixfold.concurrency.tasks import race
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold.supervisor import entrypoint
+from sixfold.state import journal
+from sixfold.supervisor import container_memory, entrypoint
+from sixfold.supervisor.child import Child
 from sixfold.telemetry import logs
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ProcessMetricsReported
@@ -70,8 +72,11 @@ class Pod:
     async def run(self) -> None:
         """Returns after SIGTERM, when the workers have finished their calls."""
         process = self._process
+        container_memory.check_variable()
+        journal.record_container_end(process.data_dir / journal.DIRECTORY)
+        enforcement = container_memory.enforce_limit(process.clock, self._list_children)
         try:
-            await race(self._supervise(), retry(process, self._follow), retry(process, self._report))
+            await race(self._supervise(), retry(process, self._follow), retry(process, self._report), enforcement)
             with contextlib.suppress(BusError, TimeoutError):
                 await asyncio.wait_for(self._publish_report(), _LAST_REPORT_TIMEOUT_S)
         finally:
@@ -110,6 +115,9 @@ class Pod:
         if self._workers is not None:
             specs = assignments.list_specs(assignment, assignment.version) if assignment else ()
             await self._workers.scale(dict.fromkeys(specs, 1), timeout_s=assignment.timeout_s if assignment else 0.0)
+
+    def _list_children(self) -> list[Child]:
+        return [worker.child for worker in self._workers.workers] if self._workers else []
 
     def _list_states(self) -> list[WorkerInfo]:
         return self._workers.list_states() if self._workers else []

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
+
 from sixfold_functions.serverless.kubernetes.objects import DEPLOYMENT_LABEL
 
 _NORMAL_WAITS = ("ContainerCreating", "PodInitializing")
@@ -16,6 +18,8 @@ _SETUP_FAILURES = ("FailedMount", "FailedAttachVolume", "FailedCreatePodSandBox"
 _NEW_NODE_EVENTS = ("TriggeredScaleUp", "Nominated")
 """The Cluster Autoscaler and Karpenter report with these that they add a node for the pod."""
 _MESSAGE_CHARS_MAX = 700
+_SIGNAL_CODES_START = 128
+"""A higher exit code is that of a signal. A killed process has not logged why it ends."""
 
 
 class Event(NamedTuple):
@@ -43,6 +47,13 @@ class PodState(NamedTuple):
     problem: str = ""
     """Kubernetes' reason why it does not start."""
     image_id: str = ""
+    image: str = ""
+
+    def find_image_problem(self, digest: str) -> str:
+        """Returns a text if the container runs another image. A webhook may name a mirror, so only the digest counts."""
+        if not self.is_running or digest in self.image or digest in self.image_id:
+            return ""
+        return f"expected the released image, found {self.image}; delete the pod if Kubernetes does not replace it"
 
 
 def describe(pod: Mapping[str, Any], events: Sequence[Event] = ()) -> PodState:
@@ -69,6 +80,7 @@ def describe(pod: Mapping[str, Any], events: Sequence[Event] = ()) -> PodState:
         has_exited=not is_disrupted and ("terminated" in state or has_ended),
         problem=_find_problem(status, conditions.get("PodScheduled", {}), events),
         image_id=container.get("imageID", ""),
+        image=next((item.get("image", "") for item in pod["spec"]["containers"] if item["name"] == name), ""),
     )
 
 
@@ -98,10 +110,21 @@ def _describe_early_end(status: Mapping[str, Any]) -> str:
 
 
 def _describe_termination(termination: Mapping[str, Any]) -> str:
+    code = termination["exitCode"]
     last_line = termination.get("message", "").strip().rpartition("\n")[2]
-    return _format(
-        {"reason": f"{termination.get('reason')}, exit code {termination['exitCode']}", "message": last_line}
-    )
+    message = "" if code > _SIGNAL_CODES_START else _find_error(last_line)
+    return _format({"reason": f"{termination.get('reason')}, exit code {code}", "message": message})
+
+
+def _find_error(line: str) -> str:
+    """Returns a line of plain text as it is. Of an entry of a JSON log, returns the error if it has one."""
+    try:
+        entry = msgspec.json.decode(line, type=dict[str, Any])
+    except msgspec.DecodeError:
+        return line
+    if entry.get("level") in ("debug", "info", "warning"):
+        return ""
+    return str(entry.get("error") or entry.get("event") or line)
 
 
 def _format(detail: Mapping[str, Any]) -> str:

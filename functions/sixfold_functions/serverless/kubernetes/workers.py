@@ -104,6 +104,13 @@ class PodWorkers:
         problem = reason and f"version {spec.version.number}, Deployment {name}: {reason}"
         return _describe_starting(name, spec, reason or "it has no pod yet")._replace(problem=problem)
 
+    def _find_drift(self, pod: PodState, spec: WorkerSpec) -> str:
+        """Returns how a pod differs from its version; empty if it is not known to."""
+        deployment = self._api.deployments.get(pod.deployment)
+        if deployment and deployment.editors and (rejection := self._api.rejections.get(pod.deployment)):
+            return f"{deployment.editors[0]} has changed its Deployment, which cannot be undone: {rejection}"
+        return pod.find_image_problem(spec.version.code.digest)
+
     def on_report(self, report: PodReport) -> None:
         """Call it for each report of one of the function's pods."""
         created_s = self._created_s.get(report.pod)
@@ -156,6 +163,8 @@ class PodWorkers:
             state = _describe_starting(name, spec, reason)._replace(problem=problem)
         else:
             state = WorkerInfo(spec, worker.status, worker.has_been_ready, worker.problem, worker.load)
+        if drift := self._find_drift(pod, spec):
+            state = state._replace(problem=f"version {spec.version.number}, pod {name}: {drift}")
         reason = state.status.reason or (pod.ending if restarts else "")
         return state._replace(status=replace(state.status, crashes=state.status.crashes + restarts, reason=reason))
 

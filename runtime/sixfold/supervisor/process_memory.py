@@ -9,6 +9,9 @@ from collections.abc import Iterable
 
 from sixfold import platform
 
+GROWTH_BYTES_PER_S = 2 << 30
+"""About the fastest that one thread fills new memory."""
+
 
 def measure_bytes(pids: Iterable[int], *, exact_above_bytes: int) -> int:
     """Returns the memory that the processes use together, without the page cache.

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from sixfold import platform
-from sixfold_functions.shared.process_memory import read_fields
+from sixfold.supervisor.process_memory import read_fields
 
 
 class Tree(NamedTuple):
