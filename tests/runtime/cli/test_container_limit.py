@@ -76,7 +76,10 @@ class Container:
                         os.kill(pid, number)
 
     def wait_for_dead_letters(self) -> list[tuple[str, int]]:
-        rows = eventually_sync(lambda: self._sixfold.json(*self._options, "dlq", "list"), "a dead letter", every_s=1)
+        return eventually_sync(self._list_dead_letters, "a dead letter", every_s=1)
+
+    def _list_dead_letters(self) -> list[tuple[str, int]]:
+        rows = [row for row in self._sixfold.json(*self._options, "dlq", "list") if self.name in row["function"]]
         return [(row["function"].removeprefix(f"{self.name}-"), row["attempts"]) for row in rows]
 
 
@@ -84,10 +87,12 @@ def wait_for_logs(pod: pods.Pod, *actions: str) -> None:
     eventually_sync(lambda: all(map(pod.find_logs, actions)), f"the log has {actions}", pods.START_S)
 
 
-def test_a_pod_kills_only_its_largest_process_below_the_limit(sixfold: Sixfold, kafka: str, tmp_path: Path) -> None:
+def test_a_pod_kills_only_its_largest_process_below_the_limit(
+    sixfold: Sixfold, kafka_bootstrap: str, tmp_path: Path
+) -> None:
     if container_memory._read_limit_bytes() < 1 << 60:
         pytest.skip("the limit of this machine's control group replaces the variable")
-    container = Container(sixfold, f"kafka://{kafka}", GROWING)
+    container = Container(sixfold, f"kafka://{kafka_bootstrap}", GROWING)
     with container.run(tmp_path / "log", **{container_memory.LIMIT_VARIABLE: str(500 << 20)}) as pod:
         wait_for_logs(pod, "handler.died")
         assert container.wait_for_dead_letters() == [("harm", 2)]
@@ -96,9 +101,9 @@ def test_a_pod_kills_only_its_largest_process_below_the_limit(sixfold: Sixfold, 
 
 @pytest.mark.parametrize("options", ["concurrency=4", "batch=Batch(size=8, window_s=0.01)"])
 def test_only_the_event_that_ends_its_container_three_times_becomes_a_dead_letter(
-    sixfold: Sixfold, kafka: str, tmp_path: Path, options: str
+    sixfold: Sixfold, kafka_bootstrap: str, tmp_path: Path, options: str
 ) -> None:
-    container = Container(sixfold, f"kafka://{kafka}", KILLING.replace("OPTIONS", options))
+    container = Container(sixfold, f"kafka://{kafka_bootstrap}", KILLING.replace("OPTIONS", options))
     for name in ("first", "second"):
         with container.run(tmp_path / name, SLOW_S="600") as pod:
             wait_for_logs(pod, "test.harm", "test.slow")

@@ -24,16 +24,16 @@ class DeploymentState(NamedTuple):
     """Why it cannot create pods, for example because of a quota."""
     uid: str = ""
     generation: int = 0
-    """Rises with each change of its `spec`."""
+    """Rises with each change of its `spec` or its annotations."""
     editors: tuple[str, ...] = ()
     """The other field managers of its `spec`, such as `kubectl-set`."""
-    pod_annotations: Mapping[str, str] = {}
+    spec: Mapping[str, Any] = {}
     has_old_pods: bool = False
     """Whether it may have pods of an earlier template."""
 
     def has_changed_since(self, earlier: DeploymentState) -> bool:
         """A state from the cache may be older than `earlier`."""
-        return self.uid != earlier.uid or self.generation > earlier.generation
+        return self.uid != earlier.uid or (self.generation > earlier.generation and self.spec != earlier.spec)
 
 
 def describe(deployment: Mapping[str, Any]) -> DeploymentState:
@@ -50,7 +50,7 @@ def describe(deployment: Mapping[str, Any]) -> DeploymentState:
         editors=tuple(
             entry.get("manager", "unknown") for entry in metadata.get("managedFields", ()) if _is_edit(entry)
         ),
-        pod_annotations=deployment["spec"]["template"]["metadata"].get("annotations", {}),
+        spec=deployment["spec"],
         has_old_pods=not is_observed or status.get("replicas", 0) > status.get("updatedReplicas", 0),
     )
 
@@ -69,7 +69,8 @@ def _is_edit(entry: Mapping[str, Any]) -> bool:
 
 def build_reset(document: Mapping[str, Any], state: DeploymentState) -> list[dict[str, Any]]:
     """Returns a JSON patch to the `spec` of `document`. Server-side apply would keep the fields that others have added."""
-    annotations = {**state.pod_annotations, **document["spec"]["template"]["metadata"]["annotations"]}
+    current_annotations = state.spec["template"]["metadata"].get("annotations", {})
+    annotations = current_annotations | document["spec"]["template"]["metadata"]["annotations"]
     return [
         {"op": "test", "path": "/metadata/generation", "value": state.generation},
         {"op": "replace", "path": "/spec", "value": document["spec"]},

@@ -223,6 +223,7 @@ class KubernetesPlatform:
         if version is None or version.id != assignment.version.id:  # its application was deleted
             return
         document = objects.build_deployment(name, assignment, version, self._process.bus_url)
+        self._applied.pop(name, None)
         try:
             self._applied[name] = await self._api.apply_deployment(document)
         except ApiRejectedError as error:
