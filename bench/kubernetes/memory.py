@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 
@@ -28,24 +27,24 @@ async def measure(cluster: Cluster, share: float, seed: int) -> Outcome:
     values: dict[str, float | None] = {}
     restarts = {}
     async with installation.install(cluster) as system:
-        await _create_limit_range(cluster, system.namespace)
+        await _create_limit_range(system)
         await system.release_first(oversized)
         async with traffic.publish(system, seed) as load:
             await eventually(lambda: checker.has_all_partitions(load.list_results(), ["book"]), "results", TIMEOUT_S)
             for case in CASES:
                 values |= await _publish_poison(system, load, case)
-                restarts[case] = await _count_restarts(cluster, system.namespace)
+                restarts[case] = await _count_restarts(system)
         letters = await _list_dead_letters(system)
     violations = ledger_checker.count_violations(load.entries, load.list_results(), ())
     values["memory_violations"] = violations.total() + len(letters) - len(CASES) + restarts[oversized.GROWS]
     return Outcome(values, details={"memory": {"restarts": restarts, "events": len(load.entries)}})
 
 
-async def _create_limit_range(cluster: Cluster, namespace: str) -> None:
+async def _create_limit_range(system: Installation) -> None:
     """So only the admitted pod has the limit."""
     spec = {"limits": [{"type": "Container", "default": {"memory": f"{oversized.LIMIT_MB}Mi"}}]}
     text = json.dumps({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "memory"}, "spec": spec})
-    await asyncio.to_thread(cluster.kubectl, f"--namespace={namespace}", "create", "--filename=-", input=text)
+    await system.kubectl("create", "--filename=-", stdin=text)
 
 
 async def _publish_poison(system: Installation, load: Traffic, case: str) -> dict[str, float]:
@@ -70,6 +69,6 @@ async def _list_dead_letters(system: Installation) -> list[bytes | None]:
     return [record.key for record in await read_all(system.process.require_bus(), oversized.book.dead_letter_topic)]
 
 
-async def _count_restarts(cluster: Cluster, namespace: str) -> int:
-    pods = await asyncio.to_thread(cluster.get, namespace, "pods", f"--selector={FUNCTIONS}")
+async def _count_restarts(system: Installation) -> int:
+    pods = json.loads(await system.kubectl("get", "pods", f"--selector={FUNCTIONS}", "--output=json"))
     return sum(status["restartCount"] for pod in pods["items"] for status in pod["status"]["containerStatuses"])

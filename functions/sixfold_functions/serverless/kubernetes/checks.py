@@ -6,6 +6,7 @@ import asyncio
 import re
 import uuid
 import zlib
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from sixfold.process import Process
 from sixfold.release.checks import protocol
 from sixfold_functions.serverless.kubernetes import images, objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError
-from sixfold_functions.serverless.kubernetes.pods import PodState
+from sixfold_functions.serverless.kubernetes.pods import PodState, is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, CheckReport, Reports
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.release import checking, readiness
@@ -24,6 +25,7 @@ from sixfold_functions.serverless.release.checking import Checked, OnResult
 START_TIMEOUT_S = 600.0
 """How long the pod may take to start while Kubernetes reports no problem, for example to pull a large image."""
 _POLL_INTERVAL_S = 0.1
+_QUOTA_RETRY_S = 1.0
 _ADVICE = {
     "failed quota: .* must specify": (
         "give each container `resources` in --pod-template FILE, such as `spec: {containers: [{resources: "
@@ -83,15 +85,32 @@ async def check(
 
 
 async def _create_pod(process: Process, api: Api, name: str, candidate: Version, live: Version | None) -> Version:
-    """Returns `candidate` with a pod template that the namespace admits. Raises the errors of `Api.apply`."""
+    """Returns `candidate` with a pod template that the namespace admits. Raises PodError and as `Api.apply`."""
     try:
-        await api.apply(objects.build_check_pod(name, candidate, live, process.bus_url))
+        await _apply_within_quota(process, api, objects.build_check_pod(name, candidate, live, process.bus_url))
     except ApiRejectedError as error:
         if 'violates PodSecurity "restricted' not in str(error):
             raise
         candidate = objects.restrict(candidate)
-        await api.apply(objects.build_check_pod(name, candidate, live, process.bus_url))
+        await _apply_within_quota(process, api, objects.build_check_pod(name, candidate, live, process.bus_url))
     return candidate
+
+
+async def _apply_within_quota(process: Process, api: Api, pod: dict[str, Any]) -> None:
+    """Waits for the quota of pods that are ending, such as those of the last release. Raises PodError and as `apply`."""
+    started_s = expected_s = process.clock.monotonic()
+    while True:
+        try:
+            return await api.apply(pod)
+        except ApiRejectedError as error:
+            if not is_over_quota(str(error)):
+                raise
+            now_s = process.clock.monotonic()
+            if api.has_terminating_pods and now_s - started_s < START_TIMEOUT_S:
+                expected_s = now_s
+            if now_s - expected_s >= readiness.PROBLEM_TIMEOUT_S:
+                raise PodError(f"{error}; {readiness.ROOM_ADVICE}") from error
+        await process.clock.sleep(_QUOTA_RETRY_S)
 
 
 async def _wait_for_report(process: Process, api: Api, reports: Reports, name: str) -> CheckReport:
@@ -117,7 +136,7 @@ async def _wait_for_report(process: Process, api: Api, reports: Reports, name: s
             raise PodError(f"the pod has ended without a result ({pod.ending}){advice}")
         # Later messages about an image only say that the kubelet waits.
         problem = pod.problem and (problem or pod.problem)
-        if not problem:
+        if not problem or (pod.is_unschedulable and api.has_terminating_pods):
             without_problem_s = now_s
         elif now_s - without_problem_s >= readiness.PROBLEM_TIMEOUT_S:
             raise PodError(f"the pod does not start: {problem}")
