@@ -180,6 +180,21 @@ def test_a_version_that_exceeds_a_quota_is_rolled_back(controller: Controller, a
     assert app.list_workers() == [pod]
 
 
+def test_a_pod_that_is_deleted_during_its_start_does_not_use_its_grace_period(
+    controller: Controller, app: Application, template: Template
+) -> None:
+    # The wrapper stands for slow imports: it is the first process, and does not pass SIGTERM on.
+    script = """case "$*" in *' run '*) trap 'go=1' TERM; echo waits; until [ "$go" ]; do sleep 0.2; done; esac"""
+    wrapper = {"command": ["sh", "-c", f'{script}; exec "$@"', "sh"]}
+    app.release(app.format_source("old"), template(wrapper, terminationGracePeriodSeconds=3600), "--no-wait")
+    pod = find_pod(controller, app, 1)
+    name = pod["metadata"]["name"]
+    controller.kubectl("wait", f"pod/{name}", "--for=jsonpath={.status.phase}=Running", "--timeout=300s")
+    wait_for(lambda: "waits" in controller.kubectl("logs", name), "the wrapper runs")
+
+    evict(controller, pod)
+
+
 def test_a_version_that_crashes_on_each_event_is_rolled_back(app: Application) -> None:
     app.release(app.format_source("old"))
     with app.under_load():

@@ -31,6 +31,8 @@ _PROGRAM = ("python3", "-P", "-m", "sixfold_functions.serverless.kubernetes.pod"
 _SHUTDOWN_S = 15
 _TMP = "/tmp"  # noqa: S108 (the pod's own)
 _DATA = "/sixfold"
+STOP_FILE = f"{_DATA}/stop"
+"""A hook creates it before SIGTERM. The first process of a container loses that signal until it has a handler."""
 _MEMORY_LIMIT = {"resource": "limits.memory", "divisor": "1"}
 _CONTAINER_RESTRICTIONS = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 _POD_RESTRICTIONS = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
@@ -65,7 +67,10 @@ def build_deployment(name: str, assignment: Assignment, version: Version, bus_ur
     release_s = settings.DEFAULT.fit_to_calls(assignment.declaration.timeout_s).release_s
     template["spec"].setdefault("terminationGracePeriodSeconds", math.ceil(release_s) + _SHUTDOWN_S)
     probe = {"tcpSocket": {"port": READINESS_PORT}, "periodSeconds": 2, "failureThreshold": 1}
-    template["spec"]["containers"][0]["readinessProbe"] = probe
+    container = template["spec"]["containers"][0]
+    container["readinessProbe"] = probe
+    hook = {"exec": {"command": ["python3", "-IS", "-c", f"open({STOP_FILE!r}, 'w')"]}}
+    container["lifecycle"] = {"preStop": hook} | (container.get("lifecycle") or {})
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",

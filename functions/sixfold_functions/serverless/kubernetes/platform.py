@@ -115,7 +115,7 @@ class KubernetesPlatform:
         deployment = self._api.deployments[name]
         if deployment.has_old_pods or self._applied[name].has_changed_since(deployment):
             return True
-        pods = [pod for pod in self._api.pods.values() if pod.deployment == name]
+        pods = [pod for key, pod in self._api.pods.items() if pod.deployment == name and not self._is_dead(key)]
         return any(pod.find_image_problem(assignment.version.code.digest) for pod in pods)
 
     def _find_rollout_problem(self, name: str, version: Version) -> str:

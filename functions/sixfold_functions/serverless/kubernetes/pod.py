@@ -211,9 +211,14 @@ def _become_init() -> None:
     if child == 0:
         return
     signal.signal(signal.SIGTERM, lambda number, _frame: os.kill(child, number))
+    with contextlib.suppress(OSError):
+        os.unlink(objects.STOP_FILE)
+        os.kill(child, signal.SIGTERM)  # it was sent during the imports
     while True:
         pid, status = os.wait()
         if pid == child:
+            with contextlib.suppress(OSError):  # the kubelet may start this container again
+                os.unlink(objects.STOP_FILE)
             code = os.waitstatus_to_exitcode(status)
             os._exit(code if code >= 0 else 128 - code)
 
