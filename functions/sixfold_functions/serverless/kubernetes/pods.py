@@ -9,6 +9,8 @@ import datetime
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
+
 from sixfold_functions.serverless.kubernetes.objects import (
     CONTAINER,
     CONTAINER_ANNOTATION,
@@ -22,6 +24,8 @@ _SETUP_FAILURES = ("FailedMount", "FailedAttachVolume", "FailedCreatePodSandBox"
 _NEW_NODE_EVENTS = ("TriggeredScaleUp", "Nominated")
 """The Cluster Autoscaler and Karpenter report with these that they add a node for the pod."""
 _MESSAGE_CHARS_MAX = 700
+_SIGNAL_CODES_START = 128
+"""A higher exit code is that of a signal. A killed process has not logged why it ends."""
 
 
 class Event(NamedTuple):
@@ -53,6 +57,13 @@ class PodState(NamedTuple):
     """Whether it fits on no node, and none is being added."""
     deleted_at_s: float = 0.0
     """If it is terminating: the end of its grace period. Until it has ended, it counts for quotas and for its node."""
+    image: str = ""
+
+    def find_image_problem(self, digest: str) -> str:
+        """Returns a text if the container runs another image. A webhook may name a mirror, so only the digest counts."""
+        if not self.is_running or digest in self.image or digest in self.image_id:
+            return ""
+        return f"expected the released image, found {self.image}; delete the pod if Kubernetes does not replace it"
 
 
 def is_over_quota(reason: str) -> bool:
@@ -96,6 +107,7 @@ def describe(pod: Mapping[str, Any], events: Sequence[Event] = ()) -> PodState:
         is_unschedulable=bool(problem) and scheduled.get("reason") == "Unschedulable",
         deleted_at_s=datetime.datetime.fromisoformat(deleted_at).timestamp() if deleted_at else 0.0,
         image_id=container.get("imageID", ""),
+        image=get_container(pod).get("image", ""),
     )
 
 
@@ -127,10 +139,21 @@ def _describe_early_end(status: Mapping[str, Any]) -> str:
 
 
 def _describe_termination(termination: Mapping[str, Any]) -> str:
+    code = termination["exitCode"]
     last_line = termination.get("message", "").strip().rpartition("\n")[2]
-    return _format(
-        {"reason": f"{termination.get('reason')}, exit code {termination['exitCode']}", "message": last_line}
-    )
+    message = "" if code > _SIGNAL_CODES_START else _find_error(last_line)
+    return _format({"reason": f"{termination.get('reason')}, exit code {code}", "message": message})
+
+
+def _find_error(line: str) -> str:
+    """Returns a line of plain text as it is. Of an entry of a JSON log, returns the error if it has one."""
+    try:
+        entry = msgspec.json.decode(line, type=dict[str, Any])
+    except msgspec.DecodeError:
+        return line
+    if entry.get("level") in ("debug", "info", "warning"):
+        return ""
+    return str(entry.get("error") or entry.get("event") or line)
 
 
 def _format(detail: Mapping[str, Any]) -> str:

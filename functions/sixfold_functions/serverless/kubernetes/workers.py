@@ -111,6 +111,13 @@ class PodWorkers:
         problem = "" if self._api.has_terminating_pods else state.status.problem
         return state._replace(status=replace(state.status, lacks_room=True, problem=problem))
 
+    def _find_drift(self, pod: PodState, spec: WorkerSpec) -> str:
+        """Returns how a pod differs from its version; empty if it is not known to."""
+        deployment = self._api.deployments.get(pod.deployment)
+        if deployment and deployment.editors and (rejection := self._api.rejections.get(pod.deployment)):
+            return f"{deployment.editors[0]} has changed its Deployment, which cannot be undone: {rejection}"
+        return pod.find_image_problem(spec.version.code.digest)
+
     def on_report(self, report: PodReport) -> None:
         """Call it for each report of one of the function's pods."""
         created_s = self._created_s.get(report.pod)
@@ -163,6 +170,9 @@ class PodWorkers:
             state = _describe_starting(name, spec, reason, problem)
         else:
             state = WorkerInfo(spec, replace(worker.status, problem=worker.problem), worker.has_been_ready, worker.load)
+        if drift := self._find_drift(pod, spec):
+            problem = f"version {spec.version.number}, pod {name}: {drift}"
+            state = state._replace(status=replace(state.status, problem=problem))
         if pod.is_unschedulable and not self._is_new(name):
             state = self._mark_without_room(state)
         reason = state.status.reason or (pod.ending if restarts else "")
