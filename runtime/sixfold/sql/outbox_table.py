@@ -88,14 +88,20 @@ def bind(bus_id: str, cursor: Cursor) -> None:
     cursor.execute(statement, {"bus_id": bus_id})
 
 
-def list_other_outboxes(cursor: Cursor) -> list[str]:
-    """Returns some of the outboxes that a request reaches with another `search_path`."""
+def find_sqlite_file(cursor: Cursor) -> str:
+    """Returns the absolute path of the database, without symbolic links; empty if it is in memory."""
+    [(path,)] = cursor.execute("SELECT file FROM pragma_database_list WHERE name = 'main'", {}).rows
+    return str(path)
+
+
+def list_other_outboxes(cursor: Cursor) -> set[str]:
+    """Returns the outboxes that a request reaches with another `search_path`."""
     if cursor.dialect != "postgresql":
-        return []
+        return set()
     statement = f"""
         SELECT CAST(CAST(oid AS regclass) AS text) FROM pg_class
-        WHERE relname = '{OUTBOX_TABLE}' AND NOT pg_table_is_visible(oid) ORDER BY 1 LIMIT 10"""
-    return [name for (name,) in cursor.execute(statement, {}).rows]
+        WHERE relname = '{OUTBOX_TABLE}' AND NOT pg_table_is_visible(oid)"""
+    return {name for (name,) in cursor.execute(statement, {}).rows}
 
 
 def measure(cursor: Cursor) -> Backlog:

@@ -17,6 +17,7 @@ import functools
 import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import structlog
@@ -42,6 +43,7 @@ STALL_S = 10.0
 """A relay without progress reports that after this time."""
 LOG_INTERVAL_S = 10.0
 """Between two log lines with the same action."""
+LOGGED_TABLES_MAX = 10
 CLAIM_MS = 1000
 """A relay leaves rows alone that another one has taken this recently."""
 RETRY_INTERVAL = datetime.timedelta(minutes=1)
@@ -90,6 +92,7 @@ class Relay:
         self._failed_poller = Poller(self._open_database, self._poll_failed_rows, clock)
         self._bus_id = ""
         self._has_binding_table = False
+        self._other_outboxes: set[str] = set()
         self._is_running = False
         self._backlog: Backlog | None = None
         self._checked_backlog: Backlog | None = None
@@ -113,7 +116,7 @@ class Relay:
 
     async def run_once(self) -> bool:
         async with self._open_database() as begin, self._failed_poller.lock, self._ready_poller.lock:
-            await self._connect(begin, self._ready_poller)
+            await self._connect(self._ready_poller)
             has_progress = await self._maintain(begin, is_alone=True)
             outcome = await self._relay(begin, self._ready_poller, self._select_ready, is_alone=True)
             return has_progress or outcome.has_progress or self._retried_id is not None
@@ -173,7 +176,7 @@ class Relay:
         return True
 
     async def _poll_ready_rows(self, begin: Begin) -> float:
-        await self._connect(begin, self._ready_poller)
+        await self._connect(self._ready_poller)
         outcome = await self._relay(begin, self._ready_poller, self._select_ready)
         self._polled_s = self._clock.monotonic()
         first_id = outcome.selected[0].id if outcome.selected else 0
@@ -183,22 +186,26 @@ class Relay:
         return 0.0 if outcome.has_progress else POLL_INTERVAL_S
 
     async def _poll_failed_rows(self, begin: Begin) -> float:
-        await self._connect(begin, self._failed_poller)
+        await self._connect(self._failed_poller)
         return 0.0 if await self._maintain(begin) else MEASURE_INTERVAL_S
 
-    async def _connect(self, begin: Begin, poller: Poller) -> None:
+    async def _connect(self, poller: Poller) -> None:
         """Does the work of the first poll."""
         if self._bus_id:
             return
+        with poller.waiting("the bus does not respond"):
+            self._bus_id = await self._process.require_bus().read_id(topics.TICKS.name)
+
+    async def _report_other_outboxes(self, begin: Begin) -> None:
         tables = await _run(begin, outbox_table.list_other_outboxes)
-        if tables and self._is_log_due("outbox.unread", math.inf):
+        if new_tables := sorted(tables - self._other_outboxes):
             self._log.warning(
                 "other schemas have an outbox that this relay does not read; run a relay for each, or drop them",
                 action="outbox.unread",
-                tables=tables,
+                tables=new_tables[:LOGGED_TABLES_MAX],
+                count=len(new_tables),
             )
-        with poller.waiting("the bus does not respond"):
-            self._bus_id = await self._process.require_bus().read_id(topics.TICKS.name)
+        self._other_outboxes = tables
 
     def _check_binding(self, cursor: Cursor) -> None:
         """Raises DeclarationError if the outbox belongs to another bus. The bus of a test is gone after it, so it binds none."""
@@ -239,6 +246,7 @@ class Relay:
 
         now_s = self._process.clock.monotonic()
         if self._retried_id is None and now_s >= self._retry_due_s:
+            await self._report_other_outboxes(begin)
             self._retry_due_s = now_s + RETRY_INTERVAL.total_seconds()
             self._retried_id = 0 if backlog.failed_rows else None
             self._checked_backlog = None
@@ -264,9 +272,10 @@ class Relay:
         async with contextlib.AsyncExitStack() as stack:
             if batch.rows and batch.is_sqlite:
                 # SQLite has no locks on rows, and its own lock would stop the application while the bus is down.
-                lock = FileLock(self._process.data_dir / f"{self._name}.outbox.lock")
+                locks = await _run(begin, self._list_locks)
                 with poller.waiting("another relay has locked the outbox; end it if it hangs"):
-                    await stack.enter_async_context(lock.hold(self._clock))
+                    for lock in locks:
+                        await stack.enter_async_context(lock.hold(self._clock))
                 batch = await _run(begin, read)
                 is_alone = True
 
@@ -275,6 +284,13 @@ class Relay:
             if not is_alone and any(abs(now_ms - attempt_ms) < CLAIM_MS for attempt_ms in attempts_ms):
                 return _Outcome(batch.rows)
             return _Outcome(batch.rows, await self._publish(begin, poller, batch, may_wait=is_alone))
+
+    def _list_locks(self, cursor: Cursor) -> list[FileLock]:
+        """All relays of an SQLite file share the second lock. Those of Sixfold 0.1.0 know only the first."""
+        locks = [FileLock(self._process.data_dir / f"{self._name}.outbox.lock")]
+        if path := outbox_table.find_sqlite_file(cursor):
+            locks.append(FileLock(Path(f"{path}-outbox.lock")))
+        return locks
 
     def _select_ready(self, cursor: Cursor) -> list[Row]:
         return outbox_table.select_ready(cursor, is_migrated=self._has_binding_table)

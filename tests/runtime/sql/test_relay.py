@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import random
 import re
 import shutil
@@ -287,13 +288,41 @@ async def test_an_open_transaction_stops_no_other_key_at_any_isolation_level(ban
 
 
 @only_postgresql
-async def test_an_outbox_in_another_schema_is_reported(bank: Bank) -> None:
-    execute(bank, "CREATE SCHEMA tenant; CREATE TABLE tenant.sixfold_outbox (LIKE sixfold_outbox)")
+async def test_each_outbox_in_another_schema_is_reported_once(bank: Bank) -> None:
     with structlog.testing.capture_logs() as lines:
-        async with Harness(bank.relay) as harness:
-            await harness.until_idle()
-    execute(bank, "DROP SCHEMA tenant CASCADE")
-    assert [line["tables"] for line in lines if line.get("action") == "outbox.unread"] == [["tenant.sixfold_outbox"]]
+        async with open_relays(bank, 1) as (harness, [relay]):
+            for schema in ("early", "late"):
+                execute(bank, f"CREATE SCHEMA {schema}; CREATE TABLE {schema}.sixfold_outbox (LIKE sixfold_outbox)")
+                await relay.run_once()
+                await harness.advance(RETRY_INTERVAL)
+    execute(bank, "DROP SCHEMA early, late CASCADE")
+    reported = [line["tables"] for line in lines if line.get("action") == "outbox.unread"]
+    assert reported == [["early.sixfold_outbox"], ["late.sixfold_outbox"]]
+
+
+@only_sqlite
+async def test_relays_with_other_names_and_data_directories_share_the_lock_of_a_file(
+    bank: Bank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_relays(bank, 1) as (harness, [first]):
+        process = copy.copy(harness.process)
+        process.data_dir = tmp_path / "other"
+        renamed: Any = bank.outbox.relay(name="renamed", events=Deposited)
+        second = renamed.background(renamed, process, SystemClock())
+        second._open_database = first._open_database
+        publish = harness.bus.publish
+
+        async def start_second_and_publish(records: Sequence[NewRecord]) -> list[Position]:
+            monkeypatch.setattr(harness.bus, "publish", publish)
+            task = tasks.create_task(second.run_once())
+            await eventually(lambda: task.done() or "locked" in second._ready_poller.describe_wait(), "it has tried")
+            return await publish(records)
+
+        bank.add(deposit(1))
+        monkeypatch.setattr(harness.bus, "publish", start_second_and_publish)
+        async with asyncio.TaskGroup() as tasks:
+            await first.run_once()
+        assert await read_numbers(harness) == [1]
 
 
 @pytest.mark.parametrize("has_default", [False, True])
