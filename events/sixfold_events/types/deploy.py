@@ -188,7 +188,7 @@ class DeploymentChanged(Event, topic="deploy.status", key="deployment_id"):
     number: int = 0
     """Position among the deployments of its group, in the order of their creation. The first has 1."""
     warnings: list[str] = msgspec.field(default_factory=list)
-    """What has no effect in its AppSpec, each with file and line."""
+    """What has no effect in its AppSpec, its alarms or its tag filters."""
 
 
 class DeploymentTargetChanged(Event, topic="deploy.targets", key="deployment_id"):
@@ -221,7 +221,7 @@ class DeploymentFinished(Event, topic="deploy.results", key="group"):
     reason: str
     """Why it failed or was stopped; empty if it succeeded."""
     warnings: list[str] = msgspec.field(default_factory=list)
-    """What has no effect in its AppSpec, each with file and line."""
+    """What has no effect in its AppSpec, its alarms or its tag filters."""
 
 
 class DeployCatalogChanged(Event, topic="deploy.catalog", key="entry"):
@@ -272,7 +272,7 @@ class DeploymentSignalled(Event, topic="deploy.events", key="group_id"):
     group_id: str
     deployment_id: str
     signal: str
-    """`stop`, `alarm`, `pause`, `resume`, `switch` (ends `Ready`) or `finish` (ends `Baking`)."""
+    """`stop`, `alarm`, `warn` (one warning per line), `pause`, `resume`, `switch` (ends `Ready`) or `finish` (ends `Baking`)."""
     reason: str = ""
     rollback: bool | None = None
     """With `stop`: whether to roll back. None leaves that to the group's settings."""

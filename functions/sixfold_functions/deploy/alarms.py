@@ -37,6 +37,14 @@ QUERY_TIMEOUT_S = 5.0
 """Time limit of one query."""
 RESPONSE_BYTES_MAX = 256 * 1024
 _REASON_CHARS_MAX = 300
+_METRIC_MEMBERS = frozenset(("MetricName", "Metrics", "Threshold", "ThresholdMetricId", "EvaluationCriteria"))
+"""With one of these, the caller of PutMetricAlarm expects the alarm to change its own state."""
+_NEVER_SET = "Unchecked: Initial alarm creation"
+_MISSING = "it does not exist; create it with `sixfold deploy alarms create`, or remove it from the group"
+_UNMONITORED = (
+    "Sixfold does not evaluate its metric, and its state was never set; give it a query with `sixfold deploy alarms "
+    "create`, or let your monitoring system call SetAlarmState"
+)
 _HAS_SERIES = re.compile(rb'"result"\s*:\s*\[\s*\{')
 
 
@@ -47,13 +55,15 @@ class AlarmState(NamedTuple):
     reason: str
     failed: bool = False
     """Whether the alarm's Prometheus query failed."""
+    is_unmonitored: bool = False
+    """Whether it has a metric, but neither a query nor a monitoring system has given it a state."""
 
 
 async def find_reason_to_stop(process: Process, names: Sequence[str], *, ignore_errors: bool) -> str:
     """Checks the alarms `names`, and returns the reason to stop a deployment; empty if there is none.
 
-    An alarm that is on is a reason. So is an alarm whose query fails, unless `ignore_errors` is set. Unknown alarms are
-    ignored.
+    An alarm that is on is a reason. So is an alarm whose query fails, unless `ignore_errors` is set. `list_warnings`
+    reports unknown alarms.
     """
     if not names:
         return ""
@@ -67,8 +77,27 @@ async def find_reason_to_stop(process: Process, names: Sequence[str], *, ignore_
     )
 
 
+async def list_warnings(process: Process, names: Sequence[str]) -> list[str]:
+    """Describes those of the alarms `names` that cannot stop a deployment."""
+    if not names:
+        return []
+    alarms = (await catalog.read(process)).alarms
+    warnings = []
+    for name in dict.fromkeys(names):
+        if name not in alarms or _is_unmonitored(alarms[name]):
+            reason = _UNMONITORED if name in alarms else _MISSING
+            warnings.append(f"alarm {name[:NAME_CHARS_MAX]} cannot stop this deployment: {reason}")
+    return warnings
+
+
+def _is_unmonitored(alarm: Alarm) -> bool:
+    return alarm.prometheus is None and alarm.reason == _NEVER_SET and not _METRIC_MEMBERS.isdisjoint(alarm.metric)
+
+
 async def evaluate(process: Process, alarm: Alarm) -> AlarmState:
     """Returns the state of an alarm. Asks Prometheus if the alarm has a query and was not set to `ALARM`."""
+    if _is_unmonitored(alarm):
+        return AlarmState(UNKNOWN, _UNMONITORED, is_unmonitored=True)
     source = alarm.prometheus
     if source is None or alarm.state == ALARM:
         return AlarmState(alarm.state, alarm.reason)
@@ -84,7 +113,7 @@ def new_alarm(name: str, now_s: float) -> Alarm:
     """Returns an alarm whose state was never set. Raises UsageError for an invalid name."""
     if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
         raise UsageError(f"the alarm's name is {name[:80]!r}; expected 1 to {NAME_CHARS_MAX} printable characters")
-    return Alarm(name=name, state=UNKNOWN, reason="Unchecked: Initial alarm creation", state_time=now_s)
+    return Alarm(name=name, state=UNKNOWN, reason=_NEVER_SET, state_time=now_s)
 
 
 def with_query(alarm: Alarm, url: str, query: str) -> Alarm:

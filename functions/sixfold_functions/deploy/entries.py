@@ -7,6 +7,8 @@ some numbers and flags default to None. Source: CodeDeploy API reference, "Data 
 
 from __future__ import annotations
 
+import fnmatch
+import glob
 import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import Any, Self
@@ -160,7 +162,10 @@ class Reference(_Structure, frozen=True):
 
 
 class TagFilter(_Structure, frozen=True, rename="pascal"):
-    """Matches a tag by `KEY_ONLY`, by `VALUE_ONLY`, or else by key and value."""
+    """Matches a tag by `KEY_ONLY`, by `VALUE_ONLY`, or else by key and value.
+
+    `*` in the value matches any text. Source: CodeDeploy user guide, "Create a deployment group".
+    """
 
     key: str | None = None
     value: str | None = None
@@ -169,8 +174,11 @@ class TagFilter(_Structure, frozen=True, rename="pascal"):
     def matches(self, key: str, value: str) -> bool:
         """Returns whether a tag matches this filter."""
         key_matches = self.type == "VALUE_ONLY" or key == self.key
-        value_matches = self.type == "KEY_ONLY" or value == (self.value or "")
-        return key_matches and value_matches
+        return key_matches and (self.type == "KEY_ONLY" or self._matches_value(value))
+
+    def _matches_value(self, value: str) -> bool:
+        literals = (self.value or "").split("*")
+        return fnmatch.fnmatchcase(value, "*".join(map(glob.escape, literals)))
 
 
 TagFilters = tuple[TagFilter, ...]
@@ -214,6 +222,12 @@ class Selection(_Structure, frozen=True, kw_only=True):
             return True
         tag_sets = (self.ec2_tag_set.lists, self.on_premises_tag_set.lists)
         return any(lists and all(matches_any(filters, instance.tags) for filters in lists) for lists in tag_sets)
+
+    def list_tag_filters(self) -> list[TagFilter]:
+        """Returns the filters of all lists and tag sets."""
+        lists = [self.ec2_tag_filters, self.on_premises_instance_tag_filters]
+        lists += self.ec2_tag_set.lists + self.on_premises_tag_set.lists
+        return [tag_filter for filters in lists for tag_filter in filters]
 
     def with_selection(self, selection: Selection) -> Self:
         """Returns a copy that selects its instances as `selection` does."""

@@ -42,7 +42,7 @@ from sixfold_events.types.deploy import (
     RetirementRequested,
     TrafficChangeRequested,
 )
-from sixfold_functions.deploy import admission, agent_commands, alarms, catalog, fleet, model, rollout, settings, tasks
+from sixfold_functions.deploy import admission, agent_commands, catalog, fleet, model, rollout, settings, tasks
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import reconciler, servers
@@ -163,12 +163,7 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
     elif isinstance(event, AlarmCheckRequested):
         if clocks.now_ms(ctx.clock) - ctx.record.timestamp_ms > ALARM_CHECK_AGE_MS_MAX:
             return
-        if reason := await alarms.find_reason_to_stop(ctx.process, event.alarms, ignore_errors=event.ignore_errors):
-            ctx.emit(
-                DeploymentSignalled(
-                    group_id=event.group_id, deployment_id=event.deployment_id, signal="alarm", reason=reason
-                )
-            )
+        await tasks.check_alarms(event, ctx)
     else:
         prepared = DeploymentPrepared(group_id=event.group_id, deployment_id=event.spec.deployment_id)
         limit = asyncio.timeout(TASK_TIMEOUT_S)

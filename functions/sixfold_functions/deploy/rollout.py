@@ -116,6 +116,9 @@ class _Decision:
                 self._abort(model.STOPPED, "MANUAL_STOP", event.reason, rollback=rollback)
             case "alarm", _:
                 self._abort(model.STOPPED, "ALARM_ACTIVE", event.reason, rollback="DEPLOYMENT_STOP_ON_ALARM")
+            case "warn", _:
+                if added := [line for line in event.reason.splitlines() if line not in self.running.warnings]:
+                    self._announce(warnings=(*self.running.warnings, *added))
             case "pause" | "resume", _:
                 self._announce(paused=event.signal == "pause")
             case ("switch", model.READY) | ("finish", model.BAKING):

@@ -1,14 +1,23 @@
-"""The slow work of `deploy.task`: it prepares deployments, and retires the instances that they replace."""
+"""The slow work of `deploy.task`: it prepares deployments, reads their alarms, and retires the instances that they replace."""
 
 from __future__ import annotations
+
+import functools
 
 import msgspec
 
 from sixfold import Context
 from sixfold.files.content_store import Owner
-from sixfold_events.types.deploy import DeploymentSpec, Plan, RetirementRequested, TrafficChangeRequested
+from sixfold_events.types.deploy import (
+    AlarmCheckRequested,
+    DeploymentSignalled,
+    DeploymentSpec,
+    Plan,
+    RetirementRequested,
+    TrafficChangeRequested,
+)
 from sixfold_functions.deploy import alarms, catalog, fleet, owners, plan
-from sixfold_functions.deploy.entries import Reference, Selection
+from sixfold_functions.deploy.entries import Reference, Selection, matches_any
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import sources
 
@@ -41,6 +50,8 @@ async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[st
     ):
         raise PlanError("ALARM_ACTIVE", reason)
     artifact, warnings = await sources.resolve_artifact(ctx.process, spec, owner, has_balancer=bool(outline.balancer))
+    warnings += await alarms.list_warnings(ctx.process, outline.alarms)
+    warnings += _list_filter_warnings(deploy_catalog, group_settings)
     if not plan.is_blue_green(group_settings, spec):
         return artifact, plan.add_in_place_phases(outline, group_settings, spec, config, zones), warnings
     selection = group_settings.replacements
@@ -53,6 +64,19 @@ async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[st
         plan.add_blue_green_phases(outline, group_settings, config, list(zones), green, selection),
         warnings,
     )
+
+
+def _list_filter_warnings(deploy_catalog: catalog.Catalog, group_settings: plan.Settings) -> list[str]:
+    """Describes the tag filters without a match. Beside other filters, they cause no error."""
+    warnings = []
+    for tag_filter in dict.fromkeys(group_settings.list_tag_filters() + group_settings.replacements.list_tag_filters()):
+        if not any(matches_any([tag_filter], instance.tags) for instance in deploy_catalog.instances.values()):
+            text = f"{tag_filter.key or ''}={tag_filter.value or ''}"
+            warnings.append(
+                f"the tag filter {text[:200]!r} matches no instance; compare it with their tags. The only wildcard is * "
+                "in the value"
+            )
+    return warnings
 
 
 def _select_replacements(
@@ -87,6 +111,15 @@ def _select_replacements(
             "OVER_MAX_INSTANCES", f"group {spec.group!r} has more than {plan.INSTANCES_MAX} instances; split it"
         )
     return green
+
+
+async def check_alarms(event: AlarmCheckRequested, ctx: Context) -> None:
+    """Tells a running deployment of alarms that are on, and of those that can no longer stop it."""
+    signal = functools.partial(DeploymentSignalled, group_id=event.group_id, deployment_id=event.deployment_id)
+    if warnings := await alarms.list_warnings(ctx.process, event.alarms):
+        ctx.emit(signal(signal="warn", reason="\n".join(warnings)))
+    if reason := await alarms.find_reason_to_stop(ctx.process, event.alarms, ignore_errors=event.ignore_errors):
+        ctx.emit(signal(signal="alarm", reason=reason))
 
 
 async def retire(event: RetirementRequested, ctx: Context) -> None:

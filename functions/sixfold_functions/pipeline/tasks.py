@@ -284,17 +284,22 @@ async def _check_alarm(process: Process, work: Work) -> Outcome:
     minutes = configuration.get("WaitTime", "0")
     if not (minutes.isdecimal() and len(minutes) <= 4 and int(minutes) <= 24 * 60):
         raise ConfigurationError(f"WaitTime is {minutes[:50]!r}; expected 0 to 1440 minutes")
+    states_text = configuration.get("AlarmStates", "ALARM")
+    failing_states = set(re.findall(r"\w+", states_text))
+    if not failing_states or not failing_states <= {"ALARM", "OK", "INSUFFICIENT_DATA"}:
+        raise ConfigurationError(f"AlarmStates is {states_text[:50]!r}; expected ALARM, OK or INSUFFICIENT_DATA")
     arn = f"arn:aws:cloudwatch:{account.REGION}:{account.ACCOUNT}:alarm:{name}"
     await permission.require(process, work, "cloudwatch:DescribeAlarms", arn)
     state = await deploy.read_alarm_state(process, name)
     if state is None:
         raise ConfigurationError(f"there is no alarm {name[:255]}; list them with `sixfold deploy alarms list`")
-    if state.failed or state.value in re.findall(r"\w+", configuration.get("AlarmStates", "ALARM")):
+    if state.failed or state.value in failing_states:
         return build_report(work, FAILED, f"alarm {name} is {state.value}: {state.reason}")
     now_s = process.clock.now()
     ends_s = work.started_at_ms / 1000 + 60 * int(minutes)
     if now_s >= ends_s:
-        return build_report(work, SUCCEEDED, f"alarm {name} is {state.value}")
+        warning = f"; warning: {state.reason}" if state.is_unmonitored else ""
+        return build_report(work, SUCCEEDED, f"alarm {name} is {state.value}{warning}")
     if await _has_ended(process, work):
         return None
     return datetime.datetime.fromtimestamp(min(now_s + ALARM_POLL_INTERVAL_S, ends_s + 0.001), datetime.UTC)

@@ -122,6 +122,28 @@ def test_a_running_deployment_stops_when_its_alarms_query_gets_a_result(cloud: C
 
 
 @pytest.mark.slow
+def test_a_deployment_warns_of_each_alarm_that_cannot_stop_it(cloud: Cloud) -> None:
+    missing, threshold, monitored, manual = names = [unique("alarm") for _ in range(4)]
+    cloud.cloudwatch.put_metric_alarm(AlarmName=manual)
+    for name in (threshold, monitored):
+        cloud.cloudwatch.put_metric_alarm(AlarmName=name, Threshold=0)
+    cloud.cloudwatch.set_alarm_state(AlarmName=monitored, StateValue="OK", StateReason="all is well")
+    configuration = {"enabled": True, "alarms": [{"name": name} for name in names]}
+    created = cloud.create(cloud.group(silent=True, alarmConfiguration=configuration))
+
+    def list_reported() -> list[str]:
+        messages = cloud.wait_for_status(created, "InProgress")["deploymentStatusMessages"]
+        return [message.split()[1] for message in messages if message.startswith("alarm ")]
+
+    assert list_reported() == [missing, threshold]
+    cloud.cloudwatch.delete_alarms(AlarmNames=[manual])
+    eventually_sync(lambda: list_reported() == [missing, threshold, manual], "it reports the deletion")
+    cloud.api.stop_deployment(deploymentId=created)
+    [row] = [row for row in run_alarm_command(cloud, "list") if row["alarm"] == threshold]
+    assert "does not evaluate" in row["reason"]
+
+
+@pytest.mark.slow
 def test_commands_set_list_and_delete_an_alarm(cloud: Cloud) -> None:
     """Bad input gets a sentence, and a password is not repeated."""
     name = unique("freeze")

@@ -9,6 +9,7 @@ import tarfile
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from tests.functions.pipeline.local_system import World
 
 from sixfold.bus import NewRecord
@@ -19,6 +20,7 @@ from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.deploy import catalog as deploy_catalog
+from sixfold_functions.deploy.alarms import new_alarm
 from sixfold_functions.deploy.client import build_deployment_owner
 from sixfold_functions.deploy.entries import Alarm
 from sixfold_functions.git.client import GitRepositories
@@ -176,11 +178,15 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
         "CloudWatchAlarm, configuration: {AlarmName: calm}": "alarm calm is OK",
         "CloudWatchAlarm, configuration: {AlarmName: errors, WaitTime: 5}": "alarm errors is ALARM: reason",
         "CloudWatchAlarm, configuration: {AlarmName: nothing}": "there is no alarm nothing",
+        "CloudWatchAlarm, configuration: {AlarmName: errors, AlarmStates: Alarm}": "AlarmStates is 'Alarm'",
+        "CloudWatchAlarm, configuration: {AlarmName: unset}": "does not evaluate",
         "Commands, commands: ['test -f pipeline.yaml', 'exit 3']": "exit code 3",
     }
     for name, state in (("calm", "OK"), ("errors", "ALARM")):
         alarm = Alarm(name=name, state=state, reason="reason", state_time=0)
         await harness.publish(deploy_catalog.STORE.to_event(deploy_catalog.ALARMS.put(name, alarm)))
+    unset = replace(new_alarm("unset", 0), metric={"Threshold": 1})
+    await harness.publish(deploy_catalog.STORE.to_event(deploy_catalog.ALARMS.put(unset.name, unset)))
     check = "{name: check, category: Approval}"
     stages = [
         f"- {{name: s{number}, actions: [{check}], before_entry: {{result: SKIP, rules: [{{provider: {rule}}}]}}}}"
@@ -196,7 +202,7 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
     rule_runs = [rule_run for rule_run in execution.runs if rule_run.kind == "BEFORE_ENTRY"]
     for run, expected_text in zip(rule_runs, rules.values(), strict=True):
         assert expected_text in run.summary
-        assert (run.status == "Succeeded") == expected_text.endswith(("true", "is open", "OK"))
+        assert (run.status == "Succeeded") == expected_text.endswith(("true", "is open", "OK", "evaluate"))
 
 
 def test_a_window_opens_at_the_first_minute_that_matches_in_its_time_zone() -> None:

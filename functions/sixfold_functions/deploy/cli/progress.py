@@ -91,7 +91,7 @@ def format_hint(deployment: DeploymentChanged) -> str:
 
 
 def format_warnings(deployment: DeploymentChanged) -> list[str]:
-    """Returns a line for each warning about a deployment's AppSpec."""
+    """Returns a line for each warning of a deployment."""
     return [f"warning: {output.escape_control(warning)}" for warning in deployment.warnings]
 
 
