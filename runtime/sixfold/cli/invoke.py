@@ -22,7 +22,6 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
-from sixfold.invocation.dry_run_mode import has_inbox
 from sixfold.process import Process
 from sixfold.telemetry import logs
 from sixfold.worker import runner
@@ -119,7 +118,7 @@ async def _invoke_from(
 def print_resources_note(function: AnyFunction, *, rolls_back: bool = False) -> None:
     """Says what a dry run does not prevent. A handler can have side effects without declaring a resource."""
     note = "the handler's resources are real, such as its databases and HTTP calls"
-    if rolls_back and has_inbox(function):
+    if rolls_back and function.has_inbox:
         note = (
             "each call sees the inbox's database as it is now, with the writes of real deliveries, and is rolled back; "
             "the handler's other resources are real"

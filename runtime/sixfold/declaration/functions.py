@@ -275,6 +275,8 @@ class Function(Generic[P, R]):
     """Time limit of one attempt. After it, the attempt is cancelled and counts as failed."""
     start: Start = EARLIEST
     """Where a consumer group without committed offsets starts."""
+    has_default_start: bool = False
+    """Whether the declaration has no `start=`."""
     tables: tuple[str, ...] = ()
     """Tables that `ctx.table` may open. They exclude `ordering="none"`."""
     table_types: Mapping[str, Any] = field(default_factory=dict)
@@ -389,9 +391,17 @@ class Function(Generic[P, R]):
         return not isinstance(key, Broadcast) and list_paths(key) != list_paths(cls.__event__.key)
 
     @property
+    def has_inbox(self) -> bool:
+        """Whether the handler itself is transactional. One that only calls transactional code shows that in its call."""
+        return getattr(self.handler, "has_inbox", None) is True
+
+    @property
     def guarded_topics(self) -> tuple[str, ...]:
-        """Topics that must be empty when the function first reads them, because the user has not set `start=`."""
-        return ()
+        """Topics and patterns whose existing events `changes.check_start` checks before the function first reads them."""
+        if not self.has_inbox or self.start.at == "latest":
+            return ()
+        topics = (cls.__event__.topic for cls in self.filtered_classes if cls not in self.key_by)
+        return self.topic_patterns or tuple(dict.fromkeys(topics))
 
     @property
     def earliest_topics(self) -> tuple[str, ...]:
@@ -514,7 +524,7 @@ def function(
     workers: WorkerCount | None = None,
     retry: Retry | None = None,
     timeout_s: float = 60.0,
-    start: Start | StartName | datetime.datetime = EARLIEST,
+    start: Start | StartName | datetime.datetime | None = None,
     tables: TableDeclaration = (),
     shared_tables: TableDeclaration = (),
     windows: Spec | Sequence[Spec] = (),
@@ -562,7 +572,7 @@ def function(
       `batch` and `emits` has no default.
     - `every`: a cron expression in UTC, a `timedelta`, or a `Cron` with a time zone.
     - `rate`: for example "50/s", "100/10s", "600/m", "1/h" or "1000/d".
-    - `start`: "earliest", "latest" or a time with a zone.
+    - `start`: "earliest" (the default), "latest" or a time with a zone.
 
     Raises FunctionDefinitionError if the declaration contradicts itself.
     """
@@ -596,7 +606,8 @@ def function(
             concurrency=concurrency,
             retry=retry or Retry(),
             timeout_s=timeout_s,
-            start=parse_start(start),
+            start=EARLIEST if start is None else parse_start(start),
+            has_default_start=start is None,
             tables=(*_to_names(tables), *_to_names(shared_tables), *(spec.name for spec in specs)),
             table_types=_to_table_types(tables) | _to_table_types(shared_tables),
             shared_tables=_to_names(shared_tables),

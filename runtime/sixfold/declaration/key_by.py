@@ -46,6 +46,11 @@ class KeyByFunction(Function[Any, Any]):
         return tuple(cls for cls in self.target.ordered_classes if cls in self.on)
 
     @property
+    def has_inbox(self) -> bool:
+        """Its offsets decide which events the target's inbox gets."""
+        return self.target.has_inbox
+
+    @property
     def skips_duplicates(self) -> bool:
         """A copy keeps its id, so the target skips them."""
         return False
@@ -80,6 +85,7 @@ def _create_companion(target: AnyFunction) -> KeyByFunction:
         # These options refer to the original record, whose topic, key and timestamp the copy does not have.
         filter=target.filter,
         start=target.start,
+        has_default_start=target.has_default_start,
         retry=Retry(age_max_s=target.retry.age_max_s),
         tombstones=target.tombstones,
         on_failure=target.on_failure,

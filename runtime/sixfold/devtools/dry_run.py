@@ -25,7 +25,7 @@ from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation.context import BatchContext, Context
-from sixfold.invocation.dry_run_mode import MODE, DryRunError, Mode, has_inbox, inbox_error
+from sixfold.invocation.dry_run_mode import MODE, DryRunError, Mode, inbox_error
 from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
 from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
@@ -126,7 +126,7 @@ class DryRun:
                 f"expected a function with a handler, found the relay {function.name}, which would change its outbox; "
                 "start it with `sixfold run`"
             )
-        if mode is Mode.REJECT and has_inbox(function):
+        if mode is Mode.REJECT and function.has_inbox:
             raise inbox_error(function.name)
         self._mode = mode
         self.function = function

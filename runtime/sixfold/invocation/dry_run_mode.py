@@ -9,7 +9,6 @@ import contextvars
 import enum
 
 from sixfold import errors
-from sixfold.declaration.functions import AnyFunction
 
 
 class Mode(enum.Enum):
@@ -30,11 +29,6 @@ MODE = contextvars.ContextVar("dry_run_mode", default=Mode.COMMIT)
 
 class DryRunError(errors.UsageError):
     """A function cannot be called in this dry run."""
-
-
-def has_inbox(function: AnyFunction) -> bool:
-    """Whether the handler itself is transactional. One that only calls transactional code shows that in its call."""
-    return getattr(function.handler, "has_inbox", None) is True
 
 
 def inbox_error(name: str) -> DryRunError:

@@ -24,7 +24,6 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.declaration.topology import Topology
-from sixfold.invocation.dry_run_mode import has_inbox
 from sixfold.topics import TICKS, list_uses
 from sixfold.worker import pause, topic_monitor
 from sixfold.workflows.functions import WorkflowFunction
@@ -368,7 +367,7 @@ def _list_replay_warnings(
             f"`sixfold dlq delete {function.name}` before the function continues."
         ),
     ]
-    if has_inbox(function):
+    if function.has_inbox:
         warnings.append(
             "For events that its inbox still knows, the handler is skipped, and its old outputs are repeated."
         )

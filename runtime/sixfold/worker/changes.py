@@ -15,11 +15,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
+import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus import binding, offset_metadata, reader
-from sixfold.bus.base import EARLIEST, Bus, Record, Start, TopicPartition
+from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Record, Start, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
@@ -139,22 +140,57 @@ async def read_progress(bus: Bus, group: str) -> dict[TopicPartition, int]:
     }
 
 
-async def check_start(bus: Bus, function: AnyFunction, empty_topics: Collection[str] = ()) -> None:
-    """Raises IncompatibleChangeError if one of `Function.guarded_topics` has events, and the function never read it.
+async def check_start(
+    bus: Bus, function: AnyFunction, names: Collection[str], empty_topics: Collection[str] = ()
+) -> None:
+    """Raises IncompatibleChangeError if the first read of one of `Function.guarded_topics` could repeat work.
 
-    `empty_topics` had no events when the process started, so all their events are new.
+    `names` are the functions of the application. `empty_topics` had no events when the process started, so all their
+    events are new.
     """
     for topic in function.guarded_topics:
         if topic in empty_topics:
             continue
-        if any(partition.topic == topic for partition in await bus.committed(function.name)):
+        if any(fnmatch.fnmatchcase(partition.topic, topic) for partition in await bus.committed(function.name)):
             continue
-        if count := await count_unread(bus, function.name, topic):
+        count = await count_unread(bus, function.name, topic)
+        if count and function.has_inbox:
+            await _check_rename(bus, function, topic, names)
+        elif count:
             raise IncompatibleChangeError(
                 f"{function.name}: the topic {topic} already has {format_count(count)}, and this workflow has not read it "
                 'before. Set start="earliest" to handle them, or start="latest" or a time to skip them. If you '
                 "have renamed the workflow, keep its old name="
             )
+
+
+async def _check_rename(bus: Bus, function: AnyFunction, pattern: str, names: Collection[str]) -> None:
+    """A group that the application does not declare is a former name or another program. Only the user knows which."""
+    starts = await find_starts(bus, function.name, pattern, function.start)
+    readers = set()
+    topics = set()
+    for group in await bus.groups():
+        if group.removesuffix(key_by.SUFFIX) in names:
+            continue
+        with contextlib.suppress(BusRejectedError):  # Kafka also lists groups whose offsets this user may not read
+            for partition, offset in (await read_progress(bus, group)).items():
+                if partition in starts and max(offset, 1) > starts[partition]:
+                    readers.add(group.removesuffix(key_by.SUFFIX))
+                    topics.add(partition.topic)
+    if not readers:
+        return
+
+    name = function.name.removesuffix(key_by.SUFFIX)
+    problem = (
+        f"it starts with events of {', '.join(sorted(topics))} that {' or '.join(sorted(readers))} has read. If you "
+        "have renamed the function, its inbox does not know them, and repeats their writes: keep its old name=, or let "
+        'the old function finish, stop it, and set start="latest"'
+    )
+    if function.has_default_start:
+        raise IncompatibleChangeError(f'{name}: {problem}. If it is a new function, set start="earliest"')
+    structlog.get_logger().warning(
+        "a function with an inbox may repeat events", action="inbox.new_name", function=name, reason=problem
+    )
 
 
 async def check_backlog(process: Process, function: AnyFunction, copartitioning: Copartitioning) -> None:

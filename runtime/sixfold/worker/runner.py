@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import dataclasses
 import faulthandler
+import fnmatch
 import os
 import random
 import threading
@@ -522,11 +523,14 @@ class FunctionRunner:
             self.background = function.background(function, process, self._bus_clock)
 
     async def fix_start(self) -> None:
-        """Makes a new workflow, or a function with `start="latest"`, get all later events. Raises BusError."""
+        """Makes a new function with `guarded_topics` or `start="latest"` get all later events. Raises BusError."""
         if self.function.guarded_topics:
             with contextlib.suppress(BusError):  # the worker checks them again
                 ends = await start_offsets.read_ends(self._process.require_bus(), self.function.guarded_topics)
-                self._empty_topics |= set(self.function.guarded_topics) - {tp.topic for tp, end in ends if end}
+                filled = {tp.topic for tp, end in ends if end}
+                self._empty_topics |= {
+                    pattern for pattern in self.function.guarded_topics if not fnmatch.filter(filled, pattern)
+                }
         patterns = start_offsets.list_patterns(self.function)
         if not patterns or self._settings.start_offsets is not None:
             return

@@ -16,7 +16,7 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
-from sixfold.worker import progress
+from sixfold.worker import progress, start_offsets
 from sixfold.worker.changes import TableCheck
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold.worker.origins import FLOOR_ROW, find_writers
@@ -147,7 +147,8 @@ class Takeover:
 
     async def _commit_first_offsets(self, bases: Mapping[TopicPartition, int]) -> None:
         """Shows `changes.check_start` that the function has read these topics while they were empty."""
-        guarded = {tp: base for tp, base in bases.items() if tp.topic in self._function.guarded_topics}
+        patterns = self._function.guarded_topics
+        guarded = {tp: base for tp, base in bases.items() if start_offsets.is_match(tp.topic, patterns)}
         if not guarded:
             return
         committed = await self._process.require_bus().committed(self._function.name)

@@ -79,6 +79,24 @@ async def test_a_worker_that_knows_only_sources_shares_its_ids(count: AnyFunctio
                 assert await publish(harness, "/apps/bank") == 1
 
 
+async def test_an_inbox_reports_copies_that_the_function_before_it_has_passed_on(bank: Bank) -> None:
+    @function()
+    async def forward(event: Deposited, ctx: Context) -> list[Counted]:
+        return [Counted(account=event.account), Counted(account="total")]
+
+    @function(resources=[bank.opener])
+    @bank.inbox.transactional
+    def store(event: Counted, ctx: Context, _connection: Any) -> None:
+        pass
+
+    with capture_logs() as logs:
+        async with Harness(forward, store) as harness:
+            await harness.publish(DEPOSIT, DEPOSIT)
+            for source, warnings in (("/apps/bank", 0), ("/apps/bank", 0), ("/apps/repair", 2)):
+                await publish(harness, source)
+                assert [log.get("action") for log in logs].count("inbox.possible_duplicate") == warnings
+
+
 async def test_a_renamed_relay_finds_what_it_has_published_before_a_crash(bank: Bank) -> None:
     async with Harness(bank.relay) as harness:
         await harness.stop()

@@ -71,7 +71,8 @@ class _Comparison:
             problems = [await changes.find_skipped_events(self._bus, function, live.inputs)]
         if not any(problems):
             try:
-                await changes.check_start(self._bus, function)
+                for part in key_by.expand([function]):
+                    await changes.check_start(self._bus, part, self._new)
             except changes.IncompatibleChangeError as error:
                 problems.append(str(error).removeprefix(f"{function.name}: "))
         for problem in filter(None, problems):
