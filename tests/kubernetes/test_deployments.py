@@ -197,7 +197,7 @@ def test_the_commands_of_the_page_deploy_two_versions_and_stop_at_a_failed_job(s
         shop.run(DEPLOY.replace(PAGE_IMAGE, second))
         assert shop.list_images() == [second]
         [pod] = shop.list_pods()
-        wait_for(lambda: shop.run("kubectl get pods --output=name").count("shop-") == 2, "only it and the Job's remain")
+        wait_for(lambda: shop.run("kubectl get pods --output=name").count("shop-") == 1, "only it remains")
         assert "grace" in order("grace", 11, reports=2)
 
         shop.edit("shop/app.py", "LIMIT_CENTS = 10", "raise RuntimeError('the third version is broken')")
