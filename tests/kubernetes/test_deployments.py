@@ -18,7 +18,7 @@ from typing import Any
 
 import confluent_kafka
 import pytest
-from tests.kubernetes import images
+from tests.kubernetes import images, rules
 from tests.kubernetes.clusters import Cluster
 from tests.support import shop_app, waiting
 from tests.support.pages import ROOT, Page
@@ -97,7 +97,7 @@ class Shop:
         return {pod["metadata"]["name"]: pod for pod in pods if "deletionTimestamp" not in pod["metadata"]}
 
     def list_images(self) -> list[str]:
-        return [pod["spec"]["containers"][0]["image"] for pod in self.list_pods().values()]
+        return [pod["spec"]["containers"][-1]["image"] for pod in self.list_pods().values()]
 
     def list_ready(self) -> set[str]:
         statuses = {name: pod["status"].get("containerStatuses", []) for name, pod in self.list_pods().items()}
@@ -177,6 +177,13 @@ def shop(cluster: Cluster, tmp_path: Path) -> Iterator[Shop]:
         yield Shop(cluster, namespace, bus_url, tmp_path)
 
 
+@pytest.fixture
+def with_rules(shop: Shop) -> Iterator[None]:
+    with rules.enforce(shop.cluster, shop.namespace):
+        yield
+
+
+@pytest.mark.usefixtures("with_rules")
 def test_the_commands_of_the_page_deploy_two_versions_and_stop_at_a_failed_job(shop: Shop) -> None:
     shop.provide_docker()
     first, second, third = (shop.cluster.images.qualify(f"{shop.namespace}:{number}") for number in (1, 2, 3))
@@ -208,6 +215,7 @@ def test_the_commands_of_the_page_deploy_two_versions_and_stop_at_a_failed_job(s
         shop.run(f"podman rmi --ignore --no-prune {first} {second} {third}")
 
 
+@pytest.mark.usefixtures("with_rules")
 def test_the_commands_of_the_page_on_releases_work_with_the_same_project(shop: Shop) -> None:
     page = Page(ROOT / "docs" / "operations" / "kubernetes-releases.md")
     blocks = page.select_blocks("Install the controller", "Release", "Give pods resources and Secrets")
