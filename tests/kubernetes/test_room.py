@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from tests.kubernetes import rules
@@ -13,8 +14,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 """The first run builds the images."""
 
 AUDIT = """
-@function(name="{name}-audit", on=Added, workers=(1, 1))
-async def audit(added: Added, ctx: Context) -> None:
+@function(name="{name}-audit", on=Counted, workers={workers})
+async def audit(counted: Counted, ctx: Context) -> None:
     {statement}
 """
 
@@ -29,7 +30,7 @@ def test_room_for_one_more_pod_is_enough_to_test_and_replace_each_function(
     controller: Controller, app: Application
 ) -> None:
     def format_source(label: str, statement: str = "pass") -> str:
-        return app.format_source(label, workers=(2, 2)) + AUDIT.format(name=app.name, statement=statement)
+        return app.format_source(label, workers=(2, 2)) + AUDIT.format(name=app.name, statement=statement, workers=1)
 
     app.release(format_source("old"))
     pods = controller.list_pods(f"sixfold/application={app.name},sixfold/deployment")
@@ -58,3 +59,35 @@ def test_without_room_a_release_says_so_and_a_forced_rollback_ends_one_of_two_po
         with app.under_load():
             app.call("releases", "rollback", app.name, "--force")
         assert app.probe() == list_labels("old")
+
+
+def test_a_fixed_function_feeds_the_canary_of_the_next_one(controller: Controller, app: Application) -> None:
+    audit = AUDIT.format(name=app.name, statement="pass", workers=1)
+    broken = app.format_source("old", "raise OSError").replace("workers=", "retry=Retry(attempts_max=999), workers=")
+    app.release("from sixfold import Retry" + broken + audit)
+    with rules.limit_pods(controller.cluster, controller.namespace, len(controller.list_pods()) + 3), app.under_load():
+        app.release(app.format_source("new") + audit, "--canary", "1s")
+    assert app.probe() == list_labels("new")
+
+
+def test_sleeping_functions_share_the_room_of_one_pod(controller: Controller, app: Application) -> None:
+    audit = AUDIT.format(name=app.name, statement="pass", workers=(0, 1))
+    app.release(app.format_source("old", workers=(0, 1)) + audit)
+    app.wait_until_asleep()
+    with rules.limit_pods(controller.cluster, controller.namespace, len(controller.list_pods()) + 1):
+        app.release(app.format_source("new", workers=(0, 1)) + audit)
+        assert app.probe() == list_labels("new")
+
+
+def test_a_canary_passes_although_a_pod_has_memory_for_only_one_worker(app: Application, tmp_path: Path) -> None:
+    def format_source(label: str) -> str:
+        model = "async def load_model():\n    yield b'x' * 250_000_000\n"
+        return model + app.format_source(label).replace("workers=", "resources=load_model, workers=")
+
+    template = tmp_path / "pod.yaml"
+    template.write_text("spec: {containers: [{resources: {limits: {memory: 512Mi}}}]}")
+    app.release(format_source("old"), f"--pod-template={template}")
+    with app.under_load():
+        app.release(format_source("new"), "--canary", "1s")
+    assert app.probe() == list_labels("new")
+    assert not app.has_crashed()

@@ -150,6 +150,7 @@ async def test_an_old_backlog_counts_as_traffic(process: Process, bus: Bus, name
         (Sample(), 0, 5, ""),
         (Sample(), 55, 60, ""),
         (Sample(records=1, attempts=1), 55, 5, ""),
+        (Sample(records=1, attempts=2, failures=1), 0, 5, ""),
         (Sample(running=1), 0, 65, "a successful event"),
         (Sample(crashes=1, stalled_s=6), 0, 65, "a successful event"),
         (Sample(records=1, attempts=1, failures=1, dead_letters=1), 0, 65, "5 successful events"),

@@ -149,7 +149,9 @@ class Canary(msgspec.Struct, frozen=True, kw_only=True):
     function: str = ""
     """The only function that has a canary now, because there is no room for those of all. Empty for all."""
     excluded: tuple[str, ...] = ()
-    """Functions that stay with the live version, because they were tested before, or cannot be."""
+    """Functions that were tested before, or cannot be. They run the live version, unless they are `promoted`."""
+    promoted: tuple[str, ...] = ()
+    """Functions that were tested before, and have all partitions already, because their live version is broken."""
 
     def includes(self, function: str) -> bool:
         return self.function in ("", function) and function not in self.excluded

@@ -49,7 +49,7 @@ def check_variable() -> None:
 
 
 async def enforce_limit(clock: Clock, list_children: Callable[[], Iterable[Child]]) -> None:
-    """Measures this process and its descendants until it is cancelled."""
+    """Measures this process and its descendants until it is cancelled. Calls `list_children` only to kill one."""
     while True:
         measurement = await asyncio.to_thread(_measure)
         if measurement.free_bytes < 0:

@@ -100,9 +100,9 @@ class DefaultTrial(Trial):
         self._waits_s = waits_s
 
     def count_needed_successes(self, function: str, canary: Sample) -> int:
-        if canary.failures or canary.dead_letters:
+        if canary.retrying or canary.dead_letters or (canary.failures and canary.steps):
             return SUCCESSES_MIN
-        has_event = canary.running or canary.stalled_s >= DEFAULT_S
+        has_event = canary.failures or canary.running or canary.stalled_s >= DEFAULT_S
         return 1 if has_event or self.overtime_s < self._waits_s.get(function, 0.0) else 0
 
     def may_leave_backlog(self, canary: Sample) -> bool:

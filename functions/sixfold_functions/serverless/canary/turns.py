@@ -6,15 +6,18 @@ from msgspec.structs import replace
 
 from sixfold.process import Process
 from sixfold_functions.serverless.canary import traffic
+from sixfold_functions.serverless.canary.verdict import HANGING_S
 from sixfold_functions.serverless.catalog import ALIASES, FUNCTIONS, STATUS, STORE, format_key
-from sixfold_functions.serverless.model import LIVE, SUCCESSES_MIN, Canary, Declaration
+from sixfold_functions.serverless.model import LIVE, SUCCESSES_MIN, Canary, Comparison, Declaration, Release
 
 
-async def plan_next_turn(process: Process, application: str, *, skips_idle: bool) -> Canary | None:
+async def plan_next_turn(process: Process, release: Release, *, skips_idle: bool) -> Canary | None:
     """Returns the canary of the alias `live` for the next function; None if all have passed. Raises BusError.
 
-    A function with a backlog comes first: during an outage, those that read its outputs have no events yet.
+    A function with a backlog comes first: during an outage, those that read its outputs have no events yet. For the
+    same reason, a function that has passed does not return to a broken version.
     """
+    application = release.application
     catalog = await STORE.read(process)
     alias = catalog[ALIASES][format_key(application, LIVE)]
     canary = alias.canary
@@ -29,7 +32,17 @@ async def plan_next_turn(process: Process, application: str, *, skips_idle: bool
         activities = await traffic.measure_activity(process, remaining)
         remaining = [item for item in remaining if not activities[item.name].is_idle]
     ranks = {item.name: await _rank(process, item, canary) for item in remaining}
-    return replace(canary, function=max(ranks, key=ranks.__getitem__), excluded=excluded) if ranks else None
+    if not ranks:
+        return None
+    if any(item.function == canary.function and _has_fixed_outage(item) for item in release.comparisons):
+        canary = replace(canary, promoted=(*canary.promoted, canary.function))
+    return replace(canary, function=max(ranks, key=ranks.__getitem__), excluded=excluded)
+
+
+def _has_fixed_outage(comparison: Comparison) -> bool:
+    stable = comparison.stable
+    is_stalled = not stable.successes and stable.delay_s >= HANGING_S
+    return bool(comparison.canary.successes) and (is_stalled or stable.failures + stable.crashes > stable.successes)
 
 
 async def _rank(process: Process, declaration: Declaration, canary: Canary) -> tuple[bool, bool]:

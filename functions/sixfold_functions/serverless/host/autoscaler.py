@@ -17,12 +17,14 @@ from sixfold.worker.load import Idle, Load
 from sixfold_functions.serverless.host import waker as wakers
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import read_timeout_s
-from sixfold_functions.serverless.host.scaling import Room, Scaler
+from sixfold_functions.serverless.host.scaling import Room, Scaler, Shortage
 from sixfold_functions.serverless.model import Sleep
 
 IDLE_VARIABLE = "SIXFOLD_IDLE_TIMEOUT_S"
 """Seconds without an event after which a released function with `workers=(0, N)` sleeps; 60 by default."""
 IDLE_S = 60.0
+SHORTAGE_IDLE_S = 3.0
+"""Replaces that time while another function of the application has no room."""
 
 
 class Autoscaler:
@@ -75,7 +77,8 @@ class Autoscaler:
         before = self.count_wanted(spec)
         scaler.update(loads, clock.monotonic(), room)
         may_stop = is_alone and not spec.declaration.workers_min and scaler.count == 1
-        if may_stop and wakers.may_sleep(loads[0], self._idle_timeout_s, clocks.now_ms(clock), start_ms):
+        idle_s = SHORTAGE_IDLE_S if room.shortage is Shortage.TOTAL else self._idle_timeout_s
+        if may_stop and wakers.may_sleep(loads[0], idle_s, clocks.now_ms(clock), start_ms):
             self._idle = loads[0].idle
             self._start_ms = start_ms
         if (count := self.count_wanted(spec)) != before:

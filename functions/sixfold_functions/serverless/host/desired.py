@@ -78,11 +78,13 @@ def _list_specs(
 ) -> tuple[WorkerSpec, ...]:
     priority = alias.revision + 1  # above the workers of `sixfold run`
     stable = WorkerSpec(version, declaration, alias.revision, Placement(priority))
-    if alias.canary is None or candidate is None or not alias.canary.includes(declaration.name):
+    if alias.canary is None or candidate is None:
         return (stable,)
     partitions = select_partitions(alias.canary, _PARTITIONS)
     counterpart = next((other for other in candidate.declarations if other.name == declaration.name), None)
-    if counterpart is None or not partitions:
+    if counterpart is not None and declaration.name in alias.canary.promoted:
+        return (WorkerSpec(candidate, counterpart, alias.revision, Placement(priority), is_canary=True),)
+    if counterpart is None or not partitions or not alias.canary.includes(declaration.name):
         return (stable,)
     canary = WorkerSpec(
         candidate,

@@ -18,6 +18,7 @@ from sixfold.worker.runner import Reporter
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.host.platform import Platform
+from sixfold_functions.serverless.host.scaling import Shortage
 from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.host.worker_group import WorkerGroup
 from sixfold_functions.serverless.model import FunctionStatus
@@ -110,7 +111,7 @@ class Host:
         self._changed.set()
 
     async def _start_group(self, workload: Workload, stored: FunctionStatus | None) -> None:
-        group = WorkerGroup(self._process, self._waker, workload, self._changed.set, self._has_room)
+        group = WorkerGroup(self._process, self._waker, workload, self._changed.set, self._find_shortage)
         await group.open(self._platform, stored)
         self._groups[workload.function] = group
         task = self._tasks.create_task(self._run_group(group), name=f"workers of {workload.function}")
@@ -136,8 +137,9 @@ class Host:
         versions = [spec.version for spec in group.workload.specs]
         return group.get_status({version.id: await self._platform.find_problem(version) for version in versions})
 
-    def _has_room(self, application: str) -> bool:
-        return not any(group.lacks_room for group in self._groups.values() if group.workload.application == application)
+    def _find_shortage(self, application: str) -> Shortage:
+        groups = [group for group in self._groups.values() if group.workload.application == application]
+        return max((group.shortage for group in groups), default=Shortage.NONE)
 
 
 async def retry(process: Process, run: Callable[[], Awaitable[None]]) -> None:

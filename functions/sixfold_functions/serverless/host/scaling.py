@@ -7,6 +7,7 @@ the stabilization window of Kubernetes' HorizontalPodAutoscaler.
 
 from __future__ import annotations
 
+import enum
 import math
 import statistics
 from collections import deque
@@ -32,12 +33,22 @@ AVERAGE_S = 10.0
 """The time over which busy shares are averaged."""
 
 
+class Shortage(enum.IntEnum):
+    """How much room the workers of an application lack."""
+
+    NONE = 0
+    PARTIAL = 1
+    """Some workers wait. The load adds no others, because they would take the room for which a release waits."""
+    TOTAL = 2
+    """All workers of one version of a function wait. Idle functions also go to sleep early."""
+
+
 class Room(NamedTuple):
     """How a quota or full nodes limit the workers."""
 
     missing: int = 0
     """The number of wanted workers for which there is no room."""
-    may_grow: bool = True
+    shortage: Shortage = Shortage.NONE
 
 
 UNLIMITED = Room()
@@ -78,7 +89,7 @@ class Scaler:
             self._behind_since_s = None
             return self.count
         if any(map(is_behind, loads)):
-            count_max = self._workers.max if room.may_grow else self.count
+            count_max = self.count if room.shortage else self._workers.max
             self._scale_up(min(2 * self.count, count_max, len(self._partitions)), now_s)
         else:
             self._behind_since_s = None

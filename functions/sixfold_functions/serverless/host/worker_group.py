@@ -16,7 +16,7 @@ from sixfold.topics import TICKS
 from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, build_predecessor
 from sixfold_functions.serverless.host.platform import Platform, WorkerInfo, Workers
-from sixfold_functions.serverless.host.scaling import Room
+from sixfold_functions.serverless.host.scaling import Room, Shortage
 from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.model import FunctionStatus
 
@@ -34,15 +34,18 @@ class WorkerGroup:
         waker: Waker,
         workload: Workload,
         on_change: Callable[[], None],
-        has_room: Callable[[str], bool],
+        find_shortage: Callable[[str], Shortage],
     ) -> None:
         """`on_change` is called when the result of `get_status` may have changed.
 
-        `has_room` says whether all workers of an application have room. Until then, the load adds none, because they
-        would take the room for which a release waits.
+        `find_shortage` returns the worst `shortage` among the functions of an application.
         """
-        self._has_room = has_room
         self.workload = workload
+        self.shortage = Shortage.NONE
+        self._find_shortage = find_shortage
+        self._was_asleep = False
+        """Whether the current revision has woken the function."""
+        self._may_have_substitutes = True
         self._process = process
         self._on_change = on_change
         self._applied_revision = 0
@@ -63,10 +66,13 @@ class WorkerGroup:
 
     def update(self, workload: Workload) -> None:
         """Sets what should run. Without specs, all workers stop, and `run` returns."""
+        if workload.revision != self.workload.revision:
+            self._was_asleep = not self._workers.list_states()
+            self._may_have_substitutes = True
         if workload != self.workload:
             self.workload = workload
             placed = _count_active([worker for worker in self._workers.list_states() if not worker.status.lacks_room])
-            count = max(placed.values(), default=1) if self.lacks_room else None
+            count = max(placed.values(), default=1) if self.shortage else None
             self._autoscaler.update(workload.specs, count=count)
             self._changed.set()
 
@@ -94,10 +100,6 @@ class WorkerGroup:
             if not (self.workload.specs or self._workers.list_states() or self._changed.is_set()):
                 return
             await self._changed.wait()
-
-    @property
-    def lacks_room(self) -> bool:
-        return any(worker.status.lacks_room for worker in self._workers.list_states())
 
     def get_status(self, version_problems: Mapping[str, str] | None = None) -> FunctionStatus:
         """`version_problems` has what prevents the work of all workers of a version, by its id."""
@@ -143,7 +145,7 @@ class WorkerGroup:
             is_alone = len(workers) == len(self.workload.specs) == 1
             room = Room(
                 missing=sum(worker.status.lacks_room for worker in workers if worker.spec == spec),
-                may_grow=self._has_room(self.workload.application),
+                shortage=self._find_shortage(self.workload.application),
             )
             self._autoscaler.add_loads(spec, loads, room, is_alone=is_alone, start_ms=self._workers.start_ms)
 
@@ -155,8 +157,11 @@ class WorkerGroup:
             await self._autoscaler.prepare()
         workload = self.workload
         counts = self._count_wanted()
+        self.shortage = _measure_shortage(self._workers.list_states(), workload.specs)
+        if self._was_asleep and self.shortage:
+            self._may_have_substitutes = False  # its predecessor would hold the room that the new version needs
         is_ready = _is_ready(self._workers.list_states(), counts)
-        if not is_ready:
+        if not is_ready and self._may_have_substitutes:
             counts = self._count_substitutes() | counts
         await self._workers.scale(counts)
         has_outdated = any(worker.spec not in workload.specs for worker in self._workers.list_states())
@@ -183,13 +188,21 @@ class WorkerGroup:
         running = _count_active([worker for worker in wanted if worker.is_running])
         if predecessor and not _covers_all([spec.placement for spec in (*counts, *running)]):
             counts[predecessor] = 1  # the function has slept, the host has restarted, or a pod was evicted
-        if len(specs) == 1 and wanted and all(worker.status.lacks_room for worker in wanted):
+        if len(specs) == 1 and self.shortage is Shortage.TOTAL:
             return {spec: min(count, max(1, len(wanted) - 1)) for spec, count in counts.items()}  # makes room for one
         return counts
 
 
 def _count_active(workers: Sequence[WorkerInfo]) -> dict[WorkerSpec, int]:
     return collections.Counter(worker.spec for worker in workers if worker.spec is not None)
+
+
+def _measure_shortage(workers: Sequence[WorkerInfo], specs: Collection[WorkerSpec]) -> Shortage:
+    waiting = {worker.spec for worker in workers if worker.status.lacks_room and worker.spec in specs}
+    placed = {worker.spec for worker in workers if not worker.status.lacks_room}
+    if waiting - placed:
+        return Shortage.TOTAL
+    return Shortage.PARTIAL if waiting else Shortage.NONE
 
 
 def _is_ready(workers: Sequence[WorkerInfo], counts: dict[WorkerSpec, int]) -> bool:

@@ -66,6 +66,8 @@ class Pod:
         self._changed = asyncio.Event()
         self._has_news = asyncio.Event()
         self._listener: asyncio.Server | None = None
+        self._revision_min = 0
+        """The memory is not enough for a worker of an earlier revision too."""
         self._crashes = 0
         self._steady_at_s = 0.0
 
@@ -74,7 +76,7 @@ class Pod:
         process = self._process
         container_memory.check_variable()
         journal.record_container_end(process.data_dir / journal.DIRECTORY)
-        enforcement = container_memory.enforce_limit(process.clock, self._list_children)
+        enforcement = container_memory.enforce_limit(process.clock, self._make_room)
         try:
             await race(self._supervise(), retry(process, self._follow), retry(process, self._report), enforcement)
             with contextlib.suppress(BusError, TimeoutError):
@@ -113,11 +115,19 @@ class Pod:
             prefix = f"{PREFIX}.{identity}"
             self._workers = WorkerProcesses(process, self._pool, members, prefix, self._changed.set, lambda _: None)
         if self._workers is not None:
-            specs = assignments.list_specs(assignment, assignment.version) if assignment else ()
+            specs = assignments.list_specs(assignment, assignment.version) if assignment else []
+            specs = [spec for spec in specs if spec.revision >= self._revision_min]
             await self._workers.scale(dict.fromkeys(specs, 1), timeout_s=assignment.timeout_s if assignment else 0.0)
 
-    def _list_children(self) -> list[Child]:
-        return [worker.child for worker in self._workers.workers] if self._workers else []
+    def _make_room(self) -> list[Child]:
+        """Returns the workers of which one is killed at the memory limit. Those that are being replaced end for good."""
+        workers = self._workers.workers if self._workers else []
+        newest = max((worker.spec.revision for worker in workers), default=0)
+        replaced = [worker for worker in workers if worker.spec.revision < newest]
+        if replaced:
+            self._revision_min = newest
+            self._changed.set()
+        return [worker.child for worker in replaced or workers]
 
     def _list_states(self) -> list[WorkerInfo]:
         return self._workers.list_states() if self._workers else []

@@ -129,11 +129,14 @@ def _find_crash(workers: Sequence[tuple[str, WorkerStatus]]) -> str:
 def _find_problem(workers: Sequence[tuple[str, WorkerStatus]], by_name: Mapping[str, FunctionStatus]) -> str:
     """A lack of room counts only for a function without a running worker, and only while no replacement goes on."""
     running = {name for name, worker in workers if worker.state == "running"}
-    is_starting = any(worker.state == "starting" and not (worker.lacks_room or worker.problem) for _, worker in workers)
-    is_stopping = any(worker.state == "stopping" for status in by_name.values() for worker in status.workers)
+    is_replacing = any(
+        worker.state in ("starting", "stopping") and not (worker.lacks_room or worker.problem)
+        for status in by_name.values()
+        for worker in status.workers
+    )
     for name, worker in sorted(workers, key=lambda entry: entry[1].lacks_room):
         if worker.problem and not worker.lacks_room:
             return f"{name} cannot start: {worker.problem}"
-        if worker.problem and not (name in running or is_starting or is_stopping):
+        if worker.problem and not (name in running or is_replacing):
             return f"{name} cannot start: {worker.problem}; {ROOM_ADVICE}"
     return ""

@@ -258,7 +258,8 @@ async def _watch_turns(rollout: Rollout, started_at_ms: int, ctx: StepContext) -
             alias = (await STORE.read(ctx.process)).get_alias(name, LIVE)
             if not (alias and alias.canary and alias.canary.function):
                 return
-        canary = await turns.plan_next_turn(ctx.process, name, skips_idle=rollout.plan.has_default_canary)
+        release = _get_release(await STORE.read(ctx.process), ctx)
+        canary = await turns.plan_next_turn(ctx.process, release, skips_idle=rollout.plan.has_default_canary)
         if canary is None:
             return
         await asyncio.shield(_start_turn(name, canary, ctx))
