@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from tests.kubernetes import rules
 from tests.kubernetes.controllers import Controller
-from tests.serverless.applications import Application, list_labels
+from tests.serverless.applications import DEADLINE_S, POLL_S, Application, list_labels
+from tests.support.waiting import eventually_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 """The first run builds the images."""
@@ -91,3 +92,11 @@ def test_a_canary_passes_although_a_pod_has_memory_for_only_one_worker(app: Appl
         app.release(format_source("new"), "--canary", "1s")
     assert app.probe() == list_labels("new")
     assert not app.has_crashed()
+
+
+def test_a_slow_version_gives_back_the_room_that_it_has_scaled_into(controller: Controller, app: Application) -> None:
+    app.release(app.format_source("old", "await asyncio.sleep(2)", workers=(1, 3)))
+    with rules.limit_pods(controller.cluster, controller.namespace, len(controller.list_pods()) + 2), app.under_load():
+        eventually_sync(lambda: len(app.list_members()) == 2, "no room is left", DEADLINE_S, every_s=POLL_S)
+        app.release(app.format_source("new", workers=(1, 3)))
+    assert app.probe() == list_labels("new")

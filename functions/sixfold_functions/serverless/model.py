@@ -259,6 +259,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     """The new version; None until the checks have passed."""
     previous_number: int | None = None
     checks: tuple[CheckResult, ...] = ()
+    needs_room: bool = False
+    """Whether its checks have found no room. Each function then gives up a worker that the load has added."""
     canary_ends_at_ms: int | None = None
     """The expected end, from when the canary's workers are first ready. It moves after a time that does not count."""
     canary_time: CanaryTime = CanaryTime()

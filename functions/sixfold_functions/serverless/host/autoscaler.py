@@ -58,6 +58,11 @@ class Autoscaler:
         self._idle = None
         self._wake_if_outdated()
 
+    def shrink(self, count: int) -> None:
+        """Lowers the number of workers of each spec to `count`, but not below its minimum or 1."""
+        for spec, scaler in self._scalers.items():
+            scaler.count = min(scaler.count, max(count, _get_range(spec).min, 1))
+
     def _wake_if_outdated(self) -> None:
         revisions = [(spec.version.id, spec.revision) for spec in self._scalers]
         if self.sleep is not None and revisions != [(self.sleep.version_id, self.sleep.revision)]:

@@ -34,11 +34,16 @@ class Workload(NamedTuple):
     """That of the live version, and that of its canary if there is one."""
     predecessor: WorkerSpec | None = None
     """The version before, while a release waits for `specs`. It runs if no earlier workers cover all partitions."""
+    must_make_room: bool = False
+    """Whether an open release needs room. The function then has one worker less if it may, and gets no more."""
 
 
 def list_workloads(catalog: Catalog) -> dict[str, Workload]:
     """Returns the workload of each function that a live version declares, by the function's name."""
     workloads: dict[str, Workload] = {}
+    crowded = {
+        item.application for item in catalog[RELEASES].values() if item.needs_room and item.finished_at_ms is None
+    }
     # Releases reject a name that is taken. If two applications have one anyway, the older one keeps it.
     for application in sorted(catalog[APPLICATIONS].values(), key=lambda application: application.created_at_ms):
         alias = catalog.get_alias(application.name, LIVE)
@@ -49,7 +54,8 @@ def list_workloads(catalog: Catalog) -> dict[str, Workload]:
         for declaration in version.declarations:
             name = declaration.name
             specs = _list_specs(alias, version, declaration, candidate)
-            workloads.setdefault(name, Workload(name, application.name, alias.revision, specs, predecessors.get(name)))
+            workload = Workload(name, application.name, alias.revision, specs, predecessors.get(name))
+            workloads.setdefault(name, workload._replace(must_make_room=application.name in crowded))
     return workloads
 
 

@@ -70,8 +70,10 @@ class WorkerGroup:
             self._was_asleep = not self._workers.list_states()
             self._may_have_substitutes = True
         if workload != self.workload:
-            self.workload = workload
             placed = _count_active([worker for worker in self._workers.list_states() if not worker.status.lacks_room])
+            if workload.must_make_room and not self.workload.must_make_room:
+                self._autoscaler.shrink(max(placed.values(), default=0) - 1)
+            self.workload = workload
             count = max(placed.values(), default=1) if self.shortage else None
             self._autoscaler.update(workload.specs, count=count)
             self._changed.set()
@@ -143,9 +145,10 @@ class WorkerGroup:
         loads = [worker.load for worker in workers if worker.spec == spec and worker.load is not None]
         if loads and spec in self.workload.specs:
             is_alone = len(workers) == len(self.workload.specs) == 1
+            own_shortage = Shortage.PARTIAL if self.workload.must_make_room else Shortage.NONE
             room = Room(
                 missing=sum(worker.status.lacks_room for worker in workers if worker.spec == spec),
-                shortage=self._find_shortage(self.workload.application),
+                shortage=max(own_shortage, self._find_shortage(self.workload.application)),
             )
             self._autoscaler.add_loads(spec, loads, room, is_alone=is_alone, start_ms=self._workers.start_ms)
 

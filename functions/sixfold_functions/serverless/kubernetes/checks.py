@@ -14,13 +14,16 @@ from msgspec.structs import replace
 from sixfold import errors
 from sixfold.process import Process
 from sixfold.release.checks import protocol
+from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.kubernetes import images, objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError
 from sixfold_functions.serverless.kubernetes.pods import PodState, is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, CheckReport, Reports
+from sixfold_functions.serverless.kubernetes.workers import NEW_NODE_S
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.release import checking, readiness
 from sixfold_functions.serverless.release.checking import Checked, OnResult
+from sixfold_functions.serverless.release.plan import find_open_release
 
 START_TIMEOUT_S = 600.0
 """How long the pod may take to start while Kubernetes reports no problem, for example to pull a large image."""
@@ -59,7 +62,7 @@ async def check(
     reports.checks[name] = asyncio.get_running_loop().create_future()
     try:
         admitted = await _create_pod(process, api, name, candidate, live)
-        report = await _wait_for_report(process, api, reports, name)
+        report = await _wait_for_report(process, api, reports, name, candidate.application)
         version = _pin_image(admitted, api.pods[name].image_id, report.entry_point)
     except (ApiRejectedError, PodError) as error:
         advice = [text for pattern, text in _ADVICE.items() if re.search(pattern, str(error))]
@@ -87,16 +90,20 @@ async def check(
 async def _create_pod(process: Process, api: Api, name: str, candidate: Version, live: Version | None) -> Version:
     """Returns `candidate` with a pod template that the namespace admits. Raises PodError and as `Api.apply`."""
     try:
-        await _apply_within_quota(process, api, objects.build_check_pod(name, candidate, live, process.bus_url))
+        await _apply_within_quota(
+            process, api, candidate.application, objects.build_check_pod(name, candidate, live, process.bus_url)
+        )
     except ApiRejectedError as error:
         if 'violates PodSecurity "restricted' not in str(error):
             raise
         candidate = objects.restrict(candidate)
-        await _apply_within_quota(process, api, objects.build_check_pod(name, candidate, live, process.bus_url))
+        await _apply_within_quota(
+            process, api, candidate.application, objects.build_check_pod(name, candidate, live, process.bus_url)
+        )
     return candidate
 
 
-async def _apply_within_quota(process: Process, api: Api, pod: dict[str, Any]) -> None:
+async def _apply_within_quota(process: Process, api: Api, application: str, pod: dict[str, Any]) -> None:
     """Waits for the quota of pods that are ending, such as those of the last release. Raises PodError and as `apply`."""
     started_s = expected_s = process.clock.monotonic()
     while True:
@@ -110,10 +117,24 @@ async def _apply_within_quota(process: Process, api: Api, pod: dict[str, Any]) -
                 expected_s = now_s
             if now_s - expected_s >= readiness.PROBLEM_TIMEOUT_S:
                 raise PodError(f"{error}; {readiness.ROOM_ADVICE}") from error
+        if now_s - expected_s >= readiness.ROOM_TIMEOUT_S:
+            await _request_room(process, application)
         await process.clock.sleep(_QUOTA_RETRY_S)
 
 
-async def _wait_for_report(process: Process, api: Api, reports: Reports, name: str) -> CheckReport:
+async def _request_room(process: Process, application: str) -> None:
+    """A slow or hanging version is scaled up until no room is left for its fix."""
+
+    async def write() -> None:
+        async with STORE.lock(process) as catalog:
+            release = find_open_release(catalog, application)
+            if release is not None and not release.needs_room:
+                await STORE.write(process, RELEASES.put(release.id, replace(release, needs_room=True)))
+
+    await asyncio.shield(write())  # a cancelled write could arrive after the lock is free
+
+
+async def _wait_for_report(process: Process, api: Api, reports: Reports, name: str, application: str) -> CheckReport:
     """Returns when the pod has reported, and its status has its image. Raises PodError and DisruptedError."""
     result = reports.checks[name]
     started_s = without_problem_s = process.clock.monotonic()
@@ -140,6 +161,8 @@ async def _wait_for_report(process: Process, api: Api, reports: Reports, name: s
             without_problem_s = now_s
         elif now_s - without_problem_s >= readiness.PROBLEM_TIMEOUT_S:
             raise PodError(f"the pod does not start: {problem}")
+        elif pod.is_unschedulable and now_s - without_problem_s >= NEW_NODE_S:
+            await _request_room(process, application)
         if pod.is_pending and now_s - started_s >= START_TIMEOUT_S:
             raise PodError(f"the pod has not started within {START_TIMEOUT_S:g} s; see `kubectl get events`")
 
