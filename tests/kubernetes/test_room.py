@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.kubernetes import rules
 from tests.kubernetes.controllers import Controller
-from tests.serverless.applications import DEADLINE_S, POLL_S, Application, list_labels
+from tests.serverless.applications import DEADLINE_S, MANY_ATTEMPTS, POLL_S, Application, list_labels
 from tests.support.waiting import eventually_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -64,10 +64,9 @@ def test_without_room_a_release_says_so_and_a_forced_rollback_ends_one_of_two_po
 
 def test_a_fixed_function_feeds_the_canary_of_the_next_one(controller: Controller, app: Application) -> None:
     audit = AUDIT.format(name=app.name, statement="pass", workers=1)
-    broken = app.format_source("old", "raise OSError").replace("workers=", "retry=Retry(attempts_max=999), workers=")
-    app.release("from sixfold import Retry" + broken + audit)
+    app.release(app.format_source("old", "raise OSError", options=MANY_ATTEMPTS) + audit)
     with rules.limit_pods(controller.cluster, controller.namespace, len(controller.list_pods()) + 3), app.under_load():
-        app.release(app.format_source("new") + audit, "--canary", "1s")
+        app.release(app.format_source("new", options=MANY_ATTEMPTS) + audit, "--canary", "1s")
     assert app.probe() == list_labels("new")
 
 
@@ -83,7 +82,7 @@ def test_sleeping_functions_share_the_room_of_one_pod(controller: Controller, ap
 def test_a_canary_passes_although_a_pod_has_memory_for_only_one_worker(app: Application, tmp_path: Path) -> None:
     def format_source(label: str) -> str:
         model = "async def load_model():\n    yield b'x' * 250_000_000\n"
-        return model + app.format_source(label).replace("workers=", "resources=load_model, workers=")
+        return model + app.format_source(label, options="resources=load_model")
 
     template = tmp_path / "pod.yaml"
     template.write_text("spec: {containers: [{resources: {limits: {memory: 512Mi}}}]}")

@@ -25,12 +25,14 @@ PARTITIONS = 3
 KEYS = [next(key for key in "abcdefghij" if select_partition(key.encode(), PARTITIONS) == n) for n in range(PARTITIONS)]
 """One for each partition."""
 IDLE_SETTINGS = {"SIXFOLD_IDLE_TIMEOUT_S": "2"}
+MANY_ATTEMPTS = "retry=Retry(attempts_max=999, backoff_max_s=2)"
+"""For a broken version and its fix, so that no event becomes a dead letter however long the release takes."""
 DEADLINE_S = 240.0
 POLL_S = 0.5
 
 EVENTS = """
 import asyncio, os
-from sixfold import Context, Event, PermanentError, Run, function, workflow
+from sixfold import Context, Event, PermanentError, Retry, Run, function, workflow
 
 class Added(Event, topic="{name}.added", key="key", format="json"):
     key: str
@@ -44,7 +46,7 @@ class Counted(Event, topic="{name}.counted", key="key", format="json"):
 """
 COUNTER = """
 @function(
-    name="{name}-count", on=Added, emits=Counted, tables="totals", delivery="exactly-once", workers={workers}
+    name="{name}-count", on=Added, emits=Counted, tables="totals", delivery="exactly-once", workers={workers}, {options}
 )
 async def count(added: Added, ctx: Context) -> None:
     label = "{label}"
@@ -105,9 +107,13 @@ class Application:
         self._driver = driver
         self._rounds = 0
 
-    def format_source(self, label: str, statement: str = "pass", workers: tuple[int, int] = (1, 1)) -> str:
+    def format_source(
+        self, label: str, statement: str = "pass", workers: tuple[int, int] = (1, 1), options: str = ""
+    ) -> str:
         """Returns a version whose results have `label`, and whose handler first runs `statement`."""
-        return (EVENTS + COUNTER).format(name=self.name, label=label, statement=statement, workers=workers)
+        return (EVENTS + COUNTER).format(
+            name=self.name, label=label, statement=statement, workers=workers, options=options
+        )
 
     def release(self, source: str, *options: str, code: int = 0) -> Any:
         return self.call("release", *self._driver.package(self.name, source), *options, code=code)

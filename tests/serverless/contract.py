@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 import pytest
-from tests.serverless.applications import DEADLINE_S, EVENTS, KEYS, POLL_S, Application, list_labels
+from tests.serverless.applications import DEADLINE_S, EVENTS, KEYS, MANY_ATTEMPTS, POLL_S, Application, list_labels
 from tests.support.waiting import eventually_sync
 
 WORKFLOW = """
@@ -46,19 +46,16 @@ class OutageContract:
     @pytest.mark.parametrize("fault", ["cannot start", "crashes"])
     def test_a_fix_passes_its_canary_although_the_live_version_is_broken(self, app: Application, fault: str) -> None:
         if fault == "crashes":
-            source = app.format_source("old", "os._exit(3)").replace(
-                "workers=", "retry=Retry(attempts_max=999), workers="
-            )
-            app.release("from sixfold import Retry" + source)
+            app.release(app.format_source("old", "os._exit(3)", options=MANY_ATTEMPTS))
         else:
             with socket.create_server((app.host, 0)) as database:
-                source = app.format_source("old", workers=(0, 1)).replace("workers=", "resources=connect, workers=")
+                source = app.format_source("old", workers=(0, 1), options="resources=connect")
                 app.release(DATABASE.format(address=database.getsockname()) + source)
                 app.wait_until_asleep()
 
         with app.under_load():
             eventually_sync(app.has_crashed, "the live version is broken", DEADLINE_S, every_s=POLL_S)
-            released = app.release(app.format_source("new"), "--canary", "1s")
+            released = app.release(app.format_source("new", options=MANY_ATTEMPTS), "--canary", "1s")
         [comparison] = released["comparisons"]
         assert (released["state"], comparison["stable"]["successes"]) == ("released", 0)
         assert app.probe() == list_labels("new")
