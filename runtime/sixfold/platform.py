@@ -442,6 +442,14 @@ def limit_memory(pid: int, bytes_max: int) -> None:
         resource.prlimit(pid, resource.RLIMIT_DATA, (bytes_max, bytes_max))
 
 
+def read_memory_limit_bytes() -> int | None:
+    """Returns the memory limit of this container; None without one, or without control groups v2."""
+    try:
+        return int(Path("/sys/fs/cgroup/memory.max").read_text())
+    except (OSError, ValueError):
+        return None
+
+
 def raise_open_files_limit() -> None:
     """Raises the soft limit of open files towards the hard limit. Many systems set it to 1,024, and macOS to 256.
 

@@ -35,11 +35,11 @@ def test_an_outage_is_no_crash_and_is_reported_if_it_lasts(
         pool = ForkServerPool(process, open_launch, None)
         changed = asyncio.Event()
         worker = Worker(process, pool, mock.Mock(), mock.Mock(version=DRAFT), "count", 0, 30, changed.set, mock.Mock())
-        while not worker.find_problem():
+        while not worker.get_status().problem:
             await changed.wait()
             changed.clear()
 
-        assert worker.find_problem().endswith(f"does not start: {error}")
+        assert worker.get_status().problem.endswith(f"does not start: {error}")
         assert (open_launch.call_count, worker.get_status().crashes) == (starts, crashes)
         worker.retire()
         await worker.close()

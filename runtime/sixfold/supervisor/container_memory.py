@@ -14,17 +14,15 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.clock import Clock
 from sixfold.supervisor import process_memory, process_tree
 from sixfold.supervisor.child import Child
 
 LIMIT_VARIABLE = "SIXFOLD_MEMORY_LIMIT_BYTES"
 """In a pod: the memory limit of the container, if its control group does not show one. The manifests set it."""
-_LIMIT_FILE = Path("/sys/fs/cgroup/memory.max")
 _MIB = 1 << 20
 _RESERVE_SHARE = 0.1
 _RESERVE_BYTES_MAX = 256 * _MIB
@@ -62,9 +60,7 @@ async def enforce_limit(clock: Clock, list_children: Callable[[], Iterable[Child
 
 def _read_limit_bytes() -> int:
     """The control group comes first, because it also shows the new limit of a resized pod."""
-    with contextlib.suppress(OSError, ValueError):
-        return int(_LIMIT_FILE.read_text())
-    return int(os.environ.get(LIMIT_VARIABLE) or 0) or sys.maxsize
+    return platform.read_memory_limit_bytes() or int(os.environ.get(LIMIT_VARIABLE) or 0) or sys.maxsize
 
 
 def _measure() -> _Measurement:

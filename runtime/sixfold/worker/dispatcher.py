@@ -384,7 +384,6 @@ class Dispatcher:
     async def _handle_suspect(self, slot: executor.WorkerSlot, queue: queues.RecordQueue) -> None:
         """Handles or postpones the first record of `queue`, which the end of a process or a container has interrupted."""
         journal = self._journal
-        assert journal is not None
         async with contextlib.AsyncExitStack() as exclusion:
             await exclusion.enter_async_context(self._exclusive)
             if not queue.starts_with_suspect:
@@ -392,7 +391,7 @@ class Dispatcher:
             partition = queue.items[0].partition
             offset = queue.items[0].record.offset
             attempts_max = self._function.retry.attempts_max
-            container_ends = len(journal.container_ends[partition.tp].get(offset, ()))
+            container_ends = len(journal.container_ends[partition.tp].get(offset, ())) if journal else 0
             ends_left = retry.count_container_ends_max(self._function) - container_ends
             if ends_left <= 0:
                 partition.mark_suspects({offset: attempts_max})
@@ -401,7 +400,7 @@ class Dispatcher:
             was_slow = container_ends > 0 or attempts >= _SLOW_RESTART_CRASHES
             if was_slow and attempts < attempts_max and self._is_catching_up():
                 self._postpone_suspect(queue)
-            elif ends_left != 1:
+            elif journal is None or ends_left != 1:
                 await self._handle_exclusively(slot, queue, exclusion)
             elif journal.container_lock.try_acquire():
                 exclusion.callback(journal.container_lock.release)

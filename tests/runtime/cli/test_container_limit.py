@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.conftest import missing
 from tests.runtime.cli.commands import Sixfold
 from tests.support import pods
 from tests.support.waiting import eventually_sync
@@ -91,7 +92,7 @@ def test_a_pod_kills_only_its_largest_process_below_the_limit(
     sixfold: Sixfold, kafka_bootstrap: str, tmp_path: Path
 ) -> None:
     if container_memory._read_limit_bytes() < 1 << 60:
-        pytest.skip("the limit of this machine's control group replaces the variable")
+        missing("the limit of this machine's control group replaces the variable")
     container = Container(sixfold, f"kafka://{kafka_bootstrap}", GROWING)
     with container.run(tmp_path / "log", **{container_memory.LIMIT_VARIABLE: str(500 << 20)}) as pod:
         wait_for_logs(pod, "handler.died")

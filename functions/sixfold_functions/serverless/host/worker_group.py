@@ -187,12 +187,13 @@ class WorkerGroup:
             if spec not in specs and (spec in capable or spec == predecessor)
             if not spec.is_canary or spec.version.id in version_ids  # otherwise it was rolled back
         }
-        wanted = [worker for worker in workers if worker.spec in specs]
-        running = _count_active([worker for worker in wanted if worker.is_running])
+        wanted_workers = [worker for worker in workers if worker.spec in specs]
+        running = _count_active([worker for worker in wanted_workers if worker.is_running])
         if predecessor and not _covers_all([spec.placement for spec in (*counts, *running)]):
             counts[predecessor] = 1  # the function has slept, the host has restarted, or a pod was evicted
         if len(specs) == 1 and self.shortage is Shortage.TOTAL:
-            return {spec: min(count, max(1, len(wanted) - 1)) for spec, count in counts.items()}  # makes room for one
+            count_max = max(1, len(wanted_workers) - 1)  # makes room for one
+            return {spec: min(count, count_max) for spec, count in counts.items()}
         return counts
 
 
@@ -214,8 +215,8 @@ def _is_ready(workers: Sequence[WorkerInfo], counts: dict[WorkerSpec, int]) -> b
     One is enough to take all partitions. The end of the workers before it then makes room for the others.
     """
     running = {worker.spec for worker in workers if worker.is_running}
-    settled = _count_active([worker for worker in workers if worker.is_running or worker.status.lacks_room])
-    return all(spec in running and settled[spec] >= count for spec, count in counts.items() if count)
+    ready_counts = _count_active([worker for worker in workers if worker.is_running or worker.status.lacks_room])
+    return all(spec in running and ready_counts[spec] >= count for spec, count in counts.items() if count)
 
 
 def _covers_all(placements: Collection[Placement]) -> bool:
