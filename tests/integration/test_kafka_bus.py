@@ -183,6 +183,7 @@ async def test_a_late_member_is_fenced(
         await sleeper.commit(
             {partition: 1}, records=[(output, "before")], state=[("table", 0, "k", "before")], atomic=atomic
         )
+        await sleeper.call("never_rejoin")
         os.kill(sleeper.pid, signal.SIGSTOP)
         async with kafka.subscribe(group, [topic]) as successor:
             assert values(await waiting.collect(successor, 4)) == [1, 2, 3, 4]

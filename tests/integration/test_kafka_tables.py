@@ -40,6 +40,7 @@ async def test_a_late_row_is_not_used(
         await sleeper.fetch(10)
         if not first:
             await sleeper.commit({partition: 2}, state=[("table", 0, "k", "early")])
+        await sleeper.call("never_rejoin")
         await sleeper.call("stop_at_next_row")
         commit_task = asyncio.create_task(sleeper.commit({partition: 4}, state=[("table", 0, "k", "late")]))
         await sleeper.wait_until_stopped()

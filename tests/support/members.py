@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import structlog
+from aiokafka.consumer.group_coordinator import CoordinatorGroupRebalance
 from aiokafka.protocol.produce import ProduceRequest
 from tests.support import buses, waiting
 
@@ -160,6 +161,14 @@ class _Operations:
             return build(request, struct_class)
 
         ProduceRequest.build = stopping
+
+    async def never_rejoin(self) -> None:
+        """Stay out of the group after losing the membership. A rebalance would fence the successor too."""
+
+        async def wait_forever(rebalance: Any) -> None:
+            await asyncio.Event().wait()
+
+        CoordinatorGroupRebalance.perform_group_join = wait_forever
 
     async def own_bytes(self) -> int:
         text = await asyncio.to_thread(Path("/proc/self/status").read_text)
