@@ -66,7 +66,7 @@ def test_a_fixed_function_feeds_the_canary_of_the_next_one(controller: Controlle
     audit = AUDIT.format(name=app.name, statement="pass", workers=1)
     app.release(app.format_source("old", "raise OSError", options=MANY_ATTEMPTS) + audit)
     with rules.limit_pods(controller.cluster, controller.namespace, len(controller.list_pods()) + 3), app.under_load():
-        app.release(app.format_source("new", options=MANY_ATTEMPTS) + audit, "--canary", "1s")
+        app.release(app.format_source("new") + audit, "--canary", "1s")
     assert app.probe() == list_labels("new")
 
 
@@ -93,8 +93,12 @@ def test_a_canary_passes_although_a_pod_has_memory_for_only_one_worker(app: Appl
     assert not app.has_crashed()
 
 
-def test_a_slow_version_gives_back_the_room_that_it_has_scaled_into(controller: Controller, app: Application) -> None:
-    app.release(app.format_source("old", "await asyncio.sleep(2)", workers=(1, 3)))
+@pytest.mark.parametrize("call_s", [2, 3600], ids=["slow", "hanging"])
+def test_a_version_gives_back_the_room_that_it_has_scaled_into(
+    controller: Controller, app: Application, call_s: int
+) -> None:
+    options = f"timeout_s=10, {MANY_ATTEMPTS}"
+    app.release(app.format_source("old", f"await asyncio.sleep({call_s})", workers=(1, 3), options=options))
     with rules.limit_pods(controller.cluster, controller.namespace, len(controller.list_pods()) + 2), app.under_load():
         eventually_sync(lambda: len(app.list_members()) == 2, "no room is left", DEADLINE_S, every_s=POLL_S)
         app.release(app.format_source("new", workers=(1, 3)))

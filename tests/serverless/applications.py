@@ -26,7 +26,7 @@ KEYS = [next(key for key in "abcdefghij" if select_partition(key.encode(), PARTI
 """One for each partition."""
 IDLE_SETTINGS = {"SIXFOLD_IDLE_TIMEOUT_S": "2"}
 MANY_ATTEMPTS = "retry=Retry(attempts_max=999, backoff_max_s=2)"
-"""For a broken version and its fix, so that no event becomes a dead letter however long the release takes."""
+"""For a broken version, so that no event becomes a dead letter however long the release takes."""
 DEADLINE_S = 240.0
 POLL_S = 0.5
 

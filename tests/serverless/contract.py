@@ -55,7 +55,7 @@ class OutageContract:
 
         with app.under_load():
             eventually_sync(app.has_crashed, "the live version is broken", DEADLINE_S, every_s=POLL_S)
-            released = app.release(app.format_source("new", options=MANY_ATTEMPTS), "--canary", "1s")
+            released = app.release(app.format_source("new"), "--canary", "1s")
         [comparison] = released["comparisons"]
         assert (released["state"], comparison["stable"]["successes"]) == ("released", 0)
         assert app.probe() == list_labels("new")

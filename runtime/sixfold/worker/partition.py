@@ -625,6 +625,10 @@ class Partition:
         self.suspects.discard(record.offset)  # the process has survived it
         self.is_note_outdated = True
 
+    def limit_attempts(self, count_max: int) -> None:
+        """Counts at most `count_max` of the failed attempts of each record."""
+        self.attempts = {offset: min(count, count_max) for offset, count in self.attempts.items() if count_max}
+
     def mark_suspects(self, attempts: Mapping[int, int]) -> None:
         """Marks the records that the previous process was handling when it died, and counts these attempts as failed.
 

@@ -58,6 +58,35 @@ async def test_the_old_version_gets_the_record_in_order_and_with_all_its_attempt
 
 
 @pytest.mark.parametrize("is_batched", [False, True])
+@pytest.mark.parametrize(("is_canary", "attempts_max", "first_attempt"), [(True, 1, 1), (True, 4, 2), (False, 3, 3)])
+async def test_a_fix_is_called_although_the_broken_version_has_used_more_attempts_than_it_has(
+    tmp_path: Path, attempts_max: int, first_attempt: int, *, is_canary: bool, is_batched: bool
+) -> None:
+    attempts = []
+
+    @function(on=Order, name="ship", retry=Retry(attempts_max=99))
+    async def broken(order: Order, ctx: Context) -> None:
+        raise TemporaryError("no truck", delay_s=0 if ctx.attempt < 4 else 86_400)
+
+    @function(on=Order, name="ship", retry=Retry(attempts_max=attempts_max))
+    async def fix(order: Order, ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+
+    async with Harness(broken, topics=ONE, data_dir=tmp_path) as harness:
+        await harness.publish(Order(number=1))
+
+        def has_failed_four_times() -> bool:
+            harness.clock.advance(1)
+            return harness.worker(broken).counters.failures == 4
+
+        await eventually(has_failed_four_times, "four attempts have failed")
+    limits = dataclasses.replace(CANARY, stops_at_dead_letter=is_canary)
+    async with Harness(batched(fix) if is_batched else fix, topics=ONE, data_dir=tmp_path, limits=limits) as harness:
+        await harness.until_idle()
+    assert attempts == [first_attempt]
+
+
+@pytest.mark.parametrize("is_batched", [False, True])
 async def test_a_canary_stops_at_a_record_that_it_cannot_decode(*, is_batched: bool) -> None:
     note = recording_function([])
     record = create_record(Order(number=1))
