@@ -13,6 +13,7 @@ from tests.support.waiting import eventually
 
 from sixfold import platform
 from sixfold.concurrency import commands
+from sixfold.supervisor import child
 
 START_CHILD = "sleep 600 & echo $! > pid.new; mv pid.new pid"
 
@@ -66,3 +67,8 @@ async def test_a_child_outlives_its_command_only_on_request(tmp_path: Path) -> N
 )
 def test_an_exit_is_described_by_its_code_or_signal(code: int, text: str) -> None:
     assert commands.describe_exit(code) == text
+
+
+@pytest.mark.parametrize(("level", "text"), [("info", "exit code 3"), ("error", "exit code 3: ready")])
+def test_the_last_log_entry_explains_an_exit_only_if_it_is_an_error(level: str, text: str) -> None:
+    assert child.describe_exit(3, f'{{"level": "{level}", "event": "ready"}}') == text

@@ -106,3 +106,14 @@ def test_canaries_take_turns_if_either_version_lacks_room(is_canary: bool) -> No
     target = CANARY._replace(functions=["count", "mail"])
     assert judge(target, statuses, readiness.ROOM_TIMEOUT_S - 1) == "waits"
     assert judge(target, statuses, readiness.ROOM_TIMEOUT_S) == "takes turns"
+
+
+def test_a_slow_handover_is_explained_until_it_has_ended() -> None:
+    state = readiness.Readiness(Target(["count"], revision=2, number=2), 0.0)
+    handover = combine(create_status(applied=1, state="starting"), create_status(revision=1))
+    state.update([handover], 1.0)
+    assert not state.waits_for
+    state.update([handover], readiness.NOTICE_S)
+    assert state.waits_for.startswith("the workers of count; those before them may finish their running calls")
+    state.update([create_status()], readiness.NOTICE_S + 1)
+    assert not state.waits_for

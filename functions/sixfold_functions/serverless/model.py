@@ -266,6 +266,10 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     canary_time: CanaryTime = CanaryTime()
     canary_function: str = ""
     """The function to which these two refer, if the functions are tested one at a time."""
+    is_canary_widened: bool = False
+    """Whether the default canary has reached its second stage, in which it gets all partitions."""
+    waits_for: str = ""
+    """What has held up a change of workers for some time."""
     comparisons: tuple[Comparison, ...] = ()
     untested: dict[str, str] | None = None
     """By function: why it has taken over without a test. None for a rollback, and after a canary with a named duration."""

@@ -453,12 +453,22 @@ class Child:
 
 def describe_exit(code: int, last_line: str) -> str:
     """Describes the end of a process by its exit code and by the last line of its log, which is truncated."""
-    if code <= 0 or not last_line:
+    error = find_error(last_line)
+    if code <= 0 or not error:
         return commands.describe_exit(code)
-    with contextlib.suppress(ValueError, RecursionError):
-        entry = json.loads(last_line)
-        if isinstance(entry, dict):
-            last_line = str(entry.get("error") or entry.get("event") or last_line)
-    if len(last_line) > _REASON_CHARS:
-        last_line = f"{last_line[:_REASON_CHARS].rsplit(' ', 1)[0]} … (the rest is in its log)"
-    return f"{commands.describe_exit(code)}: {last_line}"
+    if len(error) > _REASON_CHARS:
+        error = f"{error[:_REASON_CHARS].rsplit(' ', 1)[0]} … (the rest is in its log)"
+    return f"{commands.describe_exit(code)}: {error}"
+
+
+def find_error(line: str) -> str:
+    """Returns a line of plain text as it is. Of an entry of a JSON log, returns the error if it has one."""
+    try:
+        entry = json.loads(line)
+    except (ValueError, RecursionError):
+        return line
+    if not isinstance(entry, dict):
+        return line
+    if entry.get("level") in ("debug", "info", "warning"):
+        return ""
+    return str(entry.get("error") or entry.get("event") or line)

@@ -66,7 +66,8 @@ async def check(
         version = _pin_image(admitted, api.pods[name].image_id, report.entry_point)
     except (ApiRejectedError, PodError) as error:
         advice = [text for pattern, text in _ADVICE.items() if re.search(pattern, str(error))]
-        await results.add("image", ["; ".join([str(error), *advice])])
+        check_name = "room" if is_over_quota(str(error)) else "image"
+        await results.add(check_name, ["; ".join([str(error), *advice])])
         return results.finish(candidate)
     finally:
         del reports.checks[name]

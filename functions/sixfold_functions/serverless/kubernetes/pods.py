@@ -9,8 +9,7 @@ import datetime
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-import msgspec
-
+from sixfold.supervisor.child import find_error
 from sixfold_functions.serverless.kubernetes.objects import (
     CONTAINER,
     CONTAINER_ANNOTATION,
@@ -141,19 +140,8 @@ def _describe_early_end(status: Mapping[str, Any]) -> str:
 def _describe_termination(termination: Mapping[str, Any]) -> str:
     code = termination["exitCode"]
     last_line = termination.get("message", "").strip().rpartition("\n")[2]
-    message = "" if code > _SIGNAL_CODES_START else _find_error(last_line)
+    message = "" if code > _SIGNAL_CODES_START else find_error(last_line)
     return _format({"reason": f"{termination.get('reason')}, exit code {code}", "message": message})
-
-
-def _find_error(line: str) -> str:
-    """Returns a line of plain text as it is. Of an entry of a JSON log, returns the error if it has one."""
-    try:
-        entry = msgspec.json.decode(line, type=dict[str, Any])
-    except msgspec.DecodeError:
-        return line
-    if entry.get("level") in ("debug", "info", "warning"):
-        return ""
-    return str(entry.get("error") or entry.get("event") or line)
 
 
 def _format(detail: Mapping[str, Any]) -> str:

@@ -18,6 +18,8 @@ CRASHES_MAX = 2
 """One crash can be an accident, so the worker gets another start."""
 ROOM_TIMEOUT_S = 4.0
 """How long the canaries of several functions wait for room, such as that of the checks, before they take turns."""
+NOTICE_S = 15.0
+"""After this time, a release says for which workers it waits."""
 ROOM_ADVICE = "a release needs room for one more pod, so raise the quota, add a node, or end another pod"
 
 
@@ -40,6 +42,8 @@ class Readiness:
         self.is_ready = False
         self.failure = ""
         """Why they will not become ready."""
+        self.waits_for = ""
+        """What holds them up, after `NOTICE_S`."""
         self.must_take_turns = False
         """Whether there is no room for the canaries of all functions at once."""
         self._target = target
@@ -82,6 +86,15 @@ class Readiness:
         elif pending and now_s - self._progress_s >= self._timeout_s:
             self.failure = self._describe_timeout(pending, workers)
         self.is_ready = not (self.failure or pending or is_crowded) and now_s - self._stable_since_s >= self._stable_s
+        is_slow = bool(pending) and now_s - self._started_s >= NOTICE_S
+        self.waits_for = self._describe_wait(pending, by_name) if is_slow else ""
+
+    def _describe_wait(self, pending: Collection[str], by_name: Mapping[str, FunctionStatus]) -> str:
+        text = f"the workers of {', '.join(sorted(pending))}"
+        revisions = {worker.revision for name in pending if name in by_name for worker in by_name[name].workers}
+        if revisions - {self._target.revision}:
+            text += "; those before them may finish their running calls, within their timeout_s"
+        return text
 
     def _select_own(self, status: FunctionStatus) -> list[WorkerStatus]:
         return [worker for worker in self._select_revision(status) if worker.is_canary == self._target.is_canary]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -63,11 +63,17 @@ async def list_changes(process: Process, before: Version, after: Version) -> tup
         changes.append(f"the role from {old_role} to {new_role}")
     if old.encrypted_variables != new.encrypted_variables:
         names = _list_changed_names(await decrypt_variables(process, before), await decrypt_variables(process, after))
-        changes += [f"the variable {name}" for name in names if name not in after.secrets.names]
+        changes += _describe_names("variable", [name for name in names if name not in after.secrets.names])
     if before.secrets != after.secrets:
         names = _list_changed_names(await decrypt_secrets(process, before), await decrypt_secrets(process, after))
-        changes += [f"the secret {name}" for name in names]
+        changes += _describe_names("secret", list(names))
     return tuple(changes)
+
+
+def _describe_names(kind: str, names: Sequence[str]) -> list[str]:
+    if len(names) > 1:
+        return [f"{len(names)} {kind}s ({', '.join(names)})"]
+    return [f"the {kind} {name}" for name in names]
 
 
 def _list_changed_names(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[str]:

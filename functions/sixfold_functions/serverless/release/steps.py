@@ -239,6 +239,7 @@ async def shift_canary(rollout: Rollout, ctx: StepContext) -> None:
             alias = changes.move_alias(catalog, alias.application, LIVE, alias.number, rollout.canary)
             alias = replace(alias, secrets=rollout.plan.candidate.secrets)
             release = replace(release, canary_ends_at_ms=None, canary_time=CanaryTime(), canary_function="")
+            release = replace(release, is_canary_widened=bool(rollout.waits_s))
             await STORE.write(ctx.process, RELEASES.put(release.id, release), changes.put_alias(alias))
 
 
@@ -481,9 +482,13 @@ async def _wait_for_workers(application: str, ctx: StepContext, stable_s: float 
     handover_s = 2 * _find_longest_timeout_s(catalog, application)
     target = _find_target(catalog, application)
     state = readiness.Readiness(target, clock.monotonic(), stable_s=stable_s, handover_s=handover_s)
+    waits_for = _get_release(catalog, ctx).waits_for
     while True:
         statuses = (await STATUS.read(ctx.process))[FUNCTIONS].values()
         state.update([status for status in statuses if status.application == application], clock.monotonic())
+        if state.waits_for != waits_for:
+            waits_for = state.waits_for
+            await _update(ctx, waits_for=waits_for)
         if state.failure:
             raise ReleaseError(state.failure[:REASON_CHARS_MAX])
         if state.must_take_turns:

@@ -14,17 +14,22 @@ def summarize(release: Release) -> str:
     canary_end = (
         f" until {times.format_time(release.canary_ends_at_ms, 'seconds')}" if release.canary_ends_at_ms else ""
     )
-    if release.canary_time.obstacle:
+    wait = f", and waits for {release.waits_for}" if release.waits_for else ""
+    if wait:
+        canary_end = wait
+    elif release.canary_time.obstacle:
         canary_end = f", but this time does not count, because {release.canary_time.obstacle}"
     elif release.canary_time.missing:
         canary_end = f", and waits for {release.canary_time.missing}"
     turn = f" of {release.canary_function} (room for one function at a time)" if release.canary_function else ""
+    if release.is_canary_widened:
+        turn += " on all partitions (its first one got no event)"
     redriven = _describe_redrive(release)
     kind = "rollback" if release.is_rollback else "release"
     return {
         ReleaseState.CHECKING: f"checking the {kind} of {name}",
         ReleaseState.CANARY: f"{version} runs as a canary{turn}{canary_end}",
-        ReleaseState.SHIFTING: f"{version} takes over",
+        ReleaseState.SHIFTING: f"{version} takes over{wait}",
         ReleaseState.ROLLING_BACK: f"rolling back {version}: {release.reason}",
         ReleaseState.RELEASED: f"{version} is live{_format_remarks(release)}",
         ReleaseState.REJECTED: f"the {kind} of {name} was rejected: {release.reason}",
