@@ -84,7 +84,8 @@ class ForeignCatalogError(errors.UsageError):
     def __init__(self, controller: Controller) -> None:
         super().__init__(
             f"the controller in the Kubernetes namespace {controller.namespace} runs the applications on this bus; "
-            "release with `sixfold release --image IMAGE`, and leave serverless out with `sixfold up --only`"
+            "release with `sixfold release --image IMAGE`, and leave serverless out with `sixfold up --only`. That "
+            "also holds after the controller was removed, so use another bus for releases on one machine"
         )
 
 

@@ -75,6 +75,7 @@ class Sample:
     """Calls by duration: a count for each of `BOUNDS_S`, and one for longer ones."""
     crashes: int = 0
     """Of the worker that has crashed most often."""
+    crash_reason: str = ""
     halted: str = ""
     running: int = 0
     retrying: int = 0
@@ -134,7 +135,8 @@ class Judge:
             return f"it has stopped: {canary.halted}"
         shared_crashes = evidence.stable.crashes if evidence.stable.successes else 0  # a broken version excuses none
         if canary.crashes > max(CRASHES_MAX - is_final, 2 * shared_crashes):
-            return f"it has crashed {canary.crashes} times, and the old version {evidence.stable.crashes} times"
+            cause = f" ({canary.crash_reason})" if canary.crash_reason else ""
+            return f"it has crashed {canary.crashes} times{cause}, and the old version {evidence.stable.crashes} times"
         significance = FINAL_SIGNIFICANCE if is_final else SIGNIFICANCE
         reason = (
             _compare_steps(evidence, significance)

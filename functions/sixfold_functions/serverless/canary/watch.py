@@ -154,6 +154,7 @@ class _Pair:
             sample,
             partitions=len(delays_s),
             crashes=sample.crashes + max((worker.crashes for worker in workers), default=0),
+            crash_reason=next((worker.reason for worker in workers if worker.crashes), ""),
             halted=sample.halted or next((worker.reason for worker in workers if worker.state == "halted"), ""),
             delay_s=delay_s,
             stalled_s=min(delay_s, now_s - since_s),

@@ -25,9 +25,10 @@ def summarize(release: Release) -> str:
     if release.is_canary_widened:
         turn += " on all partitions (its first one got no event)"
     redriven = _describe_redrive(release)
+    room = ", and waiting for a pod to finish its calls and make room" if release.needs_room else ""
     kind = "rollback" if release.is_rollback else "release"
     return {
-        ReleaseState.CHECKING: f"checking the {kind} of {name}",
+        ReleaseState.CHECKING: f"checking the {kind} of {name}{room}",
         ReleaseState.CANARY: f"{version} runs as a canary{turn}{canary_end}",
         ReleaseState.SHIFTING: f"{version} takes over{wait}",
         ReleaseState.ROLLING_BACK: f"rolling back {version}: {release.reason}",
