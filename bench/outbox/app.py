@@ -64,7 +64,7 @@ def enqueue(connection: sa.Connection, transfer: Transfer) -> None:
     outbox.add(connection, event)
 
 
-@function(resources=[open_target], retry=RETRY)
+@function(resources=[open_target], retry=RETRY, start="earliest")
 @inbox.transactional
 def store_reference(event: Debited, ctx: SyncContext, connection: sa.Connection) -> None:
     row = {"transfer_id": event.transfer_id, "reference": event.reference}
