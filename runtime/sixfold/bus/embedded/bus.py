@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -26,6 +26,8 @@ from sixfold.bus.base import (
     Placement,
     Position,
     Start,
+    State,
+    StateExporter,
     TopicDescription,
     TopicPartition,
     TopicSpec,
@@ -34,6 +36,7 @@ from sixfold.bus.embedded import Settings, client, consumer, get_socket_path, pr
 from sixfold.bus.embedded.channel import EmbeddedChannel
 from sixfold.bus.embedded.connection import BrokerConnection
 from sixfold.bus.embedded.group_consumer import GroupConsumer
+from sixfold.bus.embedded.state_exporter import EmbeddedStateExporter
 
 
 class EmbeddedExporter:
@@ -212,6 +215,10 @@ class EmbeddedBus:
         self._exporter_count += 1
         return EmbeddedExporter(self._connection, self._exporter_count, without)
 
+    def open_state_exporter(self, group: str, tables: Collection[str]) -> StateExporter:
+        self._exporter_count += 1
+        return EmbeddedStateExporter(self, self._connection, self._exporter_count, group, tables)
+
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         return await self._topic_cache.committed(group)
 
@@ -230,10 +237,19 @@ class EmbeddedBus:
         texts = await asyncio.gather(*map(fetch_text, partitions))
         return dict(zip(partitions, texts, strict=True))
 
-    async def reset_offsets(self, group: str, offsets: Mapping[TopicPartition, int]) -> None:
+    async def reset_offsets(
+        self,
+        group: str,
+        offsets: Mapping[TopicPartition, int],
+        *,
+        metadata: Mapping[TopicPartition, str] | None = None,
+        state: Iterable[State] = (),
+    ) -> None:
         if offsets:
             async with self.assign(list(offsets), group=group) as writer:
-                await writer.commit(offsets=offsets)
+                await writer.commit(offsets=offsets, metadata=metadata)
+                for page in state:
+                    await writer.commit(state=page, offsets=offsets, metadata=metadata)
 
     async def list_members(self, group: str) -> list[str]:
         while True:

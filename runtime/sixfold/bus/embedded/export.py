@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -30,9 +31,11 @@ _Key = tuple[int, str, int, bytes]
 
 
 class _Export:
-    def __init__(self) -> None:
+    def __init__(self, groups: range) -> None:
+        self.groups = groups
+        """The ids of the groups whose rows it reads."""
         self.changed: set[_Key] = set()
-        self.scanned: _Key | None = (0, "", 0, b"")
+        self.scanned: _Key | None = (groups.start, "", 0, b"")
         """The last row of the first pass over all tables; None after that pass."""
 
 
@@ -57,14 +60,18 @@ class Exports:
     def _on_rows_changed(self, group: int, rows: Sequence[protocol.StateRow]) -> None:
         keys = [(group, row.table, row.partition, row.key) for row in rows]
         for name, export in list(self._exports.items()):
-            export.changed.update(keys)
+            if group in export.groups:
+                export.changed.update(keys)
             if len(export.changed) > CHANGED_KEYS_MAX:
                 del self._exports[name]
 
     def build_page(self, session: int, request: protocol.Export) -> changes.Page:
         """Returns the next page of the bus's changes (topics, records and table rows) for a backup."""
         existing_export = self._exports.pop((session, request.number), None)
-        export = existing_export or _Export()
+        group_ids = self._select_groups(request.group)
+        if existing_export is not None and existing_export.groups != group_ids:  # the group was created meanwhile
+            existing_export = None
+        export = existing_export or _Export(group_ids)
         self._set_exports(dict([*self._exports.items(), ((session, request.number), export)][-EXPORTS_MAX:]))
         self._remaining_bytes = changes.PAGE_BYTES
         is_excluded = re.compile("|".join(request.without)).fullmatch
@@ -92,6 +99,7 @@ class Exports:
         batches = [
             batch
             for partition_id, location in locations.items()
+            if not request.group
             for batch in self._read_batches(partition_id, location, positions[partition_id])
         ]
         rows = [
@@ -112,6 +120,12 @@ class Exports:
             left_out=list(filter(is_excluded, self._catalog.topics)),
         )
 
+    def _select_groups(self, name: str) -> range:
+        if not name:
+            return range(sys.maxsize)
+        group_id = self._store.execute("SELECT id FROM groups WHERE name = ?", (name,)).get
+        return range(0) if group_id is None else range(group_id, group_id + 1)
+
     def _read_batches(self, partition: int, location: tuple[str, int], position: int) -> Iterator[changes.Batch]:
         log = self._store.logs[partition]
         if self._remaining_bytes > 0 and position < log.end:
@@ -123,8 +137,8 @@ class Exports:
         if export.scanned is not None and self._remaining_bytes > 0:
             for group, table, partition, key, value in self._store.execute(
                 "SELECT grp, name, partition, key, value FROM state_rows WHERE (grp, name, partition, key) > (?,?,?,?)"
-                " ORDER BY grp, name, partition, key",
-                export.scanned,
+                " AND grp < ? ORDER BY grp, name, partition, key",
+                (*export.scanned, export.groups.stop),
             ):
                 export.scanned = (group, table, partition, key)
                 self._remaining_bytes -= len(key) + len(value) + _ROW_OVERHEAD_BYTES

@@ -341,6 +341,8 @@ class Export(_Message, tag=19, kw_only=True):
     positions: dict[str, int]
     without: tuple[str, ...]
     """Regular expressions for whole names."""
+    group: str = ""
+    """If set, the page needs no records, and only the rows of this group. An older broker sends everything."""
 
 
 class Welcome(_Message, tag=20, kw_only=True):

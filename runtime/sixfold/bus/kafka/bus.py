@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -21,6 +21,8 @@ from sixfold.bus.base import (
     Placement,
     Position,
     Start,
+    State,
+    StateExporter,
     TopicDescription,
     TopicPartition,
     TopicSpec,
@@ -42,6 +44,7 @@ from sixfold.bus.kafka import (
 )
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import readers, restore, store
+from sixfold.bus.kafka.state.exporter import KafkaStateExporter
 from sixfold.bus.kafka.topic_listing import TopicLister
 from sixfold.concurrency.waits import Wait
 
@@ -211,10 +214,17 @@ class KafkaBus:
                 texts[partition] = stored.text
         return texts
 
-    async def reset_offsets(self, group: str, offsets: Mapping[TopicPartition, int]) -> None:
+    async def reset_offsets(
+        self,
+        group: str,
+        offsets: Mapping[TopicPartition, int],
+        *,
+        metadata: Mapping[TopicPartition, str] | None = None,
+        state: Iterable[State] = (),
+    ) -> None:
         unused_store = store.StateStore(self._data_dir, changelog_topics.format_group_prefix(group), self._clock)
         logs = await self._create_restorer(group, unused_store).list_changelogs()
-        await offset_reset.reset_offsets(self.build_context(), group, offsets, logs)
+        await offset_reset.reset_offsets(self.build_context(), group, offsets, logs, metadata or {}, state)
 
     async def list_members(self, group: str) -> list[str]:
         return await groups.list_members(self._admin, group)
@@ -288,6 +298,9 @@ class KafkaBus:
         group: str | None = None,
     ) -> Consumer:
         return consumer.KafkaConsumer(self.build_context(), group=group, pinned=partitions, start=start)
+
+    def open_state_exporter(self, group: str, tables: Collection[str]) -> StateExporter:
+        return KafkaStateExporter(self.build_context(), group, tables)
 
     def get_socket_path(self, name: str) -> Path | None:
         return None

@@ -182,6 +182,10 @@ class ThreadedBus(_ThreadProxy):
         """
         return _ThreadProxy(self._thread, self._target.channel(partition, offset))
 
+    def open_state_exporter(self, group: str, tables: Collection[str]) -> _ThreadProxy:
+        """Does the same as `Bus.open_state_exporter`, in the Kafka client's thread."""
+        return _ThreadProxy(self._thread, self._target.open_state_exporter(group, tables))
+
     def create_in_thread(self, factory: Callable[[KafkaBus], T]) -> T:
         """Calls `factory` with the bus. Returns a proxy that runs the result's async methods in the client's thread."""
         return cast("T", _ThreadProxy(self._thread, factory(self._target)))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import itertools
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from aiokafka.protocol.commit import OffsetCommitRequest
@@ -11,7 +12,7 @@ from aiokafka.protocol.commit import OffsetCommitRequest
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
-from sixfold.bus.base import FencedError, TopicPartition
+from sixfold.bus.base import FencedError, State, TopicPartition
 from sixfold.bus.kafka import aiokafka_internals, connection, error_codes, positions, transactions
 from sixfold.bus.kafka.admin import CommittedOffset
 from sixfold.bus.kafka.state import changelog
@@ -21,7 +22,12 @@ POLL_INTERVAL_S = 0.005
 
 
 async def reset_offsets(
-    context: ClientContext, group: str, offsets: Mapping[TopicPartition, int], logs: Mapping[TopicPartition, str]
+    context: ClientContext,
+    group: str,
+    offsets: Mapping[TopicPartition, int],
+    logs: Mapping[TopicPartition, str],
+    metadata: Mapping[TopicPartition, str],
+    state: Iterable[State],
 ) -> None:
     """Implements `Bus.reset_offsets`. `logs` has the partitions of the group's changelogs, with their tables' names.
 
@@ -46,7 +52,7 @@ async def reset_offsets(
             raise connection.unknown_topic_error(partition.topic)
         tables = tables_by_number.get(partition.partition, [])
         progress = changelog.Progress(sequence if tables else 0, dict.fromkeys(tables, sequence), {})
-        targets[partition] = progress.to_position(log, offset)
+        targets[partition] = progress.to_position(log, offset, metadata.get(partition, ""))
     entries = {partition: CommittedOffset(target.offset, target.encode()) for partition, target in targets.items()}
     await commit_without_member(context, group, entries)
     writer = transactions.Transactions(group, context.admin.connector, context.settings)
@@ -55,18 +61,39 @@ async def reset_offsets(
         await writer.open([p for p in offsets if p.partition in tables_by_number or p in were_atomic])
         if were_atomic:  # a former owner may have committed until it was fenced
             await commit_without_member(context, group, entries)
+        progress_by_number = {}
         for number in sorted(tables_by_number.keys() & {partition.partition for partition in offsets}):
             tables = tables_by_number[number]
             texts = {p.topic: target.encode() for p, target in targets.items() if p.partition == number}
             if any(partition.partition == number for partition in committed.keys() ^ offsets.keys()):
                 texts = await _read_inputs(context, group, tables, number) | texts  # there may be other inputs
-            progress = changelog.Progress(sequence, dict.fromkeys(tables, sequence), texts)
-            writes = [changelog.build_write(group, table, number, {}, progress) for table in tables]
-            first = min(partition for partition in offsets if partition.partition == number)
-            last_offsets = await writer.run([first], [], writes, {}, {}, context)
-            await _wait_until_readable(context, {w.log: last for w, last in zip(writes, last_offsets, strict=True)})
+            progress_by_number[number] = changelog.Progress(sequence, dict.fromkeys(tables, sequence), texts)
+        empty_pages: list[State] = [{(table, n): {} for table in tables_by_number[n]} for n in progress_by_number]
+        await _write_pages(context, group, writer, offsets, progress_by_number, itertools.chain(empty_pages, state))
     finally:
         await writer.close()
+
+
+async def _write_pages(
+    context: ClientContext,
+    group: str,
+    writer: transactions.Transactions,
+    offsets: Mapping[TopicPartition, int],
+    progress: Mapping[int, changelog.Progress],
+    pages: Iterable[State],
+) -> None:
+    """Writes each page in a transaction, with the `progress` of its partition number."""
+    last_offsets: dict[TopicPartition, int] = {}
+    for page in pages:
+        (number,) = {number for _, number in page}
+        writes = [
+            changelog.build_write(group, table, number, rows, progress[number]) for (table, _), rows in page.items()
+        ]
+        first = min(partition for partition in offsets if partition.partition == number)
+        written = await writer.run([first], [], writes, {}, {}, context)
+        last_offsets.update(zip((write.log for write in writes), written, strict=True))
+    if last_offsets:
+        await _wait_until_readable(context, last_offsets)
 
 
 async def _read_inputs(context: ClientContext, group: str, tables: list[str], number: int) -> dict[str, str]:

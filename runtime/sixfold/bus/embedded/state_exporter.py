@@ -1,0 +1,60 @@
+"""Reads the tables and offsets of one group of the embedded log as of one moment. `export.py` is the broker's side."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Collection
+
+from sixfold.bus import changes
+from sixfold.bus.base import Bus, GroupOffsets, OffsetAndMetadata, RowSink, TopicPartition
+from sixfold.bus.embedded import protocol
+from sixfold.bus.embedded.connection import BrokerConnection
+
+
+class EmbeddedStateExporter:
+    """Implements `StateExporter`."""
+
+    def __init__(
+        self, bus: Bus, connection: BrokerConnection, number: int, group: str, tables: Collection[str]
+    ) -> None:
+        self._bus = bus
+        self._connection = connection
+        self._number = number
+        self._group = group
+        self._tables = tables
+        self._metadata: dict[TopicPartition, str] = {}
+        self._positions: dict[str, int] = {}
+        """Only an older broker sends records."""
+
+    async def read(self, sink: RowSink) -> GroupOffsets:
+        page = await self._read_page(sink)
+        while not page.complete:
+            page = await self._read_page(sink)
+        topics = {topic.id: topic.spec.name for topic in page.topics}
+        offsets = {}
+        log_ids = {}
+        for commit in page.commits:
+            if commit.group == self._group:
+                topic = topics[commit.topic_id]
+                partition = TopicPartition(topic, commit.partition)
+                offsets[partition] = OffsetAndMetadata(commit.offset, self._metadata.get(partition, ""))
+                if topic not in log_ids:
+                    log_ids[topic] = f"{await self._bus.read_id(topic)}:{commit.topic_id}"
+        return GroupOffsets(offsets, log_ids)
+
+    async def _read_page(self, sink: RowSink) -> changes.Page:
+        request = protocol.Export(number=self._number, positions=self._positions, without=(), group=self._group)
+        page = (await self._connection.call(request, protocol.Exported)).page
+        for batch in page.batches:
+            self._positions[changes.format_position_key(batch.topic_id, batch.partition)] = batch.last_offset + 1
+        if page.clears_tables:
+            self._metadata.clear()
+            sink.clear()
+        state: dict[tuple[str, int], dict[bytes, bytes | None]] = collections.defaultdict(dict)
+        for row in (row for row in page.rows if row.group == self._group):
+            if row.table == protocol.OFFSET_METADATA_TABLE:
+                self._metadata[TopicPartition(row.key.decode(), row.partition)] = (row.value or b"").decode()
+            elif row.table in self._tables:
+                state[row.table, row.partition][row.key] = row.value
+        sink.apply_writes(state)
+        return page
