@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
+import itertools
 import operator
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -16,7 +17,7 @@ from tests.support import brokers, buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms, wait_until_equal
 
 from sixfold import Context, Event, Tumbling, errors, function
-from sixfold.bus.base import Bus, NewRecord, Offsets, TopicPartition, TopicSpec
+from sixfold.bus.base import Bus, NewRecord, Offsets, State, TopicPartition, TopicSpec
 from sixfold.declaration.functions import TIMERS_TABLE, AnyFunction
 from sixfold.operations import rewind
 from sixfold.operations.rewind import PartitionOffsets, Request
@@ -266,26 +267,21 @@ async def test_a_rewind_that_fails_at_any_step_keeps_the_function_paused_until_i
     bus: Bus, names: naming.Names, tmp_path: Path
 ) -> None:
     class FailingBus(wrapped.WrappedBus):
-        """Fails after a given number of writes."""
+        """Fails after a given number of pages of rows."""
 
-        remaining = 0
+        pages = 0
 
-        async def reset_offsets(self, *arguments: Any) -> None:
-            await write(bus.reset_offsets, *arguments)
-
-    async def write(call: Any, *arguments: Any, **options: Any) -> None:
-        await call(*arguments, **options)
-        failing.remaining -= 1
-        if failing.remaining == 0:
+        async def reset_offsets(self, *arguments: Any, state: Iterable[State], **options: Any) -> None:
+            await bus.reset_offsets(*arguments, state=itertools.islice(state, self.pages), **options)
             raise errors.SixfoldError("killed")
 
     shop = Shop(bus, names, tmp_path)
-    failing = FailingBus(bus, commit=write)
+    failing = FailingBus(bus)
     async with shop.run():
         await shop.publish(3)
         await shop.wait_for(3, 3)
-    for _ in range(6):  # the offsets, then each time one more partition of the three tables
-        failing.remaining = 2 if await pause.read(bus, shop.name) else 1
+    for pages in range(6):
+        failing.pages = pages
         with pytest.raises(errors.SixfoldError, match="stays paused: killed"):
             await shop.rewind(REBUILD, failing)
         with pytest.raises(errors.UsageError, match=f"again: sixfold rewind {shop.name} --to earliest --tables empty"):

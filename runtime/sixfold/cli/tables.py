@@ -1,27 +1,31 @@
-"""`sixfold tables`: reads the tables and open windows of the user's functions."""
+"""`sixfold tables`: reads, exports and imports the tables and open windows of the user's functions."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 import typer
 
-from sixfold import errors, row_codec
+from sixfold import errors, released, row_codec
 from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, Verbatim, View, command, table
 from sixfold.concurrency.waits import Wait
+from sixfold.declaration import key_by
+from sixfold.operations.tables import exporting, importing
 from sixfold.process import Process
 from sixfold.search.rows import search_rows
 from sixfold.search.scan import Budget
 from sixfold.state import queries
 from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows, TableInfo
 from sixfold.state.windows import OpenWindow
+from sixfold.worker import pause
 
 app = typer.Typer(
-    help="Read the tables and open windows of your functions. They need not run.",
+    help="Read, export and import the tables and open windows of your functions. They need not run.",
     no_args_is_help=True,
 )
 
@@ -133,6 +137,85 @@ async def scan(
     return Result({"rows": entries, "is_complete": is_complete}, views)
 
 
+@command(app, "export", events=())
+async def export_state(
+    ctx: typer.Context,
+    process: Process,
+    function: FunctionArgument,
+    file: Annotated[Path, typer.Argument(help="The file to create.")],
+) -> Result:
+    """Write the rows, timers, windows and offsets of a function to a file of JSON lines. The function can run meanwhile.
+
+    A function that is not released needs --app.
+
+    Example:  sixfold tables export bill bill.jsonl
+    """
+    _check_not_service(ctx, function)
+    catalog = base.get_catalog(ctx)
+    application = {} if function in catalog.functions else await released.load_functions(process, catalog, function)
+    declared = application.get(function) or catalog.function(function)
+    counts = await exporting.export(process.require_bus(), declared, file, process.clock)
+    entries = [{"table": name, "rows": count} for name, count in counts.items()]
+    views: list[View] = [table(entries, {"Table": "table", "Rows": "rows"}), f"{function} was exported to {file}"]
+    return Result({"function": function, "file": str(file), "tables": entries}, views)
+
+
+@command(app, "import", events=())
+async def import_state(
+    ctx: typer.Context,
+    process: Process,
+    function: FunctionArgument,
+    file: Annotated[Path, typer.Argument(help="An export, or a file with single rows.")],
+    *,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan, and change nothing.")] = False,
+    as_json: output.JsonOption = False,
+) -> Result:
+    """Write a file into the state of a function: to correct, erase or seed rows, to change their type, or to rename it.
+
+    An export replaces all state. Any other file changes only the rows that it lists. It sends no event.
+
+    The rows are first checked with the types in --app. A running function is paused meanwhile. Repeat it after a failure.
+
+    Example:  sixfold --app app.py tables import bill rows.jsonl --dry-run
+    """
+    _check_not_service(ctx, function)
+    bus = process.require_bus()
+    plans = []
+
+    def on_plan(plan: importing.Plan) -> None:
+        plans.append(plan)
+        if not as_json:
+            Result(plan, _render_plan(plan)).print(as_json=False)
+
+    await importing.import_file(
+        bus, base.get_function(ctx, function), file, process.clock, on_plan=on_plan, dry_run=dry_run
+    )
+    is_paused = await pause.read(bus, function) is not None
+    advice = f"; {function} is paused, continue with `sixfold resume {function}`" if is_paused else ""
+    outcome = "dry run: nothing was changed" if dry_run else f"{file} was imported{advice}"
+    return Result({**msgspec.structs.asdict(plans[-1]), "dry_run": dry_run, "paused": is_paused}, outcome)
+
+
+def _render_plan(plan: importing.Plan) -> list[View]:
+    columns = {"Table": "table", "Added": "added", "Changed": "changed", "Deleted": "deleted"}
+    views: list[View] = [table(plan.tables, columns) if plan.tables else "No row changes."]
+    if plan.new_offsets:
+        views.append(table(plan.new_offsets, {"Topic": "topic", "Partition": "partition", "Starts at": "offset"}))
+    return [*views, *plan.warnings]
+
+
+def _check_not_service(ctx: typer.Context, name: str) -> None:
+    catalog = base.get_catalog(ctx)
+    if name in catalog.functions and all(function.name != name for function in key_by.expand(catalog.user_functions)):
+        raise _service_error(name)
+
+
+def _service_error(name: str) -> errors.UsageError:
+    return errors.UsageError(
+        f"expected one of your functions, found {name}, which belongs to Sixfold; use the commands of its service"
+    )
+
+
 async def _find_functions(ctx: typer.Context, process: Process) -> dict[str, dict[str, TableInfo]]:
     """Returns the tables of the user's functions, by the names of function and table."""
     catalog = base.get_catalog(ctx)
@@ -147,9 +230,7 @@ async def _find_table(ctx: typer.Context, process: Process, function: str, name:
     if function in declared:  # then the reports are not read, which needs another ACL
         infos = queries.describe_declared(declared[function])
     elif function in base.get_catalog(ctx).functions:
-        raise errors.UsageError(
-            f"expected one of your functions, found {function}, which belongs to Sixfold; use the commands of its service"
-        )
+        raise _service_error(function)
     else:
         tables = await _find_functions(ctx, process)
         if function not in tables:

@@ -21,9 +21,11 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import base, binding, reader
-from sixfold.bus.base import Bus, State, TopicPartition
+from sixfold.bus import base, binding, offset_metadata, reader
+from sixfold.bus.base import Bus, OffsetAndMetadata, State, TopicPartition
 from sixfold.declaration.functions import AnyFunction
+from sixfold.operations.tables import row_store
+from sixfold.operations.tables.snapshot import Snapshot
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import timers
@@ -70,6 +72,8 @@ class PartitionRange(msgspec.Struct, frozen=True, kw_only=True):
     first: int
     end: int
     committed: int | None = None
+    has_later: bool = False
+    """Whether it may also have handled records from `committed` on."""
 
 
 class HeadLine(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="head"):
@@ -240,14 +244,8 @@ def read(path: Path) -> Recording:
     )
 
 
-SNAPSHOT_ATTEMPTS_MAX = 20
-"""Maximum number of attempts to read rows and offsets of the same moment, while a worker commits new ones."""
 SKEW_MS = 60_000
 """Maximum difference between clocks of machines. The search for outputs starts this long before the first record."""
-
-
-class SnapshotError(CaptureError):
-    """No consistent snapshot of a function's tables and offsets could be read, because it kept committing."""
 
 
 async def capture(
@@ -260,8 +258,8 @@ async def capture(
     """Makes a recording of at most `count` records, from the offsets in `starts` to the ends of the partitions.
 
     If `function` is given, the recording also has that function's outputs, dead letters and table rows. Raises
-    CaptureError if the records are larger than `BYTES_MAX`, and SnapshotError if the function commits too often for a
-    consistent snapshot of its tables. Also raises errors of the bus.
+    CaptureError if the records are larger than `BYTES_MAX`, and UsageError if the function's state is damaged.
+    Also raises errors of the bus.
     """
     bus = process.require_bus()
     for cls in (*function.on, *function.emits) if function is not None else ():
@@ -281,14 +279,14 @@ async def capture(
                 break
     inputs = _merge_by_time(inputs)
     captured_ms = clocks.now_ms(process.clock)
-    committed: Mapping[TopicPartition, int] = {}
+    committed: Mapping[TopicPartition, OffsetAndMetadata] = {}
     rows: list[RowLine] = []
     outputs: list[base.Record] = []
     letters: list[DeadLetterLine] = []
     writers: dict[str, list[str]] = {}
     if function is not None:
         writers = {tp.topic: sorted(process.topology.get_writers(function.name, tp.topic)) for tp in starts}
-        committed, rows = await take_consistent_snapshot(bus, function, list(starts))
+        committed, rows = await _read_state(bus, function, {partition.partition for partition in starts})
         outputs = [record async for record in _read_outputs(bus, function, inputs)]
         letters = [letter async for letter in _read_dead_letters(bus, function, inputs)]
     parts = [await _build_range(bus, tp, start, inputs, committed.get(tp)) for tp, start in sorted(starts.items())]
@@ -316,30 +314,18 @@ def _merge_by_time(records: Iterable[base.Record]) -> list[base.Record]:
     return list(heapq.merge(*partitions, key=lambda record: record.timestamp_ms))
 
 
-async def take_consistent_snapshot(
-    bus: Bus, function: AnyFunction, partitions: Sequence[TopicPartition]
-) -> tuple[dict[TopicPartition, int], list[RowLine]]:
-    """Returns a consistent snapshot of the function's committed offsets and its table rows.
-
-    Reads again if the function commits meanwhile. Raises SnapshotError after 20 attempts (`SNAPSHOT_ATTEMPTS_MAX`).
-    """
-    for _ in range(SNAPSHOT_ATTEMPTS_MAX):
-        before = await bus.committed(function.name)
-        rows = []
-        async with bus.assign(partitions, group=function.name) as consumer:
-            for number in dict.fromkeys(tp.partition for tp in partitions):
-                for table in (*function.tables, timers.TABLE):
-                    stored = await consumer.scan_rows(
-                        table, number, end=None if table == timers.TABLE else DECLARATION_KEY
-                    )
-                    if table == timers.TABLE:
-                        stored = timers.list_by_name(stored)
-                    rows += [RowLine(table=table, partition=number, key=k, value=v) for k, v in stored]
-        if await bus.committed(function.name) == before:
-            return before, rows
-    raise SnapshotError(
-        f"{function.name} made progress during all {SNAPSHOT_ATTEMPTS_MAX} attempts to read its rows; stop it briefly, then try again"
-    )
+async def _read_state(
+    bus: Bus, function: AnyFunction, numbers: set[int]
+) -> tuple[Mapping[TopicPartition, OffsetAndMetadata], list[RowLine]]:
+    """Returns the function's offsets, and the rows and timers that it has there in the partitions `numbers`."""
+    rows: list[RowLine] = []
+    with row_store.open_database() as database:
+        snapshot = await Snapshot.take_intact(database, bus, function)
+        for number in sorted(numbers):
+            tables = {table: snapshot.rows.scan(table, number, end=DECLARATION_KEY) for table in function.tables}
+            for table, stored in {**tables, timers.TABLE: snapshot.iterate_timers(number)}.items():
+                rows += [RowLine(table=table, partition=number, key=key, value=value) for key, value in stored]
+    return snapshot.offsets, rows
 
 
 def is_output(record: base.Record, function: str) -> bool:
@@ -414,12 +400,21 @@ async def _read(
 
 
 async def _build_range(
-    bus: Bus, tp: TopicPartition, start: int, inputs: Iterable[base.Record], committed: int | None
+    bus: Bus, tp: TopicPartition, start: int, inputs: Iterable[base.Record], committed: OffsetAndMetadata | None
 ) -> PartitionRange:
     last = max((record.offset for record in inputs if (record.topic, record.partition) == tp), default=start - 1)
+    has_later = committed is not None and bool(
+        offset_metadata.decode(*committed) or offset_metadata.decode_read(*committed) > committed.offset
+    )
     log_start = (await bus.offsets(tp)).start
     return PartitionRange(
-        topic=tp.topic, partition=tp.partition, log_start=log_start, first=start, end=last + 1, committed=committed
+        topic=tp.topic,
+        partition=tp.partition,
+        log_start=log_start,
+        first=start,
+        end=last + 1,
+        committed=committed.offset if committed else None,
+        has_later=has_later,
     )
 
 

@@ -136,7 +136,9 @@ def compute_snapshot_timing(capture: recording.Recording) -> dict[int, SnapshotT
         parts[part.partition].append(part)
     timings = {}
     for number, ranges in parts.items():
-        if all((part.committed or 0) <= part.first for part in ranges):
+        if any(part.has_later for part in ranges):
+            timings[number] = SnapshotTiming.SOME
+        elif all((part.committed or 0) <= part.first for part in ranges):
             timings[number] = SnapshotTiming.BEFORE
         elif all(part.first == 0 and (part.committed or 0) == part.end for part in ranges):
             timings[number] = SnapshotTiming.AFTER

@@ -15,20 +15,23 @@ attempt may be reported as missing. Timers that have not fired on either side ar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import apsw
 import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import Consumer, Position, Record, TopicPartition
+from sixfold.bus import offset_metadata
+from sixfold.bus.base import Consumer, OffsetAndMetadata, Position, Record, TopicPartition
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
 from sixfold.devtools.replay import Difference, extract_comparable_fields
+from sixfold.operations.tables import row_store
+from sixfold.operations.tables.snapshot import Snapshot
 from sixfold.process import Process
-from sixfold.state import timers
 from sixfold.worker import dead_letters
 from sixfold_events import cloudevents
 
@@ -106,13 +109,19 @@ class Shadow:
         self._emitted: dict[str, dict[str, Any]] = {}
         """Outputs of the running version, by the id of the event that caused them, then by their own id."""
         self._stored_outputs = 0
+        self._finished: dict[TopicPartition, Sequence[offset_metadata.Range]] = {}
+        """The records beyond its first offsets that the copied rows include."""
         self._dead_letter_errors: dict[Position, str] = {}
 
     async def run(self, stopping: asyncio.Event, *, count: int | None = None) -> Report:
         """Runs until `stopping` is set, or `count` records were compared.
 
-        Raises SnapshotError and errors of the bus, and CaptureError if none of the running function's topics exists.
+        Raises errors of the bus, and UsageError if the running function has no topic or damaged state.
         """
+        with row_store.open_database() as database:
+            return await self._run(database, stopping, count)
+
+    async def _run(self, database: apsw.Connection, stopping: asyncio.Event, count: int | None) -> Report:
         output_partitions = await recording.list_partitions(
             self._bus,
             dict.fromkeys(
@@ -130,15 +139,16 @@ class Shadow:
             raise recording.CaptureError(
                 f"none of the topics that {self._running.name} consumes exists yet; start it first"
             )
-        committed, rows = await recording.take_consistent_snapshot(self._bus, self._running, sources)
-        self._dry_run.rows.apply_writes(recording.group_rows(row for row in rows if row.table != timers.TABLE))
+        snapshot = await Snapshot.take_intact(database, self._bus, self._running)
+        self._dry_run.rows = dry_run.OverlayTables(snapshot.rows)
+        self._finished = {tp: offset_metadata.decode(*entry) for tp, entry in snapshot.offsets.items()}
         async with (
             self._bus.assign(sources, group=self.group) as records,
             self._bus.assign(output_partitions or sources) as outputs,
         ):
             for tp in sources:
                 start = (await self._bus.offsets(tp)).start
-                await records.seek(tp, max(start, committed.get(tp, 0)))
+                await records.seek(tp, max(start, snapshot.offsets.get(tp, OffsetAndMetadata(0)).offset))
             for tp, offset in start_offsets.items():
                 await outputs.seek(tp, offset)
             self._on_start()
@@ -159,7 +169,9 @@ class Shadow:
 
     async def _handle_records(self, consumer: Consumer) -> None:
         size = 1 if self._new.batch is None else self._new.batch.size
-        for records in (await consumer.fetch(records_max=500, wait_s=FETCH_WAIT_S)).values():
+        for tp, fetched in (await consumer.fetch(records_max=500, wait_s=FETCH_WAIT_S)).items():
+            finished = self._finished.get(tp, ())
+            records = [record for record in fetched if not any(first <= record.offset < end for first, end in finished)]
             for start in range(0, len(records), size):
                 results = await self._dry_run.call(records[start : start + size])
                 self._dry_run.commit(results)

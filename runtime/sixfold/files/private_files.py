@@ -9,7 +9,7 @@ import contextlib
 import os
 import secrets
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from sixfold import errors, platform
@@ -28,7 +28,7 @@ def make_directory(path: Path) -> None:
         raise _write_error(path, error) from error
 
 
-def write_new(path: Path, content: bytes) -> bool:
+def write_new(path: Path, content: bytes | Iterable[bytes]) -> bool:
     """Creates a file with mode 0600 unless `path` exists. Returns whether this call created it.
 
     If several processes create the same file, the first one wins. Raises PrivateFileError.
@@ -77,7 +77,7 @@ def check(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def _write_temporary(path: Path, content: bytes) -> Iterator[Path]:
+def _write_temporary(path: Path, content: bytes | Iterable[bytes]) -> Iterator[Path]:
     """Writes `content` to a temporary file beside `path` and syncs it. The file is deleted when the `with` block ends.
 
     Converts OSError to PrivateFileError.
@@ -88,7 +88,7 @@ def _write_temporary(path: Path, content: bytes) -> Iterator[Path]:
             descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             with os.fdopen(descriptor, "wb") as file:
                 os.fchmod(descriptor, 0o600)  # the umask may have removed permissions
-                file.write(content)
+                file.writelines([content] if isinstance(content, bytes | bytearray) else content)
                 file.flush()
                 platform.sync_file(descriptor)
             yield draft

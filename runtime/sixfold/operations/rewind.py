@@ -19,11 +19,13 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import offset_metadata
-from sixfold.bus.base import Bus, BusError, BusRejectedError, Consumer, Offsets, TopicPartition
+from sixfold.bus.base import Bus, OffsetAndMetadata, Offsets, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.declaration.topology import Topology
+from sixfold.operations.tables import row_store, writer
+from sixfold.operations.tables.snapshot import Revision, Snapshot
 from sixfold.topics import TICKS, list_uses
 from sixfold.worker import pause, topic_monitor
 from sixfold.workflows.functions import WorkflowFunction
@@ -31,8 +33,6 @@ from sixfold.workflows.functions import WorkflowFunction
 Target = Literal["earliest", "latest", "committed"] | int | datetime.datetime
 TableChoice = Literal["empty", "keep"]
 StateKind = Literal["table", "windows", "timers", "seen ids", "event time"]
-ROWS_PER_COMMIT = 2_000
-ATTEMPTS_MAX = 3
 
 
 class Request(NamedTuple):
@@ -408,59 +408,31 @@ async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
             f"an unfinished rewind may have deleted a part of the state of {name}; run it again: {unfinished.command}"
         )
     resumes = state is None or bool(unfinished and unfinished.resumes)
-    state = state or pause.Pause(since_ms=clocks.now_ms(clock))
     marker = pause.UnfinishedRewind(command=plan.command, emptied_partitions=plan.emptied_partitions, resumes=resumes)
-    await pause.write(bus, name, msgspec.structs.replace(state, rewind=marker))
-    try:
-        await _reset_with_retries(bus, plan, clock)
-    except errors.SixfoldError as error:
-        raise errors.SixfoldError(
-            f"the rewind has not finished, so {name} stays paused: {error}. Then run it again: {plan.command}"
-        ) from error
-    finished = None if resumes else pause.Pause(since_ms=state.since_ms, saved_offsets=await bus.save_offsets(name))
-    await pause.write(bus, name, finished)
+    await writer.run_paused(bus, name, clock, marker, lambda: _reset(bus, plan, clock))
     return not resumes
 
 
-async def _reset_with_retries(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
-    """A worker that has checked for a pause just before it began still joins once, which fences this command."""
-    for remaining in reversed(range(ATTEMPTS_MAX)):
-        await pause.wait_for_workers(bus, plan.function, clock)
-        try:
-            await _reset(bus, plan, clock)
-        except (BusError, errors.UsageError) as error:
-            if not remaining or isinstance(error, BusRejectedError):
-                raise
-        else:
-            return
-
-
 async def _reset(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
-    offsets = {TopicPartition(move.topic, move.partition): move.new_offset for move in plan.moves}
-    with Wait(f"committing the new offsets of {plan.function}"):
-        await bus.reset_offsets(plan.function, offsets)
-    numbers = {number for step in plan.state for number in step.emptied_partitions}
-    if numbers:
-        partitions = [partition for partition in offsets if partition.partition in numbers]
-        with Wait(f"reading the tables of {plan.function}"):
-            async with bus.assign(partitions, group=plan.function) as consumer:
-                for step in plan.state:
-                    await _empty_table(consumer, step, offsets)
-    await pause.wait_for_workers(bus, plan.function, clock)  # one that has joined may have read half of the changes
-    committed = await bus.committed(plan.function)
-    if any(committed.get(partition) != offset for partition, offset in offsets.items()):
-        raise errors.UsageError("another program has committed offsets for its group meanwhile; stop it")
+    offsets = {TopicPartition(move.topic, move.partition): OffsetAndMetadata(move.new_offset) for move in plan.moves}
+    emptied = {step.table: step.emptied_partitions for step in plan.state if step.emptied_partitions}
+    with row_store.open_database() as database:
+        live = Snapshot(database, bus, plan.function, emptied)
+        if emptied:
+            await live.update()
+        writes = writer.Writes(live, clocks.now_ms(clock))
+        for row in live.rows.iterate():
+            if row.partition in emptied[row.table]:
+                writes.rows.put(row.table, row.partition, row.key, None)
+        await _add_revision(bus, plan, writes, clock)
+        await writes.commit(bus, offsets)
 
 
-async def _empty_table(consumer: Consumer, step: StateStep, offsets: Mapping[TopicPartition, int]) -> None:
-    count = 0
-    with Wait(f"emptying table {step.table}") as wait:
-        for number in step.emptied_partitions:
-            own_offsets = {partition: offset for partition, offset in offsets.items() if partition.partition == number}
-            start = b""
-            while rows := await consumer.scan_rows(step.table, number, start=start, limit=ROWS_PER_COMMIT):
-                keys = [key for key, _ in rows]
-                await consumer.commit(state={(step.table, number): dict.fromkeys(keys)}, offsets=own_offsets)
-                start = keys[-1]
-                count = count + len(keys)
-                wait.count(count, unit="rows")
+async def _add_revision(bus: Bus, plan: Plan, writes: writer.Writes, clock: clocks.Clock) -> None:
+    """Marks earlier exports as outdated. The function may return to their offsets, with other rows."""
+    moved = {move.partition for move in plan.moves if move.new_offset != max(move.old_offset or 0, move.start_offset)}
+    revision = Revision(time_ms=clocks.now_ms(clock), command=plan.command)
+    for step in plan.state:
+        if step.kind in ("table", "windows"):
+            existing = range(await bus.count_table_partitions(plan.function, step.table))
+            writes.put_revision([step.table], moved.union(step.emptied_partitions).intersection(existing), revision)

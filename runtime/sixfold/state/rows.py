@@ -17,6 +17,8 @@ INDEX_START = b"\xff"
 """All keys of rows sort before this key, and all index entries after it."""
 DECLARATION_KEY = b"\xffdeclaration"
 """Key of what the function has declared for the table (`declarations.py`). All index entries sort before it."""
+REVISION_KEY = b"\xffrevision"
+"""Key of the last change by an operator (`operations/tables/snapshot.py`). Workers ignore it."""
 SELECTION_KEY = b"\xffselection"
 """Key of the options that decide which events reach the table (`declarations.py`)."""
 USAGE_KEY = b"\xffusage"
@@ -56,6 +58,11 @@ def parse_index_entry(stored_key: bytes) -> IndexEntry:
 def add_expiry(data: bytes, expires_ms: int) -> bytes:
     """Returns the stored value of a row with the MessagePack `data` that is invisible from `expires_ms` on."""
     return _HEADER.pack(_EXPIRES, expires_ms) + data
+
+
+def get_expiry_ms(stored: bytes | None) -> int:
+    """Returns when a stored value expires; 0 if it never does."""
+    return int.from_bytes(stored[1:HEADER_BYTES]) if stored and stored[0] == _EXPIRES else 0
 
 
 def unwrap(stored: bytes | None, time_ms: int) -> bytes | None:

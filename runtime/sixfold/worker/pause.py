@@ -36,7 +36,7 @@ class PausedError(errors.SixfoldError):
 
 
 class UnfinishedRewind(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A rewind that has started to change offsets and tables."""
+    """A rewind or an import that has started to change offsets and tables."""
 
     command: str
     emptied_partitions: list[int]
@@ -144,7 +144,7 @@ async def resume(bus: Bus, name: str) -> Pause | None:
         return None
     if state.rewind is not None:
         raise errors.UsageError(
-            f"{name} stays paused, because a rewind has not finished, and its offsets and tables may not match; "
+            f"{name} stays paused, because a rewind or an import has not finished, and its offsets and tables may not match; "
             f"run it again: {state.rewind.command}"
         )
     await bus.restore_offsets(name, state.saved_offsets)

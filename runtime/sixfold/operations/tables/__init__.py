@@ -1,0 +1,1 @@
+"""Exports and imports the state of a function, outside its workers."""

@@ -1,0 +1,94 @@
+"""Writes the state of a function to a file. `lines.py` has its format."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.bus.base import Bus
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import AnyFunction
+from sixfold.files import private_files
+from sixfold.operations.tables import json_values, lines, row_store
+from sixfold.operations.tables.snapshot import Snapshot
+from sixfold.state import rows, timers
+from sixfold.topics import TICKS
+from sixfold.worker import topic_monitor
+
+
+async def count_partitions(bus: Bus, function: AnyFunction) -> int:
+    """Returns over how many partitions the keys of `function` are spread."""
+    names = function.resolve_sources(await topic_monitor.list_source_candidates(bus, function))
+    counts = await bus.count_partitions(names)
+    return max((count for topic, count in counts.items() if topic not in (function.retry_topic, TICKS.name)), default=1)
+
+
+async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Clock) -> dict[str, int]:
+    """Creates `path` with mode 0600, completely or not at all. Returns the number of rows by table, and of timers.
+
+    Raises UsageError if the file exists, or if the state is missing or damaged. Raises BusError.
+    """
+    exists_error = errors.UsageError(f"{path} exists, and may be the only copy of older state; choose another name")
+    if await asyncio.to_thread(path.exists):
+        raise exists_error
+    counts = collections.Counter(dict.fromkeys(function.tables, 0))
+    with row_store.open_database() as database:
+        snapshot = await Snapshot.take_intact(database, bus, function)
+        if not snapshot.offsets:
+            raise errors.UsageError(f"{function.name} has no offsets or state on this bus; check --bus and --data-dir")
+        head = lines.Head(
+            export=function.name,
+            version=1,
+            time_ms=clocks.now_ms(clock),
+            partitions=await count_partitions(bus, function),
+            log_ids=dict(snapshot.log_ids),
+            revision=snapshot.revision,
+            pending_digest=snapshot.compute_pending_digest(function),
+        )
+        with Wait(f"writing {path}", lambda: f"{counts.total():,} rows"):
+            chunks = (msgspec.json.encode(line) + b"\n" for line in _iterate_lines(head, snapshot, function, counts))
+            if not private_files.write_new(path, chunks):
+                raise exists_error
+    return dict(counts)
+
+
+def _iterate_lines(
+    head: lines.Head, snapshot: Snapshot, function: AnyFunction, counts: collections.Counter[str]
+) -> Iterator[lines.Line]:
+    yield head
+    for (topic, number), (offset, metadata) in sorted(snapshot.offsets.items()):
+        yield lines.Offset(topic=topic, partition=number, offset=offset, metadata=metadata)
+    for row in snapshot.rows.iterate():
+        if not is_derived(function, row.table, row.key):
+            line = _to_line(row, function)
+            if not isinstance(line, lines.Internal):
+                counts[row.table] += 1
+            yield line
+    yield lines.End(end=True)
+
+
+def is_derived(function: AnyFunction, table: str, key: bytes) -> bool:
+    """Whether a file leaves out this row, because `Writes` maintains it."""
+    if table == timers.TABLE:
+        return key >= timers.SUMMARY_KEY
+    return table in function.tables and (rows.INDEX_START <= key < rows.DECLARATION_KEY or key == rows.REVISION_KEY)
+
+
+def _to_line(row: row_store.Row, function: AnyFunction) -> lines.Line:
+    table, number, key, stored = row
+    if table == timers.TABLE:
+        value = lines.TimerValue(**msgspec.structs.asdict(timers.decode(stored)))
+        return lines.Timer(timer=key.removeprefix(timers.FAR_PREFIX).decode(), partition=number, value=value)
+    is_readable = table in function.tables and key < rows.INDEX_START
+    if is_readable and (text := json_values.to_json(rows.unwrap(stored, 0) or b"")):
+        expires_ms = rows.get_expiry_ms(stored)
+        return lines.Row(
+            table=table, partition=number, key=key.decode(), value=msgspec.Raw(text), expires_ms=expires_ms
+        )
+    return lines.Internal(internal=table, partition=number, key=key, value=stored)

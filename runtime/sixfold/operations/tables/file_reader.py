@@ -1,0 +1,233 @@
+"""Reads an export, or a file with single rows, and checks each line against a function. Changes nothing on the bus."""
+
+from __future__ import annotations
+
+import codecs
+import functools
+from pathlib import Path
+
+import msgspec
+
+from sixfold import errors, row_codec
+from sixfold.bus.base import ROW_BYTES_MAX, OffsetAndMetadata, TopicPartition
+from sixfold.bus.partitioner import NULL_KEY_PARTITION, select_partition
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
+from sixfold.operations.tables import json_values, lines
+from sixfold.operations.tables.row_store import RowStore
+from sixfold.operations.tables.snapshot import Snapshot
+from sixfold.state import declarations, ownership, rows, timers, windows
+from sixfold.topics import TICKS
+from sixfold_events.event import NULL_KEY_NAME
+
+LINE_BYTES_MAX = 16 * ROW_BYTES_MAX
+
+
+class FileReader:
+    """The content of a file, after `read`. Its timers are stored by name, and its deletions as tombstones."""
+
+    def __init__(self, path: Path, function: AnyFunction, live: Snapshot, partitions: int) -> None:
+        self.path = path
+        self.head: lines.Head | None = None
+        self.offsets: dict[TopicPartition, OffsetAndMetadata] = {}
+        self.rows = RowStore(live.rows.database, "file")
+        self.retyped_tables: set[str] = set()
+        """The tables to which the function gives another row type than the export."""
+        self._function = function
+        self._live = live
+        self._partitions = partitions
+        self._declarations = declarations.describe(function)
+        self._windows = {spec.name: spec for spec in function.windows}
+        self._codecs = {
+            table: row_codec.get_codec(declarations.get_row_type(function, table)) for table in function.tables
+        }
+        self._offset_lines: dict[TopicPartition, int] = {}
+        self._line_number = 0
+        self._previous: lines.Line | None = None
+
+    def read(self) -> None:
+        """Raises UsageError, with the number of the first invalid line."""
+        try:
+            with self.path.open("rb") as file, Wait(f"checking {self.path}", lambda: f"{self._line_number:,} lines"):
+                for text in iter(functools.partial(file.readline, LINE_BYTES_MAX), b""):
+                    self._line_number += 1
+                    if text.strip():
+                        self._add(lines.decode(text.removeprefix(codecs.BOM_UTF8)))
+        except OSError as error:
+            raise errors.UsageError(f"cannot read {self.path}: {error.strerror}") from error
+        except (*json_values.ERRORS, errors.DeclarationError) as error:
+            raise self._line_error(self._line_number, str(error)) from error
+        if self._previous is None:
+            raise self._line_error(1, "expected a JSON object on each line, found an empty file")
+        if self.head is not None and not isinstance(self._previous, lines.End):
+            raise self._line_error(self._line_number, 'expected {"end": true} as the last line; the export is cut off')
+
+    def offset_error(self, partition: TopicPartition, problem: str) -> errors.UsageError:
+        """Returns an error for the line with the offset of `partition`."""
+        return self._line_error(self._offset_lines[partition], problem)
+
+    def _line_error(self, number: int, problem: str) -> errors.UsageError:
+        return errors.UsageError(f"{self.path}:{number}: {problem}. Nothing was changed")
+
+    def _add(self, line: lines.Line) -> None:
+        if isinstance(self._previous, lines.End):
+            raise ValueError('expected no line after {"end": true}; move this one before it')
+        match line:
+            case lines.Row():
+                self._add_row(line)
+            case lines.Timer():
+                self._add_timer(line)
+            case lines.Offset():
+                self._add_offset(line)
+            case lines.Head():
+                self._add_head(line)
+            case _ if self.head is None:
+                raise ValueError("only a whole export has such a line; restore its first line, or delete this one")
+            case lines.Internal():
+                self._add_internal(line)
+        self._previous = line
+
+    def _add_head(self, head: lines.Head) -> None:
+        if self._previous is not None:
+            raise ValueError("expected the head of an export only on the first line")
+        if head.partitions != self._partitions:
+            raise ValueError(f"expected an export of {self._partitions} partitions, found one of {head.partitions}")
+        self.head = head
+
+    def _add_offset(self, line: lines.Offset) -> None:
+        partition = TopicPartition(line.topic, line.partition)
+        if partition in self.offsets:
+            raise ValueError(f"line {self._offset_lines[partition]} has the same partition; delete one of them")
+        if line.metadata and self.head is None:
+            raise ValueError('"metadata" describes the state of a whole export; restore its first line')
+        self.offsets[partition] = OffsetAndMetadata(line.offset, line.metadata)
+        self._offset_lines[partition] = self._line_number
+
+    def _add_row(self, line: lines.Row) -> None:
+        self._check_table(line.table)
+        if line.table in self._windows and (self.head is None or line.partition is None or line.expires_ms):
+            raise ValueError(f"{line.table!r} has windows, whose values can be changed only in a whole export")
+        _check_action(has_value=bool(line.value), deletes=line.delete)
+        key = line.key.encode()
+        number = self._find_partition(line, key)
+        stored = None
+        if not line.delete:
+            data = json_values.to_msgpack(bytes(line.value))
+            stored = rows.add_expiry(data, line.expires_ms) if line.expires_ms else data
+            self._check_value(line.table, number, key, stored)
+        self._put(line.table, number, key, stored)
+
+    def _add_timer(self, line: lines.Timer) -> None:
+        _check_action(has_value=line.value is not None, deletes=line.delete)
+        function = self._function
+        name = line.timer.encode()
+        if line.timer == timers.TICK and self.head is not None and self.head.export != function.name:
+            return  # it would call the function with the old name
+        is_new = not self._live.list_timer_rows(line.partition, name)
+        if (
+            is_new
+            and line.value
+            and line.value.topic not in (*function.output_topics, function.retry_topic, TICKS.name)
+        ):
+            raise ValueError(
+                f"the timer publishes to {line.value.topic}, which {function.name} does not; let it fire first"
+            )
+        self._put(timers.TABLE, line.partition, name, line.value.encode() if line.value else None)
+
+    def _add_internal(self, line: lines.Internal) -> None:
+        table = line.internal
+        value = line.value
+        if table == timers.TABLE or table not in INTERNAL_TABLES:
+            self._check_table(table)
+            if line.key == rows.DECLARATION_KEY:
+                value = self._update_declaration(table, value)
+            elif line.key < rows.INDEX_START:
+                self._check_value(table, line.partition, line.key, value)
+        self._put(table, line.partition, line.key, value)
+
+    def _update_declaration(self, table: str, row: bytes) -> bytes:
+        """All rows are checked with the declared type, so they have it from now on."""
+        stored = declarations.decode(self._function.name, table, row)
+        declared = self._declarations[table]
+        if stored.kind != declared.kind:
+            raise ValueError(f"{table!r} is now {declared.kind}, but the export has {stored.kind}; undo that change")
+        if stored.row_type == declared.row_type:
+            return row
+        self.retyped_tables.add(table)
+        return msgspec.json.encode(msgspec.structs.replace(stored, row_type=declared.row_type))
+
+    def _check_table(self, table: str) -> None:
+        if table not in self._function.tables:
+            raise ValueError(f"expected one of the tables {list(self._function.tables)}, found {table[:100]!r}")
+
+    def _check_value(self, table: str, number: int, key: bytes, stored: bytes) -> None:
+        if table in self._windows:
+            start, end = windows.get_value_range(self._windows[table])
+            if not start <= key < end:
+                return
+        codec = self._codecs[table]
+        data = rows.unwrap(stored, 0) or b""
+        try:
+            value = codec.decode(data)
+        except row_codec.RowTypeError as error:
+            raise ValueError(
+                f"expected a value of the type {row_codec.format_type(codec.value_type)}: {error.__cause__}"
+            ) from error
+        if codec.encode_unchecked(value) != data:
+            unknown = row_codec.list_unknown_fields(value, msgspec.msgpack.decode(data))
+            if unknown and self._live.rows.get_row_nowait(table, number, key) != stored:
+                raise ValueError(f"the type has no field {unknown[0]}, so its value would be lost; rename or delete it")
+            codec.decode_checked(data)
+
+    def _find_partition(self, line: lines.Row, key: bytes) -> int:
+        """A row in another partition than that of its events would never be read."""
+        if line.partition is not None and (
+            line.table in self._windows or self._live.rows.has(line.table, line.partition, key)
+        ):
+            return line.partition
+        if line.table in self._function.shared_tables and self._partitions > 1:
+            if line.partition is None:
+                raise ValueError(
+                    f'each partition has its own copy of {line.table!r}; write a line for each, with "partition"'
+                )
+            return line.partition
+        numbers = self._list_possible_partitions(line, key)
+        if line.partition is not None:
+            if line.partition not in numbers:
+                raise ValueError(
+                    f'the key {line.key[:100]!r} does not belong to partition {line.partition}; omit "partition"'
+                )
+            return line.partition
+        numbers = {number for number in numbers if self._live.rows.has(line.table, number, key)} or numbers
+        if len(numbers) > 1 and not line.delete:
+            raise ValueError(
+                f'several keys could own the row {line.key[:100]!r}; name the key of its events in "event_key"'
+            )
+        return min(numbers)
+
+    def _list_possible_partitions(self, line: lines.Row, key: bytes) -> set[int]:
+        owners = set(ownership.list_possible_keys(key))
+        if line.event_key is not None:
+            if line.event_key.encode() not in owners:
+                raise ValueError(f"expected the key {line.event_key[:100]!r}, or one that begins with it and a slash")
+            owners = {line.event_key.encode()}
+        null_key = NULL_KEY_NAME.encode()
+        return {
+            NULL_KEY_PARTITION if owner == null_key else select_partition(owner, self._partitions) for owner in owners
+        }
+
+    def _put(self, table: str, number: int, key: bytes, stored: bytes | None) -> None:
+        if number >= self._partitions:
+            raise ValueError(f"expected a partition from 0 to {self._partitions - 1}, found {number}")
+        if len(key) + len(stored or b"") > ROW_BYTES_MAX:
+            raise ValueError(f"the row has more than {ROW_BYTES_MAX:,} bytes; split it over several keys")
+        if self.rows.has(table, number, key):
+            raise ValueError(
+                f"an earlier line has the key {key[:100].decode(errors='replace')!r} too; delete one of them"
+            )
+        self.rows.put(table, number, key, stored)
+
+
+def _check_action(*, has_value: bool, deletes: bool) -> None:
+    if has_value == deletes:
+        raise ValueError(f'expected either "value" or "delete": true, found {"both" if deletes else "neither"}')

@@ -1,0 +1,109 @@
+"""A copy of a function's rows, timers and windows, with the offsets that they reflect.
+
+It has one commit of each partition number. Partitions share no state, so the function can run meanwhile.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator, Mapping
+
+import apsw
+import msgspec
+
+from sixfold import errors
+from sixfold.bus.base import Bus, OffsetAndMetadata, TopicPartition
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
+from sixfold.operations.tables.row_store import RowStore
+from sixfold.state import rows, timers, windows
+from sixfold.worker import pause
+
+
+class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The last change by an operator. Each changed partition has it in the row `rows.REVISION_KEY`, as JSON."""
+
+    time_ms: int = 0
+    command: str = ""
+
+
+class Snapshot:
+    """It is empty until `update` is called."""
+
+    def __init__(self, database: apsw.Connection, bus: Bus, name: str, tables: Collection[str]) -> None:
+        self.name = name
+        self.rows = RowStore(database, "live")
+        self.offsets: Mapping[TopicPartition, OffsetAndMetadata] = {}
+        self.log_ids: Mapping[str, str] = {}
+        self.problem = ""
+        """Why the rows do not match the offsets."""
+        self._bus = bus
+        self._tables = tables
+        self._exporter = bus.open_state_exporter(name, tables)
+
+    @classmethod
+    async def take(cls, database: apsw.Connection, bus: Bus, function: AnyFunction) -> Snapshot:
+        """Reads all state of `function`, also if it has a `problem`. Raises BusError."""
+        for table in function.tables:  # raises for a changelog that this user may not see
+            await bus.count_table_partitions(function.name, table)
+        snapshot = cls(database, bus, function.name, (*function.tables, *INTERNAL_TABLES))
+        await snapshot.update()
+        return snapshot
+
+    @classmethod
+    async def take_intact(cls, database: apsw.Connection, bus: Bus, function: AnyFunction) -> Snapshot:
+        """As `take`, but raises UsageError if the state is damaged, or if a command has not finished changing it."""
+        await _check_finished(bus, function.name)
+        snapshot = await cls.take(database, bus, function)
+        await _check_finished(bus, function.name)
+        if snapshot.problem:
+            raise errors.UsageError(snapshot.problem)
+        return snapshot
+
+    async def update(self) -> None:
+        """Reads what has changed. Raises BusError."""
+        database = self.rows.database
+        first_count = database.total_changes()
+        with Wait(f"reading the state of {self.name}", lambda: f"{database.total_changes() - first_count:,} rows"):
+            self.offsets, self.log_ids, self.problem = await self._exporter.read(self.rows)
+
+    @property
+    def numbers(self) -> list[int]:
+        """The partition numbers that can have rows."""
+        return sorted({partition.partition for partition in self.offsets})
+
+    @property
+    def revision(self) -> Revision:
+        copies = {self.rows.get_row_nowait(table, n, rows.REVISION_KEY) for table in self._tables for n in self.numbers}
+        revisions = [msgspec.json.decode(copy, type=Revision) for copy in copies if copy]
+        return max(revisions, key=lambda revision: revision.time_ms, default=Revision())
+
+    def iterate_timers(self, number: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the name and the row of each timer of a partition."""
+        for key, value in self.rows.scan(timers.TABLE, number, end=timers.SUMMARY_KEY):
+            yield key.removeprefix(timers.FAR_PREFIX), value
+
+    def list_timer_rows(self, number: int, name: bytes) -> list[bytes]:
+        """Returns the row of a timer, if there is one. An interrupted command can leave a near and a far one."""
+        values = (self.rows.get_row_nowait(timers.TABLE, number, key) for key in (name, timers.FAR_PREFIX + name))
+        return [value for value in values if value is not None]
+
+    def compute_pending_digest(self, function: AnyFunction) -> str:
+        """Returns a text that changes when a timer fires or a window closes. That need not move an offset."""
+        digest = 0
+        for number in self.numbers:
+            indexes = [self.rows.scan(spec.name, number, *windows.DUE_RANGE) for spec in function.windows]
+            for entries in (self.iterate_timers(number), *indexes):
+                digest += sum(
+                    int.from_bytes(hashlib.blake2b(key + value, digest_size=8).digest()) for key, value in entries
+                )
+        return f"{digest % 2**64:x}"
+
+
+async def _check_finished(bus: Bus, name: str) -> None:
+    if (state := await pause.read(bus, name)) and state.rewind:
+        raise unfinished_error(name, state.rewind)
+
+
+def unfinished_error(name: str, marker: pause.UnfinishedRewind) -> errors.UsageError:
+    return errors.UsageError(f"a command has not finished changing the state of {name}; run it again: {marker.command}")
