@@ -15,7 +15,7 @@ from sixfold.bus import NewRecord, TopicPartition
 from sixfold.bus.base import Placement, Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.state.journal import Journal
-from sixfold.testing import LIMITS, Harness
+from sixfold.testing import LIMITS, Harness, ManualClock
 from sixfold.worker.dead_letters import CanaryStoppedError
 
 CANARY = dataclasses.replace(LIMITS, version="new", stops_at_dead_letter=True)
@@ -72,11 +72,12 @@ async def test_a_fix_is_called_although_the_broken_version_has_used_more_attempt
     async def fix(order: Order, ctx: Context) -> None:
         attempts.append(ctx.attempt)
 
-    async with Harness(broken, topics=ONE, data_dir=tmp_path) as harness:
+    clock = ManualClock()
+    async with Harness(broken, topics=ONE, data_dir=tmp_path, clock=clock) as harness:
         await harness.publish(Order(number=1))
 
         def has_failed_four_times() -> bool:
-            harness.clock.advance(1)
+            clock.advance(1)
             return harness.worker(broken).counters.failures == 4
 
         await eventually(has_failed_four_times, "four attempts have failed")
