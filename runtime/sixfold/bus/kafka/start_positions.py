@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 import structlog
@@ -22,7 +23,7 @@ from sixfold.bus.base import PositionError, TopicPartition
 from sixfold.bus.kafka import leader_epochs, positions
 from sixfold.bus.kafka.admin import CommittedOffset
 from sixfold.bus.kafka.positions import LogVersion, StoredPosition
-from sixfold.bus.kafka.state import changelog
+from sixfold.bus.kafka.state import changelog, lost_rows
 
 
 class Evidence(NamedTuple):
@@ -89,13 +90,17 @@ def check_cluster(
             f"{group}: expected tables of this Kafka cluster, found that those of partition "
             f"{evidence.partition.partition} were written on another one. A mirror changes offsets, so it is unknown "
             f"which events the tables include. To keep them, name the first event that they lack: `sixfold rewind "
-            f"{group} --to TIME --tables keep`. To compute them again: {_format_rebuild_command(group)}. See "
+            f"{group} --to TIME --tables keep`. {_advise_rebuild(group)}. See "
             "docs/operations/mirror-maker.md"
         )
 
 
 def check_complete(
-    group: str, evidence: Evidence, tables: Mapping[str, changelog.Progress], declared: Collection[str] | None
+    group: str,
+    evidence: Evidence,
+    tables: Mapping[str, changelog.Progress],
+    declared: Collection[str] | None,
+    data_dir: Path,
 ) -> None:
     """Raises PositionError if a changelog lacks a commit that another one or the committed offset knows.
 
@@ -111,11 +116,15 @@ def check_complete(
     if not behind and expected <= newest.sequence:
         return
     names = " and ".join(changelog_topics.format_topic_name(group, table) for table in behind) or "a changelog"
+    directories = " and ".join(map(str, lost_rows.list_directories(data_dir, group)))
+    saved = (
+        f"This machine's copy of the rows is kept in {directories} (docs/operations/kafka.md). " if directories else ""
+    )
     raise PositionError(
         f"{group}: expected the table changes of {times.format_optional_time(expected)} in partition "
         f"{evidence.partition.partition} of {names}, found only older ones or none. The changelog has lost its last "
-        f"records or was deleted, while the offsets stayed. To compute the tables again: "
-        f"{_format_rebuild_command(group)}. To continue without the lost changes: `sixfold rewind {group} --to "
+        f"records or was deleted, while the offsets stayed. {saved}"
+        f"{_advise_rebuild(group)}. To continue without the lost changes: `sixfold rewind {group} --to "
         "committed --tables keep`"
     )
 
@@ -125,8 +134,12 @@ def beyond_end_error(group: str, partition: TopicPartition, offset: int) -> Posi
     return PositionError(
         f"{group}: expected offset {offset} in {partition.topic}:{partition.partition}, found that the partition ends "
         f"before it. To keep the tables, name the first event that they lack: `sixfold rewind {group} --to TIME "
-        f"--tables keep`. To compute them again: {_format_rebuild_command(group)}"
+        f"--tables keep`. {_advise_rebuild(group)}"
     )
+
+
+def _advise_rebuild(group: str) -> str:
+    return f"If the input still has all events, compute all tables again: {_format_rebuild_command(group)}"
 
 
 def _format_rebuild_command(group: str) -> str:

@@ -495,7 +495,7 @@ class CommitCoordinator:
             declared = self.tables.restorer.table_names
             start_positions.check_cluster(self._group, entry, progress.values(), declared)
             if fence:
-                start_positions.check_complete(self._group, entry, progress, declared)
+                start_positions.check_complete(self._group, entry, progress, declared, self._context.data_dir)
             evidence.append(entry)
         return evidence
 

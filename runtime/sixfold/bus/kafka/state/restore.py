@@ -2,6 +2,7 @@
 
 A replica continues at its last offset. It is rebuilt if it may be wrong: the topic was created again, the log has
 lost records of the replica, or the replica is so old that compaction may have deleted tombstones that it never read.
+In the first two cases, `lost_rows.py` saves its rows first.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from sixfold.bus import changelog_topics
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, FatalBusError, Offsets, Record, TopicPartition
 from sixfold.bus.kafka import admin, aiokafka_internals, leader_epochs, offsets, positions, topic_versions
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.bus.kafka.state import changelog, store
+from sixfold.bus.kafka.state import changelog, lost_rows, store
 from sixfold.bus.reader import read_to_end
 
 BATCH_ROWS = 1000
@@ -192,6 +193,10 @@ class Restorer:
                     f"topic {log.topic} has lost rows: partition {log.partition} starts at offset {start}, expected 0; "
                     "`sixfold --app APP doctor` says how to repair it"
                 )
+        for log in logs:
+            checkpoint = self._store.find(*log)
+            if checkpoint is not None and checkpoint.next_offset > ranges[log].end + 1:  # see `_plan_range`
+                await self._save_and_drop(log)
         lifetimes_ms = await self._fetch_tombstone_lifetimes(ranges)
         return {
             log: self._plan_range(log, versions.get(log.topic), ranges[log], now_ms, lifetimes_ms[log.topic])
@@ -224,11 +229,14 @@ class Restorer:
             for log in logs:
                 checkpoint = self._store.find(*log)
                 current = positions.get_log_version(versions, log)
-                if checkpoint is None or current is None or checkpoint.leader_epoch == current.leader_epoch:
+                if checkpoint is None or current is None:
                     continue
-                if checkpoint.topic_id == versions[log.topic].topic_id and (
-                    0 <= checkpoint.leader_epoch < current.leader_epoch
-                ):
+                is_same_topic = checkpoint.topic_id == versions[log.topic].topic_id
+                if (checkpoint.topic_id and not is_same_topic) or 0 <= current.leader_epoch < checkpoint.leader_epoch:
+                    await self._save_and_drop(log)
+                elif checkpoint.leader_epoch == current.leader_epoch:
+                    continue
+                elif is_same_topic and 0 <= checkpoint.leader_epoch < current.leader_epoch:
                     outdated[log] = current._replace(leader_epoch=checkpoint.leader_epoch)
                 else:
                     self._store.drop(*log)
@@ -238,12 +246,17 @@ class Restorer:
                 if checkpoint is not None and checkpoint.next_offset <= change.common_end:
                     self._store.store(*log, checkpoint._replace(leader_epoch=change.log.leader_epoch), {})
                 else:
-                    self._store.drop(*log)
+                    await self._save_and_drop(log)
             if not (unanswered := outdated.keys() - changes.keys()):
                 return versions
             if self._clock.monotonic() >= deadline_s:
                 raise BusUnavailableError(f"{min(unanswered)} has no leader that responds; check the brokers")
             await self._clock.sleep(offsets.RETRY_DELAY_S)
+
+    async def _save_and_drop(self, log: TopicPartition) -> None:
+        if checkpoint := self._store.find(*log):
+            await lost_rows.save(self._store, log, checkpoint)
+        self._store.drop(*log)
 
     def _plan_range(
         self,

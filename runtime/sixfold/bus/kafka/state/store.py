@@ -373,9 +373,9 @@ class StateStore:
 
     def __init__(self, data_dir: Path, group_prefix: str, clock: clocks.Clock, *, bytes_max: int = BYTES_MAX) -> None:
         self._clock = clock
-        self._directory = data_dir / DIRECTORY
+        self.directory = data_dir / DIRECTORY
         self._prefix = group_prefix
-        self._path = self._directory
+        self._path = self.directory
         self._bytes_max = bytes_max
         self._partitions: dict[tuple[str, int], PartitionStore] = {}
         self._buffered_rows = self._buffered_bytes = 0
@@ -530,19 +530,19 @@ class StateStore:
     def file(self) -> LmdbFile:
         """The LMDB file in which this consumer keeps its local copies of tables. It is opened at first use."""
         try:
-            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             number = 0
             while (file := try_open(self._build_path(number), _NUMBER.size, self._bytes_max)) is None:
                 number += 1
         except OSError as error:
             raise BusUnavailableError(
-                f"cannot use the table replicas in {self._directory}: {error.strerror}; check its path and permissions"
+                f"cannot use the table replicas in {self.directory}: {error.strerror}; check its path and permissions"
             ) from error
         self._path = self._build_path(number)
         return file
 
     def _build_path(self, number: int) -> Path:
-        return self._directory / f"{self._prefix}{number}.lmdb"
+        return self.directory / f"{self._prefix}{number}.lmdb"
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
