@@ -26,11 +26,22 @@ FRONTIER_PREFIX = "time:"
 """Part with the time before which a time-ordered function has committed all its outputs."""
 READ_PREFIX = "read:"
 """Part with the offset below which the checkpoint of a time-ordered function describes records."""
+TRUNCATED_PREFIX = "truncated:"
+"""The first offset of a topic that had lost events before a function with tables first read it."""
 KEYS_PREFIX = "keys:"
 """Part with the types that a `NAME.key-by` copies, and their keys (`state/declarations.py`)."""
 PARTITIONS_PREFIX = "partitions:"
 """Part with the topic's number of partitions when a function with `start="latest"` first read it."""
-_PREFIXES = (PREFIX, ATTEMPTS_PREFIX, FLOOR_PREFIX, FRONTIER_PREFIX, READ_PREFIX, KEYS_PREFIX, PARTITIONS_PREFIX)
+_PREFIXES = (
+    PREFIX,
+    ATTEMPTS_PREFIX,
+    FLOOR_PREFIX,
+    FRONTIER_PREFIX,
+    READ_PREFIX,
+    KEYS_PREFIX,
+    PARTITIONS_PREFIX,
+    TRUNCATED_PREFIX,
+)
 _ANY_PREFIX = re.compile(r"[a-z]+:")
 TEXT_CHARS_MAX = 3_500
 """Maximum length of the part ``gaps:``. The rest is for attempts and for additions of the back end."""

@@ -35,7 +35,7 @@ from sixfold.supervisor import control, formats, listener, plan, zone_client
 from sixfold.tls import settings as tls_settings
 from sixfold.topics import checks as topic_checks
 from sixfold.topics import plan as topic_plan
-from sixfold.worker import dead_letters
+from sixfold.worker import dead_letters, truncated_inputs
 from sixfold.workflows import store as workflow_store
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
@@ -370,6 +370,9 @@ class _SystemChecks:
         process = Process(name="cli", data_dir=self._settings.data_dir, registry=TypeRegistry(()), bus=self._bus)
         for name in await functions.list_paused(process, self._topics or ()):
             yield Problem(f"{name} is paused", f"sixfold resume {name}", is_warning=True)
+        for function in self._catalog.user_functions:
+            for warning in await truncated_inputs.list_warnings(self._bus, function):
+                yield Problem(f"{function.name}: {warning}", truncated_inputs.ADVICE, is_warning=True)
         for name, count in (await workflow_store.count_stuck(self._bus, process.clock)).items():
             fix = (
                 f"`sixfold workflows list {name} --status stuck` shows the causes; correct the code, and start it again"

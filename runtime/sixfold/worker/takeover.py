@@ -16,7 +16,7 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
-from sixfold.worker import progress, start_offsets
+from sixfold.worker import progress, start_offsets, truncated_inputs
 from sixfold.worker.changes import TableCheck
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold.worker.origins import FLOOR_ROW, find_writers
@@ -47,6 +47,8 @@ class Takeover:
         self.table_check = TableCheck(process, function, self._on_page)
         self._first_counts: dict[str, int] = {}
         """With `start="latest"`: the number of partitions that each topic had when the function first read it."""
+        self._truncated: dict[str, int] = {}
+        """The first offsets of the topics that had lost events before the function first read them."""
         self._known_windows = {spec.name for spec in function.windows}
         """The windows that the function has, or whose removal was logged."""
         self.checked_pages = 0
@@ -58,6 +60,7 @@ class Takeover:
     async def find_bases(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
         """Returns where reading starts. `start="latest"` does not apply to a partition that was added since."""
         bases = {partition: self._consumer.position(partition) for partition in partitions}
+        await self._check_truncation(bases)
         if self._function.start.at != "latest" or not partitions:
             return bases
         bus = self._process.require_bus()
@@ -79,6 +82,19 @@ class Takeover:
                     await self._consumer.seek(partition, bases[partition])
         return bases
 
+    async def _check_truncation(self, bases: Mapping[TopicPartition, int]) -> None:
+        function = self._function
+        if not truncated_inputs.list_patterns(function):
+            return
+        texts = {partition: await self._consumer.metadata(partition) for partition in bases}
+        self._truncated |= truncated_inputs.decode(function, texts)
+        first_offsets = await truncated_inputs.select_new(self._process.require_bus(), function, bases)
+        for topic in sorted(first_offsets.keys() - self._truncated.keys()):
+            self._truncated[topic] = first_offsets[topic]
+            warning = f"{truncated_inputs.describe(topic, first_offsets[topic])}; {truncated_inputs.ADVICE}"
+            name = function.name.removesuffix(key_by.SUFFIX)
+            structlog.get_logger().warning(warning, action="state.incomplete", function=name)
+
     def _find_start_offset(self, partition: TopicPartition) -> float:
         """Returns where `start="latest"` begins without a committed offset; infinity for the current end."""
         if partition.partition >= self._first_counts.get(partition.topic, math.inf):
@@ -88,7 +104,8 @@ class Takeover:
     def encode_fixed_parts(self, topic: str) -> str:
         """Returns the parts of the metadata that each offset of `topic` gets."""
         count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, self._first_counts.get(topic, 0))
-        return ";".join(filter(None, (count, self._encode_keys(topic))))
+        truncated = offset_metadata.encode_time(offset_metadata.TRUNCATED_PREFIX, self._truncated.get(topic, 0))
+        return ";".join(filter(None, (count, truncated, self._encode_keys(topic))))
 
     async def read_states(self, partitions: Collection[TopicPartition]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
@@ -163,7 +180,7 @@ class Takeover:
 
     async def _commit_keys(self, bases: Mapping[TopicPartition, int], texts: Mapping[TopicPartition, str]) -> None:
         """Stores new keys before the first copy, because a crash can leave copies without an offset."""
-        prefixes = (offset_metadata.PARTITIONS_PREFIX, offset_metadata.KEYS_PREFIX)
+        prefixes = (offset_metadata.PARTITIONS_PREFIX, offset_metadata.TRUNCATED_PREFIX, offset_metadata.KEYS_PREFIX)
         changed = {
             partition: offset_metadata.replace_parts(text, prefixes, self.encode_fixed_parts(partition.topic))
             for partition, text in texts.items()

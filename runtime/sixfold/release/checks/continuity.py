@@ -18,7 +18,7 @@ from sixfold.release.checks.protocol import Layout, Manifest, Report
 from sixfold.state import declarations
 from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Input
 from sixfold.state.queries import CommittedRows
-from sixfold.worker import changes
+from sixfold.worker import changes, truncated_inputs
 from sixfold.worker.changes import format_count
 from sixfold.workflows import inbox
 from sixfold.workflows.functions import WorkflowFunction
@@ -63,6 +63,8 @@ class _Comparison:
         except changes.IncompatibleChangeError as error:
             yield str(error).removeprefix(f"{function.name}: ")
             return
+        for warning in await truncated_inputs.list_warnings(self._bus, function):
+            warnings.append(f"{warning}; {truncated_inputs.ADVICE}")
         self._warnings += [f"warning for {function.name}: {warning}" for warning in warnings]
         live = self._live.get(function.name)
         if live is None:
