@@ -11,20 +11,25 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any, cast
 
+import msgspec
 import pytest
+from structlog.testing import capture_logs
 from tests.support import brokers, buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms, wait_until_equal
 
 from sixfold import Context, Event, Tumbling, errors, function
-from sixfold.bus.base import Bus, NewRecord, Offsets, TopicPartition, TopicSpec
+from sixfold.bus import changelog_topics, reader
+from sixfold.bus.base import Bus, NewRecord, Offsets, PositionError, TopicPartition, TopicSpec
 from sixfold.declaration.functions import TIMERS_TABLE, AnyFunction
 from sixfold.operations import rewind
 from sixfold.operations.rewind import PartitionOffsets, Request
 from sixfold.process import Process
 from sixfold.publisher import create_record
+from sixfold.release.checks import continuity
+from sixfold.release.checks.protocol import Manifest
 from sixfold.state import timers
 from sixfold.testing import LIMITS
-from sixfold.worker import pause, runner
+from sixfold.worker import dead_letters, pause, runner, truncated_inputs
 from sixfold_events.type_registry import TypeRegistry
 
 pytestmark = pytest.mark.integrity
@@ -329,6 +334,81 @@ async def test_a_worker_that_joins_in_the_middle_of_a_rewind_stops_neither(
     assert shop.calls == 12
 
 
+@BOTH_BUSES
+async def test_a_rewind_discards_only_the_dead_letters_whose_events_it_repeats(
+    bus: Bus, names: naming.Names, tmp_path: Path
+) -> None:
+    shop = Shop(bus, names, tmp_path)
+    await shop.create_topics()
+    await shop.publish(2)
+    partition = TopicPartition(shop.topic, 0)
+    await bus.reset_offsets(shop.name, {partition: 2, TopicPartition(shop.topic, 1): 2})
+    earlier = await reader.record_at(bus, partition, 0)
+    repeated = await reader.record_at(bus, partition, 1)
+    assert earlier is not None
+    assert repeated is not None
+    mirrored = msgspec.structs.replace(repeated, timestamp_ms=1)
+    await dead_letters.ensure_failure_topics(bus, shop.function, [shop.function.dead_letter_topic])
+    for record in (earlier, repeated, mirrored):
+        await bus.publish([dead_letters.to_dead_letter(shop.function, record, 1, ValueError())])
+    for _ in range(2):
+        await shop.rewind(Request(1, tables="keep"))
+        async with dead_letters.DeadLetters(bus, shop.function) as letters:
+            assert [listed.number async for listed in letters.iter_letters()] == [0, 2]
+
+
+@BOTH_BUSES
+@pytest.mark.parametrize("has_run", [False, True])
+async def test_only_a_first_start_on_a_truncated_input_is_reported_also_after_a_restart(
+    bus: Bus, names: naming.Names, tmp_path: Path, has_run: bool
+) -> None:
+    shop = Shop(bus, names, tmp_path)
+    await shop.create_topics()
+    await shop.publish(3)
+    if has_run:
+        async with shop.run():
+            await shop.wait_for(3, 3)
+    await bus.delete_records(TopicPartition(shop.topic, 0), 3)
+    expected = [] if has_run else [truncated_inputs.describe(shop.topic, 3)]
+    process = Process(name="check", data_dir=tmp_path, registry=TypeRegistry(shop.types), bus=bus)
+    manifest = Manifest(functions=continuity.describe([shop.function]))
+    report = await continuity.check(process, [shop.function], manifest, Manifest())
+    assert ("starts at offset 3" in report.detail) != has_run
+    with capture_logs() as logs:
+        for total in (4, 5):
+            assert await truncated_inputs.list_warnings(bus, shop.function) == expected
+            await shop.publish(1)
+            async with shop.run():
+                await shop.wait_for(total if has_run else total - 3, total)
+    assert await truncated_inputs.list_warnings(bus, shop.function) == expected
+    assert [log.get("action") for log in logs].count("state.incomplete") == len(expected)
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.parametrize("bus_location", ["kafka"], indirect=True)
+async def test_the_local_copy_of_a_deleted_changelog_is_kept_and_named(
+    bus: Bus, bus_location: buses.BusLocation, names: naming.Names, tmp_path: Path
+) -> None:
+    shop = Shop(bus, names, tmp_path)
+    async with shop.run():
+        await shop.publish(3)
+        await shop.wait_for(3, 3)
+    topic = changelog_topics.format_topic_name(shop.name, "totals")
+    await bus.delete_topic(topic)
+    await bus.create_tables(shop.name, ["totals"], 2)
+
+    async def read() -> None:
+        async with bus.subscribe(shop.name, [shop.topic], member="a") as consumer:
+            await anext(reader.follow(consumer))
+
+    for _ in range(2):
+        with pytest.raises(PositionError, match=f"is kept in .*tables/lost/{topic}"):
+            await read()
+    (path,) = (bus_location.data_dir / "tables" / "lost" / topic).glob("0-*.jsonl")
+    assert {"key": b"a", "value": b"\x03"} in msgspec.json.Decoder(dict[str, bytes]).decode_lines(path.read_bytes())
+
+
 class Order(Event, topic="orders", key="key"):
     key: str
 
@@ -370,6 +450,31 @@ def test_a_plan_never_repeats_what_the_function_produces_itself(
     assert {move.topic: move.new_offset for move in plan.moves} == {**expected, book.topics[-1]: 6}
     assert [step.kind for step in plan.state if step.emptied_partitions] == emptied
     assert warning in " ".join(plan.warnings)
+
+
+@function(on=Order, emits=Reminder, timers=True)
+async def remind(event: Order, ctx: Context) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("declared", "offsets", "loss"),
+    [
+        (remind, PartitionOffsets(Offsets(2, 9), 6, 2), "starts at offset 2"),
+        (remind, PartitionOffsets(Offsets(0, 5), 6, 0), "ends at offset 5"),
+        (remind, PartitionOffsets(Offsets(0, 9), 6, 0, is_compacted=True), "is compacted"),
+        (book, PartitionOffsets(Offsets(0, 9), 6, 0), "past ticks"),
+    ],
+)
+def test_a_plan_names_what_the_input_cannot_repeat(declared: AnyFunction, offsets: PartitionOffsets, loss: str) -> None:
+    inputs = {TopicPartition("orders", 0): offsets}
+    assert loss in " ".join(rewind.build_plan(declared, REBUILD, inputs).losses)
+    assert not rewind.build_plan(declared, Request("earliest", tables="keep"), inputs).losses
+
+
+def test_a_replay_warns_of_ignored_corrections_and_repeated_timers() -> None:
+    warnings = " ".join(plan_booking(REBUILD, remind).warnings)
+    assert "ignores corrected outputs" in warnings
+    assert "fire once more" in warnings
 
 
 def test_a_replay_warns_that_a_redrive_would_repeat_its_events() -> None:

@@ -11,7 +11,7 @@ import typer
 from sixfold import errors, released, times
 from sixfold.bus import reader
 from sixfold.catalog import Catalog
-from sixfold.cli import base, completion, functions
+from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, View, command, table
 from sixfold.cli.topics import parse_time_ms
 from sixfold.declaration import key_by
@@ -121,7 +121,10 @@ async def rewind_function(
         typer.Option(help="Delete or keep rows, windows and timers. Required with tables.", show_default=False),
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan, and change nothing.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="Allow it for a function of Sixfold's services.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Allow it for Sixfold's services, and for state that cannot be built again.")
+    ] = False,
+    as_json: output.JsonOption = False,
 ) -> Result:
     """Move a paused or stopped function to other offsets, to handle events again or to skip them.
 
@@ -131,12 +134,12 @@ async def rewind_function(
 
     Example:  sixfold rewind accept --to 2026-03-01T12:00Z --dry-run
     """
-    request = rewind.Request(_parse_target(to), topic, partition, None if tables is None else tables.value)
+    request = rewind.Request(_parse_target(to), topic, partition, None if tables is None else tables.value, force)
     bus = process.require_bus()
     catalog = base.get_catalog(ctx)
     application = {} if function in catalog.functions else await released.load_functions(process, catalog, function)
     declared = application.get(function) or await _find_function(process, catalog, function, dry_run=dry_run)
-    if request.tables == "empty" and request.target != "latest":
+    if request.tables == "empty" and not force:
         await grow.check_rebuild(bus, declared)
     if not dry_run:
         if not force:
@@ -148,13 +151,17 @@ async def rewind_function(
     apps = base.get_settings(ctx).apps
     topology = Topology(application.values()) if application else load_catalog_topology(catalog, apps)
     plan = rewind.build_plan(declared, request, offsets, topology)
+    if plan.losses and not (force or dry_run):
+        raise errors.UsageError(rewind.describe_losses(plan))
+    if not as_json:
+        Result(plan, _render_plan(plan)).print(as_json=False)
     if dry_run:
         outcome = "dry run: nothing was changed"
     elif await rewind.apply(bus, plan, process.clock):
         outcome = f"{function} was rewound and is still paused; continue with `sixfold resume {function}`"
     else:
         outcome = f"{function} was rewound, and continues there when you start it"
-    return Result({**msgspec.structs.asdict(plan), "dry_run": dry_run}, [*_render_plan(plan), outcome])
+    return Result({**msgspec.structs.asdict(plan), "dry_run": dry_run}, outcome)
 
 
 @command()
@@ -174,7 +181,9 @@ async def grow_function(
     Example:  sixfold --app app.py grow total --keep-state
     """
     if not keep_state:
-        raise errors.UsageError("expected --keep-state; to begin with empty tables, give the function a new name=")
+        raise errors.UsageError(
+            "expected --keep-state; a new name= builds the tables again only if the input still has all events"
+        )
     catalog = base.get_catalog(ctx)
     declared = base.get_function(ctx, function)
     process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
@@ -206,7 +215,9 @@ async def _find_function(process: Process, catalog: Catalog, name: str, *, dry_r
         return catalog.function(name)
     if mapping.enabled and not dry_run:
         raise errors.UsageError(f"the mapping {name} is enabled; first run {_format_update(mapping, '--no-enabled')}")
-    return dead_letters.create_placeholder(name, (mapping.topic,), None)
+    from sixfold.aws_lambda.event_source_mappings import get_destination  # slow to import
+
+    return dead_letters.create_placeholder(name, (mapping.topic,), get_destination(mapping))
 
 
 def _check_not_service(catalog: Catalog, name: str) -> None:
@@ -225,6 +236,8 @@ def _render_plan(plan: rewind.Plan) -> list[View]:
     effects += [(f"output {topic}", "old events stay; new ones get the same ids") for topic in plan.repeated_outputs]
     if effects:
         views.append(table(effects, {"State": lambda effect: effect[0], "Effect": lambda effect: effect[1]}))
+    if plan.losses:
+        views.append(f"{rewind.describe_losses(plan)}.")
     return [*views, *plan.warnings]
 
 

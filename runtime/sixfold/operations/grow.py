@@ -79,7 +79,8 @@ async def check_rebuild(bus: Bus, function: AnyFunction) -> None:
     if grown := sorted({tp.topic for tp in committed if tp.topic in copied}):
         raise errors.UsageError(
             f"{function.by_key_topic} lacks the events that {function.name} has read directly from {', '.join(grown)}, "
-            "so a rewind cannot build its tables again; run it under a new name="
+            "so a rewind cannot build its tables again. Correct rows with `sixfold tables export` and `sixfold tables "
+            "import`, or use a new name= if the input still has all events. Emptying the tables needs --force"
         )
 
 

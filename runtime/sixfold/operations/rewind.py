@@ -24,8 +24,9 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.declaration.topology import Topology
+from sixfold.operations import repeated_letters
 from sixfold.topics import TICKS, list_uses
-from sixfold.worker import pause, topic_monitor
+from sixfold.worker import dead_letters, pause, topic_monitor
 from sixfold.workflows.functions import WorkflowFunction
 
 Target = Literal["earliest", "latest", "committed"] | int | datetime.datetime
@@ -42,12 +43,15 @@ class Request(NamedTuple):
     topic: str | None = None
     partition: int | None = None
     tables: TableChoice | None = None
+    force: bool = False
 
     def format_command(self, name: str) -> str:
         """Returns the command line that makes this request for the function `name`."""
         target = self.target.isoformat() if isinstance(self.target, datetime.datetime) else self.target
         options = {"--to": target, "--topic": self.topic, "--partition": self.partition, "--tables": self.tables}
         words = [str(word) for option in options.items() if option[1] is not None for word in option]
+        if self.force:
+            words.append("--force")
         return shlex.join(["sixfold", "rewind", name, *words])
 
 
@@ -62,6 +66,7 @@ class PartitionOffsets(NamedTuple):
     """The first offset at or after the target, if that is a time."""
     finished_end: int = 0
     """The offset after the last record that has finished beyond the committed offset; 0 if there is none."""
+    is_compacted: bool = False
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,6 +100,17 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     repeated_outputs: list[str]
     """Topics to which the function may emit events again. Their old events stay."""
     warnings: list[str]
+    losses: list[str] = []
+    """Why the input cannot build the emptied state again. The plan then needs `--force`."""
+    replayed_partitions: list[int] = []
+    """The partition numbers whose events are handled again."""
+    dead_letter_topic: str | None = None
+
+    @property
+    def replayed_offsets(self) -> dict[TopicPartition, int]:
+        """The offsets from which all events are handled, also those with a known id."""
+        moves = [move for move in self.moves if move.partition in self.replayed_partitions]
+        return {TopicPartition(move.topic, move.partition): move.new_offset for move in moves}
 
     @property
     def emptied_partitions(self) -> list[int]:
@@ -111,6 +127,8 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
     names = function.resolve_sources(await topic_monitor.list_source_candidates(bus, function))
     counts = await bus.count_partitions(names)
     await _check_partition_counts(bus, function, {name: counts[name] for name in _list_inputs(function, counts)})
+    specs = await bus.topics(_list_inputs(function, counts))
+    compacted = {name for name, spec in specs.items() if spec.cleanup.is_compacted}
     committed = await bus.committed(function.name)
     texts = await bus.committed_metadata(function.name)
     partitions = [TopicPartition(name, number) for name, count in counts.items() for number in range(count)]
@@ -128,7 +146,9 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
                 at_time = await bus.offset_at(partition, round(target.timestamp() * 1000))
             finished = offset_metadata.decode(committed.get(partition, 0), texts.get(partition, ""))
             finished_end = max((end for _, end in finished), default=0)
-            offsets[partition] = PartitionOffsets(readable, committed.get(partition), initial, at_time, finished_end)
+            offsets[partition] = PartitionOffsets(
+                readable, committed.get(partition), initial, at_time, finished_end, partition.topic in compacted
+            )
     return offsets
 
 
@@ -183,7 +203,7 @@ def build_plan(
     emptied = {partition.partition for partition in selected} if request.tables == "empty" else set()
     keeps_time = _omits_inputs(request, inputs)
     outputs = [cls.__event__.topic for cls in function.emits] if replayed else []
-    return Plan(
+    plan = Plan(
         function=function.name,
         command=request.format_command(function.name),
         moves=moves,
@@ -194,6 +214,37 @@ def build_plan(
             *(_list_finished_warnings(function, moves, offsets) if request.tables == "keep" else ()),
             *(_list_replay_warnings(function, request, outputs, others, keeps_time=keeps_time) if replayed else ()),
         ],
+        replayed_partitions=sorted(replayed | emptied),
+        dead_letter_topic=function.dead_letter_topic,
+    )
+    if not plan.emptied_partitions:
+        return plan
+    input_offsets = {partition: offsets[partition] for partition in selected if partition.topic in inputs}
+    return msgspec.structs.replace(plan, losses=_list_losses(function, input_offsets))
+
+
+def _list_losses(function: AnyFunction, inputs: Mapping[TopicPartition, PartitionOffsets]) -> list[str]:
+    """Returns one reason for each topic that cannot repeat all its events."""
+    losses: dict[str, str] = {}
+    for (topic, number), entry in inputs.items():
+        start, end = entry.readable
+        if entry.is_compacted and end:
+            losses.setdefault(topic, f"{topic} is compacted, so it keeps only the last event of each key")
+        elif start:
+            losses.setdefault(topic, f"{topic}:{number} starts at offset {start}, expected 0")
+        elif (entry.committed or 0) > end:
+            losses.setdefault(topic, f"{topic}:{number} ends at offset {end}, expected at least {entry.committed}")
+    if TICKS.name in function.topics:
+        losses[TICKS.name] = "past ticks of its schedule are not repeated"
+    return list(losses.values())
+
+
+def describe_losses(plan: Plan) -> str:
+    """Explains why a plan with `losses` needs `--force`."""
+    name = plan.function
+    return (
+        f"The input cannot build the state of {name} again: {'; '.join(plan.losses)}. Save the state with `sixfold tables "
+        f"export {name} FILE`; `sixfold tables import` writes corrected rows. Emptying it needs --force"
     )
 
 
@@ -234,7 +285,7 @@ def _check_workflow_request(function: WorkflowFunction, request: Request) -> Non
     if function.is_owner and (request.target, request.tables) != ("committed", "keep"):
         raise errors.UsageError(
             f"{name} is a workflow: its runs would repeat finished steps, or wait for skipped messages; use `sixfold workflows "
-            "cancel`, or run the workflow under another name="
+            "cancel`, or run the workflow under another name=, which starts without its runs"
         )
     if not function.is_owner and request.target not in ("committed", "latest") and request.partition is None:
         raise errors.UsageError(
@@ -363,10 +414,20 @@ def _list_replay_warnings(
     warnings = [
         "The handler's side effects happen again, and events that fail again become new dead letters.",
         (
-            "Waiting dead letters stay. A redrive would repeat those whose events are handled again: discard them with "
-            f"`sixfold dlq delete {function.name}` before the function continues."
+            f"Dead letters in {function.dead_letter_topic} are discarded if their events are read again at the same "
+            "offsets. Others stay, such as those of a mirror or of the function's own events. If the replay repeats "
+            f"them, discard them with `sixfold dlq delete {function.name}`."
         ),
     ]
+    if outputs:
+        warnings.append(
+            "A consumer that skips duplicates ignores corrected outputs within its dedupe_s, because they have the old "
+            "ids, and keeps its old results. It handles older outputs twice."
+        )
+    if function.emits:  # a release does not store `timers=`
+        warnings.append("If the handler sets timers, those that have fired fire once more, also named ones.")
+    if function.tables and function.ordering != "time":
+        warnings.append("Results that depend on when an event is handled can differ, such as rows with ttl_s.")
     if function.has_inbox:
         warnings.append(
             "For events that its inbox still knows, the handler is skipped, and its old outputs are repeated."
@@ -413,6 +474,8 @@ async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
     await pause.write(bus, name, msgspec.structs.replace(state, rewind=marker))
     try:
         await _reset_with_retries(bus, plan, clock)
+        placeholder = dead_letters.create_placeholder(name, (), plan.dead_letter_topic)
+        await repeated_letters.discard(bus, placeholder, plan.replayed_offsets)
     except errors.SixfoldError as error:
         raise errors.SixfoldError(
             f"the rewind has not finished, so {name} stays paused: {error}. Then run it again: {plan.command}"

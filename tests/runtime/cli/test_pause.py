@@ -9,7 +9,7 @@ from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, runni
 from tests.support.waiting import eventually_sync
 
 from sixfold.aws_lambda.api import MAPPINGS
-from sixfold.bus import TopicSpec, open_bus
+from sixfold.bus import NewRecord, TopicPartition, TopicSpec, open_bus
 from sixfold.clock import SystemClock
 from sixfold.publisher import create_record
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
@@ -49,6 +49,25 @@ def test_a_stopped_function_shows_its_pause_and_a_dry_run_changes_nothing(sixfol
     assert "--to: expected" in sixfold.run_failing(*app, "rewind", "accept", "--to", "soon", code=2)
     sixfold.run_ok(*app, "pause", "accept")
     assert [entry["running"]["status"] for entry in sixfold.json(*app, "functions", "list")] == ["paused"]
+
+
+def test_emptying_state_needs_force_if_the_input_has_lost_events(sixfold: Sixfold, app: list[str]) -> None:
+    async def truncate() -> None:
+        async with open_bus("embedded:", data_dir=sixfold.data_dir) as bus:
+            await bus.delete_records(TopicPartition("order.placed", 0), 1)
+            doctor = await asyncio.to_thread(sixfold.run, *app, "doctor", "--json")
+            assert "lack the first events of order.placed" in doctor.stdout
+
+    sixfold.rewrite(ORDERS.replace("on=OrderPlaced,", 'on=OrderPlaced, tables="totals",'))
+    sixfold.create_topics(TopicSpec(name="order.placed", partitions=1), records=[NewRecord("order.placed", b"")])
+    rewind = [*app, "rewind", "accept", "--to", "earliest", "--tables", "empty"]
+    assert not sixfold.json(*rewind, "--dry-run")["losses"]
+    asyncio.run(truncate())
+    assert "--force" in sixfold.run_failing(*rewind, code=2)
+    assert "--force" in sixfold.run_ok(*rewind, "--dry-run")
+    plan = sixfold.json(*rewind, "--force")
+    assert {move["old_offset"] for move in plan["moves"]} == {None}
+    assert plan["command"].endswith("--force"), "an interrupted rewind names a command that works"
 
 
 def test_services_need_force_and_mappings_have_their_own_switch(sixfold: Sixfold) -> None:
