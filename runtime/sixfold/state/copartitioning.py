@@ -28,7 +28,10 @@ from sixfold.state import ownership
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold_events import Tombstone, cloudevents
 
-_REBUILD = "publish the events again, by key, to a new topic, and read that one under another name= (docs/guides/co-partitioning.md shows how)"
+_REBUILD = (
+    "publish the events again, by key, to a new topic, and read that one under another name=, whose state "
+    "lacks the events that have expired (docs/guides/co-partitioning.md shows how)"
+)
 
 _UNCHECKED = (SkipReason, Tombstone)
 """Types of decoded records whose partition is not checked."""

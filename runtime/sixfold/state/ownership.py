@@ -25,7 +25,10 @@ from sixfold_events.event import NULL_KEY_NAME, get_key
 
 _SHOWN_MAX = 100
 """Characters of a key in an error message."""
-_NEW_NAME = "A function that has handled events then needs a new name=, under which it handles and emits them again"
+_NEW_NAME = (
+    "A function that has handled events then needs a new name=, under which it handles and emits them again; its state "
+    "then lacks those that the input no longer has"
+)
 _SHARING = (
     "With shared_tables=, each partition has its own rows, which all its events may use. For rows that all keys read, "
     "also give the events that write them sixfold.ALL in key_by="

@@ -22,7 +22,7 @@ _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 """It differs in each process, for example in the text of a validator."""
 _ENCODER = msgspec.json.Encoder(order="sorted", decimal_format="number")
 _ANY_FIELD = "*"
-_ADVICE = "Keep the old field beside the new one, or use a table with another name"
+_ADVICE = "Keep the old field beside the new one, or convert the rows with `sixfold tables export` and `import`"
 
 
 class RowType(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,7 +72,8 @@ def find_changed_convention(stored: RowType, declared: RowType) -> str:
         if stored.conventions.get(path, convention) != convention:
             return (
                 f"{path} is stored as {stored.conventions[path]}, but is now {convention}, so rows would get other values. "
-                "Undo that, and add new fields and members at the end; or use a table with another name"
+                "Undo that, and add new fields and members at the end; or "
+                "convert the rows with `sixfold tables export` and `import`"
             )
     return ""
 

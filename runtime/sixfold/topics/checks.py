@@ -113,7 +113,8 @@ def _describe_recovery(function: AnyFunction, use: topics.Use) -> str:
     if use.table not in function.tables:
         return fix
     return (
-        f"{fix}; `sixfold rewind {function.name} --to earliest --tables empty` then rebuilds the tables from the input"
+        f"{fix}; `sixfold rewind {function.name} --to earliest --tables empty` then rebuilds the tables from the "
+        "input, if that still has all events"
     )
 
 

@@ -39,7 +39,10 @@ SAMPLE_RECORDS = 100
 PAGE_ROWS = 2_000
 POSITIONS_MAX = 12
 """How many partitions a warning lists."""
-_NEW_NAME = "undo the change, or give the function a new name= (docs/guides/changes.md)"
+_NEW_NAME = (
+    "undo the change, or give the function a new name=, which builds its state again only if the input still has all "
+    "events (docs/guides/changes.md)"
+)
 
 
 class IncompatibleChangeError(errors.DeclarationError):
@@ -477,7 +480,7 @@ class TableCheck:
             if not await has_rows(table_reader, table, number, kind):
                 return ""
             if stored.kind != declared.kind:
-                advice = "undo the change, or give it another name"
+                advice = "undo the change, or give it another name, under which it starts empty"
                 return f"{table!r} is now {declared.kind}, but has rows of {stored.kind}; {advice}"
             if problem := await self._find_input_problem(stored.inputs, declared.inputs):
                 return problem

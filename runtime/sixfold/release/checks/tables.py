@@ -49,5 +49,8 @@ def _compare(new: Any, live: Any) -> Iterator[str]:
         (live, new, "the live version cannot read the new rows, so a rollback would fail"),
     ):
         if reasons := compatibility.explain_incompatibilities(reading, writing, as_json=True):
-            advice = "give new fields a default and keep the old ones, or use a table with another name"
+            advice = (
+                "give new fields a default and keep the old ones, or use a table with another name, which starts "
+                "empty until `sixfold tables import` fills it"
+            )
             yield f"{text}: {', and '.join(reasons)}; {advice}"
