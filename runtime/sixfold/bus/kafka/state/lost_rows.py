@@ -6,13 +6,13 @@ Each line of a file is a JSON object with the `key` and `value` of a stored row,
 from __future__ import annotations
 
 import asyncio
-import os
 import tempfile
 from pathlib import Path
 
 import msgspec
 import structlog
 
+from sixfold import platform
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import BusUnavailableError, TopicPartition
 from sixfold.bus.kafka.state import changelog, store
@@ -42,8 +42,9 @@ async def save(state_store: store.StateStore, log: TopicPartition, checkpoint: s
                     last_key, _ = page[-1]
                     page = state_store.read_page(*log, last_key + b"\0", None, PAGE_ROWS)
                 file.flush()
-                await asyncio.to_thread(os.fsync, file.fileno())
+                await asyncio.to_thread(platform.sync_file, file.fileno())
             await asyncio.to_thread(unfinished.replace, path)
+        await asyncio.to_thread(platform.sync_path, directory)
     except OSError as error:
         raise BusUnavailableError(
             f"{log.topic} has lost records, and its local copy cannot be saved in {directory}: {error.strerror}; "
