@@ -8,24 +8,30 @@ import dataclasses
 import datetime
 import itertools
 import operator
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, cast
 
+import msgspec
 import pytest
+from structlog.testing import capture_logs
 from tests.support import brokers, buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms, wait_until_equal
 
 from sixfold import Context, Event, Tumbling, errors, function
-from sixfold.bus.base import Bus, NewRecord, Offsets, State, TopicPartition, TopicSpec
+from sixfold.bus import changelog_topics, reader
+from sixfold.bus.base import Bus, NewRecord, Offsets, PositionError, State, TopicPartition, TopicSpec
 from sixfold.declaration.functions import TIMERS_TABLE, AnyFunction
 from sixfold.operations import rewind
 from sixfold.operations.rewind import PartitionOffsets, Request
+from sixfold.operations.tables import exporting, importing
 from sixfold.process import Process
 from sixfold.publisher import create_record
+from sixfold.release.checks import continuity
+from sixfold.release.checks.protocol import Manifest
 from sixfold.state import timers
 from sixfold.testing import LIMITS
-from sixfold.worker import pause, runner
+from sixfold.worker import dead_letters, pause, runner, truncated_inputs
 from sixfold_events.type_registry import TypeRegistry
 
 pytestmark = pytest.mark.integrity
@@ -310,19 +316,105 @@ async def test_a_worker_that_joins_in_the_middle_of_a_rewind_stops_neither(
             await may_join.wait()
             return await bus.create_tables(*arguments)
 
-    async def commit(call: Any, **options: Any) -> None:
-        await call(**options)
-        if not may_join.is_set():
-            checks = late.checks
-            may_join.set()
-            await eventually(lambda: late.joins and late.checks >= checks + 2, "the worker has joined and left")
+    class InterruptedBus(wrapped.WrappedBus):
+        async def reset_offsets(self, *arguments: Any, state: Iterator[State], **options: Any) -> None:
+            if not may_join.is_set():
+                await bus.reset_offsets(*arguments, state=[next(state)], **options)
+                checks = late.checks
+                may_join.set()
+                await eventually(lambda: late.joins and late.checks >= checks + 2, "the worker has joined and left")
+            await bus.reset_offsets(*arguments, state=state, **options)
 
     late = LateBus(bus)
     async with shop.run(bus=late):
         await has_checked.wait()
-        await shop.rewind(REBUILD, wrapped.WrappedBus(bus, commit=commit))
+        await shop.rewind(REBUILD, InterruptedBus(bus))
         await shop.wait_for(3, 3)
     assert shop.calls == 12
+
+
+@BOTH_BUSES
+async def test_a_rewind_discards_only_the_dead_letters_whose_events_it_repeats(
+    bus: Bus, names: naming.Names, tmp_path: Path
+) -> None:
+    shop = Shop(bus, names, tmp_path)
+    await shop.create_topics()
+    await shop.publish(2)
+    partition = TopicPartition(shop.topic, 0)
+    await bus.reset_offsets(shop.name, {partition: 2, TopicPartition(shop.topic, 1): 2})
+    earlier = await reader.record_at(bus, partition, 0)
+    repeated = await reader.record_at(bus, partition, 1)
+    assert earlier is not None
+    assert repeated is not None
+    mirrored = msgspec.structs.replace(repeated, timestamp_ms=1)
+    await dead_letters.ensure_failure_topics(bus, shop.function, [shop.function.dead_letter_topic])
+    for record in (earlier, repeated, mirrored):
+        await bus.publish([dead_letters.to_dead_letter(shop.function, record, 1, ValueError())])
+    for _ in range(2):
+        await shop.rewind(Request(1, tables="keep"))
+        async with dead_letters.DeadLetters(bus, shop.function) as letters:
+            assert [listed.number async for listed in letters.iter_letters()] == [0, 2]
+
+
+@BOTH_BUSES
+@pytest.mark.parametrize("has_run", [False, True])
+async def test_only_a_first_start_on_a_truncated_input_is_reported_also_after_a_restart(
+    bus: Bus, names: naming.Names, tmp_path: Path, has_run: bool
+) -> None:
+    shop = Shop(bus, names, tmp_path)
+    await shop.create_topics()
+    await shop.publish(3)
+    if has_run:
+        async with shop.run():
+            await shop.wait_for(3, 3)
+    await bus.delete_records(TopicPartition(shop.topic, 0), 3)
+    expected = [] if has_run else [truncated_inputs.describe(shop.topic, 3)]
+    process = Process(name="check", data_dir=tmp_path, registry=TypeRegistry(shop.types), bus=bus)
+    manifest = Manifest(functions=continuity.describe([shop.function]))
+    report = await continuity.check(process, [shop.function], manifest, Manifest())
+    assert ("starts at offset 3" in report.detail) != has_run
+    with capture_logs() as logs:
+        for total in (4, 5):
+            assert await truncated_inputs.list_warnings(bus, shop.function) == expected
+            await shop.publish(1)
+            async with shop.run():
+                await shop.wait_for(total if has_run else total - 3, total)
+    assert await truncated_inputs.list_warnings(bus, shop.function) == expected
+    assert [log.get("action") for log in logs].count("state.incomplete") == len(expected)
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.parametrize("bus_location", ["kafka"], indirect=True)
+async def test_the_local_copy_of_a_deleted_changelog_is_kept_and_named(
+    bus: Bus, bus_location: buses.BusLocation, names: naming.Names, tmp_path: Path
+) -> None:
+    shop = Shop(bus, names, tmp_path)
+    async with shop.run():
+        await shop.publish(3)
+        await shop.wait_for(3, 3)
+    topic = changelog_topics.format_topic_name(shop.name, "totals")
+    await bus.delete_topic(topic)
+    await bus.create_tables(shop.name, ["totals"], 2)
+
+    async def read() -> None:
+        async with bus.subscribe(shop.name, [shop.topic], member="a") as consumer:
+            await anext(reader.follow(consumer))
+
+    for _ in range(2):
+        with pytest.raises(PositionError, match=f"is kept in .*tables/lost/{topic}"):
+            await read()
+    with pytest.raises(errors.UsageError, match="was deleted"):
+        await exporting.export(bus, shop.function, tmp_path / "export", CLOCK)
+
+    await pause.pause(bus, shop.name, CLOCK)
+    await shop.rewind(Request("committed", tables="keep"))
+    for path in (bus_location.data_dir / "tables" / "lost" / topic).glob("*.jsonl"):
+        await importing.import_file(bus, shop.function, path, CLOCK, on_plan=print)
+    await pause.resume(bus, shop.name)
+    async with shop.run():
+        await shop.publish(1)
+        await shop.wait_for(4, 4)
 
 
 class Order(Event, topic="orders", key="key"):
@@ -366,6 +458,31 @@ def test_a_plan_never_repeats_what_the_function_produces_itself(
     assert {move.topic: move.new_offset for move in plan.moves} == {**expected, book.topics[-1]: 6}
     assert [step.kind for step in plan.state if step.emptied_partitions] == emptied
     assert warning in " ".join(plan.warnings)
+
+
+@function(on=Order, emits=Reminder, timers=True)
+async def remind(event: Order, ctx: Context) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("declared", "offsets", "loss"),
+    [
+        (remind, PartitionOffsets(Offsets(2, 9), 6, 2), "starts at offset 2"),
+        (remind, PartitionOffsets(Offsets(0, 5), 6, 0), "ends at offset 5"),
+        (remind, PartitionOffsets(Offsets(0, 9), 6, 0, is_compacted=True), "is compacted"),
+        (book, PartitionOffsets(Offsets(0, 9), 6, 0), "past ticks"),
+    ],
+)
+def test_a_plan_names_what_the_input_cannot_repeat(declared: AnyFunction, offsets: PartitionOffsets, loss: str) -> None:
+    inputs = {TopicPartition("orders", 0): offsets}
+    assert loss in " ".join(rewind.build_plan(declared, REBUILD, inputs).losses)
+    assert not rewind.build_plan(declared, Request("earliest", tables="keep"), inputs).losses
+
+
+def test_a_replay_warns_of_ignored_corrections_and_repeated_timers() -> None:
+    warnings = " ".join(plan_booking(REBUILD, remind).warnings)
+    assert "ignores corrected outputs" in warnings
+    assert "fire once more" in warnings
 
 
 def test_a_replay_warns_that_a_redrive_would_repeat_its_events() -> None:

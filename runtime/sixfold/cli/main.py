@@ -239,7 +239,7 @@ COMMANDS = {
     "topics": CommandEntry("sixfold.cli.topics:app", "List, show, create and delete topics.", _FUNCTIONS),
     "events": CommandEntry("sixfold.cli.publish:app", _EVENT_TYPES, _FUNCTIONS),
     "schemas": CommandEntry("sixfold.cli.schema:app", _EVENT_TYPES, _FUNCTIONS),
-    "tables": CommandEntry("sixfold.cli.tables:app", "Read the tables and open windows of functions.", _FUNCTIONS),
+    "tables": CommandEntry("sixfold.cli.tables:app", "Read, export and import the state of functions.", _FUNCTIONS),
     "trace": CommandEntry("sixfold.cli.trace:trace", "Show the causes and effects of an event.", _FUNCTIONS),
     "invoke": CommandEntry(
         "sixfold.cli.invoke:invoke", "Call a function with an event, without side effects.", _FUNCTIONS

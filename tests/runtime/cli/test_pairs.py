@@ -240,12 +240,27 @@ def test_a_rewind_builds_state_again_and_says_that_an_inbox_skips_events(shop: S
     reports = len(shop.read_events("pairs.reported"))
     for name in ("book", "count"):
         shop.call(*shop.app, "pause", name)
-        plan = shop.call(*shop.app, "rewind", name, "--to", "earliest", "--tables", "empty")
+        plan = shop.call(*shop.app, "rewind", name, "--to", "earliest", "--tables", "empty", "--force")
         assert ("its inbox still knows" in plan) == (name == "book")
         shop.call(*shop.app, "resume", name)
     eventually_sync(lambda: len(shop.read_events("pairs.reported")) >= 2 * reports, "the outputs are repeated")
     shop.wait_for_orders()
     assert shop.read_state() == state
+
+
+@checks({"tables export": "The function can run meanwhile", "tables import": "It sends no event"})
+def test_an_import_changes_only_its_rows_and_refuses_a_workflow(shop: Shop, tmp_path: Path) -> None:
+    state = shop.read_state()
+    for name in ("book", "count", "fulfil"):
+        shop.call(*shop.app, "tables", "export", name, str(tmp_path / name))
+    assert "workflow" in shop.call(*shop.app, "tables", "import", "fulfil", str(tmp_path / "fulfil"), code=2)
+    for value in (7, 1):
+        (tmp_path / "rows").write_text(json.dumps({"table": "counts", "key": "o-00", "value": value}))
+        shop.call(*shop.app, "tables", "import", "count", str(tmp_path / "rows"))
+        assert shop.read_values("counts")[0] == value
+    assert shop.read_state() == state
+    shop.order()
+    shop.wait_for_orders()
 
 
 @pytest.mark.long

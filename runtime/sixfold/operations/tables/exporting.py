@@ -74,10 +74,11 @@ def _iterate_lines(
 
 
 def is_derived(function: AnyFunction, table: str, key: bytes) -> bool:
-    """Whether a file leaves out this row, because `Writes` maintains it."""
+    """Whether a file leaves out this row, because an import writes it again."""
     if table == timers.TABLE:
         return key >= timers.SUMMARY_KEY
-    return table in function.tables and (rows.INDEX_START <= key < rows.DECLARATION_KEY or key == rows.REVISION_KEY)
+    is_index = rows.INDEX_START <= key < rows.DECLARATION_KEY
+    return table in function.tables and (is_index or key in (rows.IMPORTED_KEY, rows.REVISION_KEY))
 
 
 def _to_line(row: row_store.Row, function: AnyFunction) -> lines.Line:

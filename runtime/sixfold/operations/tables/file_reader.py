@@ -81,6 +81,9 @@ class FileReader:
                 self._add_offset(line)
             case lines.Head():
                 self._add_head(line)
+            case lines.Internal() if self.head is None and line.internal not in (*INTERNAL_TABLES, *self._windows):
+                if line.key < rows.INDEX_START:  # the function keeps its own declaration and index
+                    self._add_internal(line)
             case _ if self.head is None:
                 raise ValueError("only a whole export has such a line; restore its first line, or delete this one")
             case lines.Internal():

@@ -51,7 +51,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
 
 
-def check_function(function: AnyFunction) -> None:
+def _check_function(function: AnyFunction) -> None:
     """Raises UsageError if only the framework may write the state of `function`."""
     if isinstance(function, WorkflowFunction):
         raise errors.UsageError(f"{function.name} belongs to a workflow; change its runs with `sixfold workflows`")
@@ -72,8 +72,8 @@ async def import_file(
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
-    check_function(function)
-    command = shlex.join(["sixfold", "tables", "import", function.name, str(path.absolute())])
+    _check_function(function)
+    command = _format_command(function, path)
     with row_store.open_database() as database:
         live = await Snapshot.take(database, bus, function)
         partitions = await exporting.count_partitions(bus, function)
@@ -93,8 +93,14 @@ async def import_file(
             numbers = range(partitions)
             revision = Revision(time_ms=max(clocks.now_ms(clock), live.revision.time_ms + 1), command=command)
             planner.writes.put_revision(function.tables, numbers, revision)
+            for table, number in itertools.product(function.tables, numbers):
+                planner.writes.put_row(table, number, rows.IMPORTED_KEY, b"")
             interruption.resumes &= not file.retyped_tables  # the running code may have the old type
             await interruption.write(numbers, lambda: planner.writes.commit(bus, planner.offsets))
+
+
+def _format_command(function: AnyFunction, path: Path) -> str:
+    return shlex.join(["sixfold", "tables", "import", function.name, str(path.resolve())])
 
 
 class _Planner:
@@ -269,7 +275,9 @@ class _Planner:
                 raise errors.UsageError(
                     f"{name} has run already, so {path} would replace its state; use an unused name="
                 )
-        elif self.changed_tables and not is_repeated:
+        elif (
+            self.changed_tables or source.problem or self._file.offsets.keys() - source.offsets.keys()
+        ) and not is_repeated:
             self._check_current(head, source)
 
     def _check_current(self, head: lines.Head, source: Snapshot) -> None:

@@ -210,7 +210,7 @@ class KafkaStateExporter:
     def _find_problem(self, evidence: start_positions.Evidence, tables: Mapping[str, changelog.Progress]) -> str:
         try:
             start_positions.check_cluster(self._group, evidence, tables.values(), self._tables.values())
-            start_positions.check_complete(self._group, evidence, tables, self._tables.values())
+            start_positions.check_complete(self._group, evidence, tables, self._tables.values(), self._context.data_dir)
         except PositionError as error:
             return str(error)
         return ""

@@ -1,0 +1,1 @@
+"""Checks the commands that export and change the state of a function."""
