@@ -168,7 +168,8 @@ async def _show_run(view: View, workflow: client.WorkflowClient, run_id: str) ->
         page_blocks.insert(
             0, Note(f"It {summary}." if info.status == "running" else summary, _TONES.get(info.status, ""))
         )
-    actions = _build_actions(view, control, info, about=f"{workflow.name} {run_id} {info.start_offset}")
+    about = f"{workflow.name} {run_id} {info.start_offset} {info.started_ms}"
+    actions = _build_actions(view, control, info, about=about)
     refresh_s = None if info.has_ended else _compute_refresh_s(len(run.entries))
     return Page(blocks.shorten(run_id), page_blocks, _to_status(info.status), trail, (), actions, refresh_s)
 

@@ -17,10 +17,10 @@ from sixfold.bus.base import Bus, BusUnavailableError, Position, TopicPartition,
 from sixfold.publisher import Publisher
 from sixfold.workflows import failures, inbox, redrive, store, stored_values, timeline
 from sixfold.workflows.failures import RunNotResumableError
-from sixfold.workflows.history import Entry, Failure
+from sixfold.workflows.history import Entry, Failure, Request
 from sixfold.workflows.store import RunInfo, Status, StoredRun
 from sixfold.workflows.watcher import StatusWatcher, Subscription
-from sixfold_events import AnyEvent, DecodeError, Event
+from sixfold_events import AnyEvent, DecodeError, Event, cloudevents
 from sixfold_events.type_registry import TypeRegistry
 
 if TYPE_CHECKING:
@@ -86,6 +86,22 @@ class Resumption(NamedTuple):
     """Why the run cannot continue; empty if the request is stored."""
 
 
+@dataclasses.dataclass
+class SentMessage:
+    """A message in the inbox. Rows can have offsets of an earlier inbox, so only `event_id` identifies it there."""
+
+    run_id: str
+    kind: inbox.MessageKind
+    event_id: str
+    position: Position
+    is_handled: bool = False
+    """Whether `WorkflowClient.is_handled` has confirmed it."""
+
+    def is_start_of(self, correlation_id: str, start_offset: int) -> bool:
+        """Whether it has started the run with these values. The next run of an entity differs only in the offset."""
+        return (correlation_id, start_offset) == (self.event_id, self.position.offset)
+
+
 class WorkflowClient:
     """The connection of a client to one workflow. It needs only the workflow's name.
 
@@ -109,18 +125,28 @@ class WorkflowClient:
         self._clock = clock
         self._publisher = publisher
 
-    async def send(self, run_id: str, kind: inbox.MessageKind, **fields: Any) -> Position:
+    async def send(self, run_id: str, kind: inbox.MessageKind, **fields: Any) -> SentMessage:
         """Stores a message with the `fields` of `inbox.Message` in the inbox."""
         message = inbox.get_message_class(self.name)(run_id=run_id, kind=kind, **fields)
         try:
-            (position,) = await self._publisher.publish(message)
+            record = await self._publisher.record(message)
+            (position,) = await self._publisher.publish_records(record)
         except UnknownTopicError as error:
             advice = f"Start the workflow {self.name}, or run `sixfold --app FILE topics apply`"
             raise UnknownTopicError(f"{error}. {advice}") from None
-        return position
+        event_id = cloudevents.parse_attributes(record.headers).id
+        return SentMessage(run_id, kind, event_id, position)
 
-    async def is_handled(self, position: Position) -> bool:
-        """Whether a worker has committed the message at `position`."""
+    async def is_handled(self, message: SentMessage) -> bool:
+        """Whether a worker has committed `message`."""
+        if not message.is_handled and await self._is_committed(message):
+            message.is_handled = True
+        return message.is_handled
+
+    async def _is_committed(self, message: SentMessage) -> bool:
+        if message.kind == "signal" and await self.reader.has_accepted_signal(message.run_id, message.event_id):
+            return True  # a message of another run may delay the group's offset
+        position = message.position
         offsets = await self._bus.committed(self.name)
         return offsets.get(TopicPartition(position.topic, position.partition), 0) > position.offset
 
@@ -235,10 +261,10 @@ async def _iter_stuck(reader: store.RunReader, prefix: str, after: str | None) -
 
 @dataclasses.dataclass
 class SentMessages:
-    """The positions in the inbox of what a handle has sent."""
+    """What a handle has sent."""
 
-    start: Position | None = None
-    last: Position | None = None
+    start: SentMessage | None = None
+    last: SentMessage | None = None
 
 
 class RunControl:
@@ -357,18 +383,23 @@ class RunControl:
         await self._send(kind)
         return True
 
-    async def _send(self, kind: inbox.MessageKind, **fields: Any) -> Position:
-        position = await self._client.send(self.id, kind, **fields)
-        self.sent.last = max(position, self.sent.last or position)
-        return position
+    async def _send(self, kind: inbox.MessageKind, **fields: Any) -> SentMessage:
+        previous = self.sent.last
+        message = await self._client.send(self.id, kind, **fields)
+        last = self.sent.last
+        if last is None or last is previous or last.position < message.position:  # offsets order only concurrent calls
+            self.sent.last = message
+        return message
 
     async def _read_after_sent(self, info: RunInfo | None = None) -> RunInfo:
         """Reads the run once its worker has handled the sent messages. `info` is a reading that the caller just made."""
         last = self.sent.last
+        if info is None and last is not None and last.is_handled:
+            last = None  # the first read reflects it
         delay_s = _POLL_S_MIN
         info = info or await self._client.reader.read_info(self.id)
-        while last is not None and (info is None or info.offset < last.offset):
-            is_handled = await self._client.is_handled(last)  # an ignored message does not change the run
+        while last is not None and (info is None or not last.is_start_of(info.correlation_id, info.start_offset)):
+            is_handled = await self._client.is_handled(last)
             if not is_handled:
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s, _POLL_S_MAX)
@@ -433,7 +464,8 @@ class RunHandle(RunControl, Generic[R]):
         """
         if self.sent.start is None:
             raise errors.UsageError("is_duplicate() needs a handle from client.start(), found one from get_run()")
-        return (await self.describe()).start_offset != self.sent.start.offset
+        info = await self.describe()
+        return not self.sent.start.is_start_of(info.correlation_id, info.start_offset)
 
     async def signal(self, event: AnyEvent) -> None:
         """Sends an event of `signals=` to the run alone, not to the event's topic. Returns when it is stored.
@@ -459,27 +491,31 @@ class RunHandle(RunControl, Generic[R]):
         """
         codec = stored_values.get_codec(reply_type)
         reader = self._client.reader
-        offset = (await self._send_signal(event, is_request=True)).offset
+        message = await self._send_signal(event, is_request=True)
+        request = Request(message.event_id, message.position.offset)
         info: RunInfo | None = None
         checked_restarts = 0
         async with self._limit_wait(timeout_s, lambda: info, "has not replied to the signal"):
             for delay_s in _iter_delays_s(_WATCH_S_MAX):
                 await asyncio.sleep(delay_s)
+                is_handled = await self._client.is_handled(message)
                 info = await reader.read_info(self.id)
-                if (data := await reader.read_reply(self.id, offset)) is not None:
-                    return codec.decode(data, f"the reply of {self._label}")
-                if info is None or info.offset < offset:
+                if not is_handled:
                     continue
-                if info.restarts != checked_restarts and await self._check_restart(info, offset):
+                if (data := await reader.read_reply(self.id, request)) is not None:
+                    return codec.decode(data, f"the reply of {self._label}")
+                if info is None:
+                    continue
+                if info.restarts != checked_restarts and await self._check_restart(info, request):
                     checked_restarts = info.restarts
-                await self._check_may_reply(info, offset)
+                await self._check_may_reply(info, request)
         raise AssertionError
 
-    async def _check_restart(self, info: RunInfo, request_offset: int) -> bool:
+    async def _check_restart(self, info: RunInfo, request: Request) -> bool:
         """Raises RunEndedError if only an earlier history had the request. Returns whether the current one has it."""
         reader = self._client.reader
-        has_request = await reader.has_request(self.id, request_offset)
-        if has_request is False and await reader.read_reply(self.id, request_offset) is None:
+        has_request = await reader.has_request(self.id, request.event_id)
+        if has_request is False and await reader.read_reply(self.id, request) is None:
             raise RunEndedError(
                 f"{self._label} has ended without a reply, and has started again without the signal; it may have "
                 "received the signal before, so check its effects before you send it again",
@@ -487,10 +523,10 @@ class RunHandle(RunControl, Generic[R]):
             )
         return bool(has_request)
 
-    async def _check_may_reply(self, info: RunInfo, request_offset: int) -> None:
+    async def _check_may_reply(self, info: RunInfo, request: Request) -> None:
         if info.has_ended and not info.may_restart:
             unreceived = await self._client.reader.read_unreceived_signals(self.id)
-            if all(entry.request_offset != request_offset for entry in unreceived):
+            if all(entry.event_id != request.event_id for entry in unreceived):
                 problem = f"{self._label} has received the signal, and has ended as {info.status} without a reply"
                 raise RunEndedError(problem, info)
         self._check_running(info, "it keeps the signal, and does not reply")
@@ -503,7 +539,7 @@ class RunHandle(RunControl, Generic[R]):
             for entry in await self._client.reader.read_unreceived_signals(self.id)
         ]
 
-    async def _send_signal(self, event: AnyEvent, *, is_request: bool) -> Position:
+    async def _send_signal(self, event: AnyEvent, *, is_request: bool) -> SentMessage:
         signal = cast("Event", event)
         if type(signal) not in self._workflow.signals:
             names = ", ".join(cls.__name__ for cls in self._workflow.signals) or "none"
@@ -575,7 +611,9 @@ class RunHandle(RunControl, Generic[R]):
         except DecodeError:
             return None  # the table has the result too
         assert isinstance(report, inbox.StatusChanged)
-        return report.data if (report.status, report.start_offset) == ("completed", start.offset) else None
+        correlation_id = cloudevents.parse_attributes(subscription.record.headers).correlation_id
+        is_own = start.is_start_of(correlation_id, report.start_offset)
+        return report.data if is_own and report.status == "completed" else None
 
     def _decode_result(self, data: bytes) -> R:
         try:

@@ -6,7 +6,9 @@
 | `history/HISTORY_ID/PAGE` | older entries |
 | `pending/TOKEN/INDEX` | `Pending`: an entry that waits, for example because the run is stuck |
 | `backlog/TOKEN/INDEX` | `Entry`: a signal that the run cannot take yet, or any more (`backlog.py`) |
-| `reply/OFFSET` | the value of `run.reply` for the signal at this offset of the inbox |
+| `response/DIGEST` | the value of `run.reply`, by run and request |
+| `reply/OFFSET` | the same by the request's offset in the inbox; 0.1.0 writes and reads only this row |
+| `copied/OFFSET` | nothing; says that `reply/OFFSET` is a copy, which only 0.1.0 needs |
 | `held/TOKEN/DUE_MS/INDEX` | `Pending`: a signal that waits for an earlier timer (`deadlines.py`) |
 | `stuck/RUN_ID` | nothing; an index of the stuck runs |
 | `signal/DIGEST` | nothing; recognizes a signal that arrives twice |
@@ -32,7 +34,7 @@ from sixfold.bus.partitioner import select_partition
 from sixfold.state import queries
 from sixfold.state.table import Table
 from sixfold.workflows import history
-from sixfold.workflows.history import Entry, Failure, Waiting
+from sixfold.workflows.history import Entry, Failure, Request, Waiting
 from sixfold.workflows.inbox import INBOX_SUFFIX, STATUS_SUFFIX, Parent
 from sixfold_events import cloudevents
 
@@ -50,6 +52,8 @@ BACKLOG_SIGNALS_MAX = 1_000
 """Signals of a backlog that are read for display and checks."""
 RESUME_MANUALLY = b"manual"
 """Value in the index of stuck runs: a new owner must not resume this run, because that may kill the process."""
+REPLY_S = 86400
+"""How long a client can read the value of `run.reply`."""
 REASON_CHARS_MAX = 10_000
 EVENT_ID_CHARS_MAX = 500
 SUSPECT_INTERRUPTIONS = 2
@@ -95,7 +99,7 @@ class RunInfo(msgspec.Struct, omit_defaults=True, kw_only=True):
     start_offset: int = -1
     """Offset in the inbox of the message that started the run."""
     offset: int = -1
-    """Offset in the inbox of the last message that has changed the run."""
+    """Offset in the inbox of the last message that has changed the run. Offsets repeat if the inbox is replaced."""
 
     @property
     def has_ended(self) -> bool:
@@ -283,9 +287,16 @@ def format_backlog_key(token: str, index: int) -> str:
     return f"backlog/{token}/{index}"
 
 
-def format_reply_key(offset: int) -> str:
-    """Returns the key of the reply to the signal at `offset` of the partition's inbox."""
+def _format_response_key(run_id: str, event_id: str) -> str:
+    return f"response/{cloudevents.derive_event_id(run_id, event_id, 0)}"
+
+
+def _format_reply_key(offset: int) -> str:
     return f"reply/{offset}"
+
+
+def _format_copied_key(offset: int) -> str:
+    return f"copied/{offset}"
 
 
 def format_held_key(token: str, due_ms: int, index: int) -> str:
@@ -302,6 +313,21 @@ def parse_queue_key(key: str) -> QueueEntry:
     """The reverse of `QueueEntry.key`."""
     _, due_ms, path = key.split("/", 2)
     return QueueEntry(int(due_ms), path)
+
+
+def put_reply(rows: Table[bytes], run_id: str, request: Request, reply: bytes) -> int:
+    """Stores a reply, and a copy for clients of 0.1.0. Returns their size in bytes."""
+    rows.put(_format_response_key(run_id, request.event_id), reply, ttl_s=REPLY_S)
+    rows.put(_format_copied_key(request.offset), b"", ttl_s=2 * REPLY_S)  # it must outlive the copy
+    rows.put(_format_reply_key(request.offset), reply, ttl_s=REPLY_S)
+    return 2 * len(reply)
+
+
+async def delete_stale_reply(rows: Table[bytes], offset: int) -> None:
+    """Deletes the rows that an earlier inbox has left at the `offset` of a new request."""
+    for key in (_format_reply_key(offset), _format_copied_key(offset)):
+        if await rows.get(key) is not None:
+            rows.delete(key)
 
 
 def put_running(rows: Table[bytes], task: Task, *, now_ms: int, process: int) -> None:
@@ -447,8 +473,13 @@ class RunReader:
         backlog = await _read_backlog(rows, head, None)
         return [*buffered.values(), *backlog, *(entry for entry in later if entry.kind == "signal")]
 
-    async def has_request(self, run_id: str, offset: int) -> bool | None:
-        """Whether the current history has the signal at `offset` of the inbox, or can still get it.
+    async def has_accepted_signal(self, run_id: str, event_id: str) -> bool:
+        """Whether a worker has stored this signal within the last day."""
+        rows = await self._open_partition(run_id)
+        return await rows.get(format_signal_key(run_id, event_id)) is not None
+
+    async def has_request(self, run_id: str, event_id: str) -> bool | None:
+        """Whether the current history has the signal `event_id`, or can still get it.
 
         Returns None if the run has changed during the read, so that the signal may have moved to another row.
         """
@@ -458,7 +489,7 @@ class RunReader:
             return None
         entries += await _read_entries(rows, head, _list_held_keys(head) + _list_pending_keys(head))
         entries += await _read_backlog(rows, head, None)
-        if any(entry.request_offset == offset for entry in entries):
+        if any(entry.event_id == event_id for entry in entries):
             return True
         if head.has_leftovers or not head.backlog.is_empty:
             later = await _read_head(rows, run_id)
@@ -466,9 +497,18 @@ class RunReader:
                 return None
         return False
 
-    async def read_reply(self, run_id: str, offset: int) -> bytes | None:
-        """Returns the encoded reply to the signal at `offset` of the inbox; None if there is none."""
-        return await (await self._open_partition(run_id)).get(format_reply_key(offset))
+    async def read_reply(self, run_id: str, request: Request) -> bytes | None:
+        """Returns the encoded reply; None if there is none.
+
+        A worker must have handled the request. Until then, its offset can have a reply from an earlier inbox.
+        """
+        rows = await self._open_partition(run_id)
+        if (reply := await rows.get(_format_response_key(run_id, request.event_id))) is not None:
+            return reply
+        reply = await rows.get(_format_reply_key(request.offset))
+        if reply is None or await rows.get(_format_copied_key(request.offset)) is not None:
+            return None
+        return reply  # from a worker of 0.1.0
 
     async def iter_runs(self, prefix: str = "", *, after: str | None = None) -> AsyncIterator[RunInfo]:
         """Yields the runs whose ids begin with `prefix` and sort after `after`, in the order of their ids."""

@@ -34,8 +34,6 @@ EARLY_SIGNAL_S = 7 * 86400
 """How long a signal waits for its run to start."""
 DUPLICATE_SIGNAL_S = 86400
 """How long a run recognizes a signal that arrives twice."""
-REPLY_S = 86400
-"""How long a client can read the value of `run.reply`."""
 TAIL_BYTES_MAX = 2_000
 """Size of the entries in a run's main row, above which they move to a page."""
 ROWS_MAX = 500
@@ -250,7 +248,9 @@ class Transition:
             if not self._head.has_started:
                 self._begin(self._create_start_for_signal())
         signal = self._create_event_entry("signal")
-        signal.request_offset = self._effects.record.offset if message.is_request else -1
+        if message.is_request:
+            signal.request_offset = self._effects.record.offset
+            await store.delete_stale_reply(self._rows, signal.request_offset)
         self._add_published(signal)
         return True
 
@@ -503,9 +503,8 @@ class Transition:
         self._append(entry)
         for action in actions:
             await self._execute(action)
-        for offset, reply in execution.replies.items():
-            self._rows.put(store.format_reply_key(offset), reply, ttl_s=REPLY_S)
-            self._size_bytes += len(reply)
+        for request, reply in execution.replies.items():
+            self._size_bytes += store.put_reply(self._rows, self._head.info.id, request, reply)
         if entry.received:
             self._head.awaits_first_signal = False
         if execution.outcome is not None:

@@ -1,0 +1,114 @@
+"""The rows of a workflow outlive its inbox, so an offset in them can belong to another message."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from unittest import mock
+
+import pytest
+
+from sixfold import Event, Run, RunEndedError, workflow
+from sixfold.state.table import Table
+from sixfold.testing import Harness
+from sixfold.workflows import store, stored_values
+from sixfold.workflows.functions import build_functions
+from sixfold.workflows.history import Request
+
+pytestmark = pytest.mark.integrity
+INBOX = "echo.inbox"
+
+
+class Opened(Event, key="id", topic="echo.events", partitions=1):
+    id: str = "a"
+
+
+class Requested(Event, key="id", topic="echo.events"):
+    text: str
+    id: str = "a"
+
+
+@workflow(signal_with_start=[Requested])
+async def echo(opened: Opened, run: Run) -> None:
+    postponed = []
+    while (request := await run.receive(Requested)).text != "end":
+        run.set_state("text", request.text)
+        if request.text == "later":
+            postponed.append(request)
+        else:
+            run.reply(request, request.text)
+    for request in postponed:
+        run.reply(request, request.text)
+
+
+async def recreate_inbox(harness: Harness) -> None:
+    """Leaves the workers stopped."""
+    await harness.until_idle()
+    await harness.stop()
+    specs = await harness.bus.topics([INBOX])
+    await harness.bus.delete_topic(INBOX)
+    await harness.bus.create_topics([specs[INBOX]])
+
+
+@contextlib.contextmanager
+def reply_as_first_release() -> Iterator[None]:
+    def put_reply(rows: Table[bytes], run_id: str, request: Request, reply: bytes) -> int:
+        rows.put(f"reply/{request.offset}", reply)
+        return len(reply)
+
+    with mock.patch.object(store, "put_reply", put_reply):
+        yield
+
+
+@pytest.mark.parametrize("is_first_release", [False, True])
+async def test_a_request_does_not_get_a_stored_reply_with_its_offset(is_first_release: bool) -> None:
+    async with Harness(echo) as harness:
+        handle = harness.client.get_run(echo, "a")
+        with reply_as_first_release() if is_first_release else contextlib.nullcontext():
+            for text in ("one", "two", "three"):
+                assert await handle.request(Requested(text=text)) == text
+        await recreate_inbox(harness)
+        harness.start()
+        assert await handle.request(Requested(text="new")) == "new"
+        with pytest.raises(RunEndedError, match="without a reply"):
+            await handle.request(Requested(text="end"))
+
+
+async def test_a_late_reply_reaches_only_its_own_request() -> None:
+    async with Harness(echo) as harness:
+        first, second = (harness.client.get_run(echo, "a") for _ in range(2))
+        waiting = asyncio.create_task(first.request(Requested(text="later")))
+        await second.wait_for_state("text")
+        await recreate_inbox(harness)
+        harness.start()
+        with pytest.raises(RunEndedError, match="without a reply"):
+            await second.request(Requested(text="end"))
+        assert await waiting == "later"
+
+
+async def test_a_read_waits_for_a_signal_with_a_lower_offset_than_the_run_has() -> None:
+    async with Harness(echo) as harness:
+        handle = harness.client.get_run(echo, "a")
+        for text in ("one", "two"):
+            await handle.request(Requested(text=text))
+        await recreate_inbox(harness)
+        await handle.signal(Requested(text="new"))
+        harness.start()
+        assert await handle.query("text") == "new"
+
+
+async def test_a_second_start_with_the_offset_of_the_first_is_a_duplicate() -> None:
+    async with Harness(echo) as harness:
+        assert not await (await harness.client.start(echo, Opened())).is_duplicate()
+        await recreate_inbox(harness)
+        harness.start()
+        assert await (await harness.client.start(echo, Opened())).is_duplicate()
+
+
+async def test_a_client_of_the_first_release_finds_its_reply() -> None:
+    async with Harness(echo) as harness:
+        await harness.client.get_run(echo, "a").request(Requested(text="one"))
+        _, owner = build_functions(echo)
+        rows = await harness.table(owner, store.TABLE)
+        assert stored_values.get_codec(str).decode(rows["reply/0"], "the reply") == "one"
