@@ -5,19 +5,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import os
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from decimal import Decimal
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
-from tests.support import buses, naming, waiting
+from tests.integration.test_move import read_files
+from tests.support import brokers, buses, naming, waiting
 from tests.support.timeouts import HANG_TIMEOUT_S
+
+from sixfold.bus import NewRecord, open_bus
+from sixfold.declaration.functions import TIMERS_TABLE
+from sixfold.files import system_file
 
 pytestmark = pytest.mark.slow
 EXAMPLE = Path(__file__).parents[2] / "examples" / "11-order-service"
@@ -104,3 +112,129 @@ async def place_orders(http: httpx.AsyncClient) -> list[str]:
         response = await http.post("/orders", json=cart, headers={"Idempotency-Key": str(number)})
         order_ids.append(response.raise_for_status().json()["order_id"])
     return order_ids
+
+
+RECORDING_CARRIER = """
+from carrier import api
+
+calls = []
+api.get("/calls")(lambda: sorted(calls))
+
+@api.middleware("http")
+async def record(request, call_next):
+    response = await call_next(request)
+    if request.method != "GET" and response.status_code == 200:
+        calls.append(f"{request.method} {request.url.path}")
+    return response
+"""
+API_WITHOUT_FUNCTIONS = """
+from order_service.web import api, app
+
+type(app).running = type(app).client
+"""
+
+
+@pytest.fixture
+def empty_cluster(java: object) -> Iterator[str]:
+    with brokers.local() as bootstrap:
+        yield f"kafka://{bootstrap}"
+
+
+async def run_sixfold(directory: Path, *arguments: str) -> Any:
+    command = [sys.executable, "-m", "sixfold", *arguments, "--json"]
+    return json.loads(await asyncio.to_thread(subprocess.check_output, command, cwd=directory))
+
+
+async def place_large_order(http: httpx.AsyncClient, number: int) -> str:
+    cart = {"customer_id": "ada", "items": [{"sku": "urn", "quantity": 1, "price": "600"}]}
+    response = await http.post("/orders", json=cart, headers={"Idempotency-Key": str(number)})
+    return str(response.raise_for_status().json()["order_id"])
+
+
+async def read_timers(url: str, data_dir: Path) -> list[tuple[bytes, bytes]]:
+    timers = []
+    async with open_bus(url, data_dir=data_dir) as bus:
+        for number in range(await bus.count_table_partitions("shop.fulfil", TIMERS_TABLE)):
+            timers += await bus.read_rows("shop.fulfil", TIMERS_TABLE, number)
+    return timers
+
+
+async def kill_move(directory: Path, arguments: list[str], mark: Path) -> None:
+    """Starts a move, and kills it after it has created the topics."""
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "sixfold", *arguments, cwd=directory)
+    try:
+        await waiting.eventually(
+            lambda: mark.exists() and b'"topic_ids":["' in mark.read_bytes(), "the topics exist", HANG_TIMEOUT_S
+        )
+    finally:
+        process.kill()
+        await process.wait()
+
+
+@pytest.mark.long
+@pytest.mark.kafka
+@pytest.mark.integrity
+@pytest.mark.timeout(600)
+async def test_move_to_kafka_loses_nothing_and_repeats_no_step(empty_cluster: str, tmp_path: Path) -> None:
+    old, new = tmp_path / ".sixfold", tmp_path / "new"
+    on_kafka = ["--bus", empty_cluster, "--data-dir", str(new)]
+    (tmp_path / "recording_carrier.py").write_text(RECORDING_CARRIER)
+    (tmp_path / "without_functions.py").write_text(API_WITHOUT_FUNCTIONS)
+    migrate = [sys.executable, "-m", "alembic", f"--config={EXAMPLE}/alembic.ini", "upgrade", "head"]
+    await asyncio.to_thread(subprocess.run, migrate, cwd=tmp_path, check=True)
+
+    async def count_timers() -> int:
+        return len(await read_timers("embedded:", old))
+
+    async def read_histories() -> set[tuple[str, ...]]:
+        return {tuple(sorted((await http.get(f"/orders/{order_id}")).json()["history"])) for order_id in order_ids}
+
+    async def read_revenue() -> Decimal:
+        return sum(map(Decimal, (await http.get("/revenue/GB")).json().values()), Decimal(0))
+
+    async with serve("recording_carrier:api", tmp_path) as (_, carrier):
+        # Eight runs wait for their approval, each with a timer.
+        environment = {"SIXFOLD_BUS": "embedded:", "SHOP_CARRIER_URL": str(carrier.base_url)}
+        async with serve("order_service.web:api", tmp_path, **environment) as (server, http):
+            await http.post("/customers", json={"customer_id": "ada", "country": "GB"})
+            order_ids = [await place_large_order(http, number) for number in range(8)]
+            async with open_bus("embedded:", data_dir=old) as bus:
+                await bus.publish([NewRecord("shop.paid", b"not an event", b"key")])
+            dead_letters = await waiting.eventually(
+                lambda: run_sixfold(tmp_path, "dlq", "list", "shop.ship"), "a dead letter", HANG_TIMEOUT_S
+            )
+            await waiting.wait_until_equal(count_timers, 8, HANG_TIMEOUT_S)
+            await waiting.wait_until_equal(read_revenue, 8 * 600, HANG_TIMEOUT_S)
+            server.terminate()
+            await waiting.eventually(lambda: server.poll() is not None, "the server stops", HANG_TIMEOUT_S)
+        assert len((await carrier.get("/calls")).json()) == 8
+
+        # Four approvals and another order stay in the outbox.
+        async with serve("without_functions:api", tmp_path, **environment) as (_, http):
+            for order_id in order_ids[:4]:
+                await http.post(f"/orders/{order_id}/approval")
+            order_ids.append(await place_large_order(http, 8))
+            timers = await read_timers("embedded:", old)
+        files = read_files(old)
+
+        move = [*on_kafka, "backup", "restore", str(old)]
+        await kill_move(tmp_path, move, new / system_file.RESTORING_FILE)
+        moved = await run_sixfold(tmp_path, *move)
+        assert await read_timers(empty_cluster, new) == timers
+        with contextlib.closing(sqlite3.connect(tmp_path / "shop.db")) as database, database:
+            assert database.execute("SELECT count(*) FROM sixfold_outbox").fetchone() == (5,)
+            database.execute(moved["outbox_statement"])
+
+        environment |= {"SIXFOLD_BUS": empty_cluster, "SIXFOLD_DATA_DIR": str(new)}
+        async with serve("order_service.web:api", tmp_path, **environment) as (_, http):
+            await waiting.wait_until_equal(read_histories, {("accepted",), ("accepted", "shipped")}, HANG_TIMEOUT_S)
+            for order_id in order_ids[4:]:
+                await http.post(f"/orders/{order_id}/approval")
+            await waiting.wait_until_equal(read_histories, {("accepted", "shipped")}, HANG_TIMEOUT_S)
+            await waiting.wait_until_equal(read_revenue, 9 * 600, HANG_TIMEOUT_S)
+            assert (await http.get("/health")).status_code == 204
+
+        steps = [f"PUT /{kind}/{order_id}" for kind in ("reservations", "payments") for order_id in order_ids]
+        assert (await carrier.get("/calls")).json() == sorted(steps + ["POST /shipments"] * 9)
+    assert await run_sixfold(tmp_path, *on_kafka, "dlq", "list", "shop.ship") == dead_letters
+    assert read_files(old) == files

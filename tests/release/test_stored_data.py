@@ -235,3 +235,23 @@ def test_a_stored_backup_of_kafka_has_the_state_of_functions(system: System, bus
             if command.startswith(("tables", "workflows", "dlq")):
                 output = system.json("--bus", system.bus_url, *APP_OPTIONS, *command.split())
                 assert list(find_differences(output, recorded, command)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.integrity
+@pytest.mark.kafka
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("java")
+@pytest.mark.parametrize("bus_name", ["embedded"], indirect=True)
+def test_a_stored_system_moves_to_kafka_and_continues_its_work(system: System, contents: Contents) -> None:
+    source = system.data_dir.rename(system.root / "old")
+    with system.run_broker():
+        system.run_ok("--bus", system.bus_url, "backup", "restore", str(source))
+        with system.run_services():
+            check_contents(system, contents)
+            continue_application(system, contents)
+            assert system.greet() == [1, 2]
+            continue_keys(system)
+            continue_storage(system)
+            continue_delivery(system)

@@ -26,7 +26,7 @@ FIXED = {
     "deployment": ("after http request CreateDeployment", "after bus publish deploy.requests"),
     "rotation": ("after http request RotateKeyOnDemand", "before bus publish kms.calls", "root_key/root_key.py"),
     "rename": ("read_token",),
-    "restore": ("_remove_mark",),
+    "restore": ("remove_mark",),
 }
 """Parts of the descriptions of faults that once changed the end state. They are always injected."""
 ORDERS = TopicPartition("orders", 0)

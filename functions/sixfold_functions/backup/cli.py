@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 import sys
 import urllib.parse
 from pathlib import Path
@@ -266,7 +267,9 @@ async def _verify(url: str | None, secrets: _Secrets) -> VerificationReport:
 @command(app)
 async def restore(
     ctx: typer.Context,
-    url: Url,
+    url: Annotated[
+        str, typer.Argument(help="The directory or URL of a backup, or a stopped data directory.", metavar="URL")
+    ],
     to: Annotated[
         str | None,
         typer.Option(help="The second, such as 2026-11-25T12:00:03Z; by default the last one.", metavar="TIMESTAMP"),
@@ -279,13 +282,34 @@ async def restore(
 ) -> Result:
     """Bring a system back from its backup, into an empty data directory and bus. It then takes the backup over.
 
+    With a stopped data directory as URL, move that system from the embedded log to Kafka. The directory stays as it is.
+
     Example:  sixfold backup restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
     """
+    if await asyncio.to_thread(os.path.isdir, Path(url, "bus")):
+        if to or keep_topics or passphrase_file or pin_file:
+            raise errors.UsageError(f"these options need a backup, found the data directory {url}; leave them out")
+        return await _move(Path(url), base.get_settings(ctx).data_dir, base.get_settings(ctx).bus_url)
     secrets = _Secrets(base.get_settings(ctx).data_dir, passphrase_file, pin_file)
     restored = await _restore(ctx, url, to, secrets, keeps_topics=keep_topics)
     lines = [f"The system is back as of {restored.at}. Start it as before, with `sixfold up`."]
     lines += [f"warning: {warning}" for warning in restored.warnings]
     return Result(restored, _join_lines(lines))
+
+
+async def _move(source: Path, data_dir: Path, bus_url: str) -> Result:
+    from sixfold_functions.backup import move
+
+    with Wait("moving to Kafka") as wait:
+        moved = await asyncio.to_thread(move.move, source, data_dir, bus_url, _CLOCK, wait.update)
+    lines = [f"Moved {moved.topics} topics, {moved.tables} tables and the offsets of {moved.groups} groups."]
+    if moved.paused:
+        lines.append(f"Still paused: {', '.join(moved.paused)}.")
+    if moved.outbox_statement:
+        lines.append(f"If the application has an outbox, run in its database: {moved.outbox_statement}")
+    lines.append(f"Start the application with SIXFOLD_BUS={bus_url} and SIXFOLD_DATA_DIR={data_dir}.")
+    lines.append(f"{source} is unchanged. Do not start it too: both would do the open work.")
+    return Result(moved, _join_lines(lines))
 
 
 async def _restore(

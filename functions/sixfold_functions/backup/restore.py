@@ -279,7 +279,7 @@ async def restore(
                     without=plan.later_volumes,
                     progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
                 )
-        _remove_mark(data_dir / system_file.RESTORING_FILE)
+        remove_mark(data_dir / system_file.RESTORING_FILE)
     at = times.format_time(point.at_ms)
     return RestoreResult(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
 
@@ -296,7 +296,17 @@ def _translate_errors(data_dir: Path) -> Iterator[None]:
         raise BackupError(f"cannot restore into {data_dir}: {error}; fix that, then try again") from error
 
 
-def _remove_mark(mark: Path) -> None:
+def prepare_directory(data_dir: Path) -> Path:
+    """Marks a restore as unfinished, and deletes the files of an earlier attempt. Returns the mark."""
+    mark = data_dir / system_file.RESTORING_FILE
+    private_files.make_directory(data_dir)
+    private_files.write_new(mark, b"")
+    for name in set(os.listdir(data_dir)) - {mark.name, "lost+found"}:
+        _remove(data_dir / name)
+    return mark
+
+
+def remove_mark(mark: Path) -> None:
     """Marks a restore as complete. If that fails, the mark stays, because only then can the restore be repeated."""
     journal = mark.read_bytes()
     try:
@@ -312,7 +322,10 @@ def _check_bus(backup: Backup, bus_url: str) -> None:
     if bus_url.partition(":")[0] == backup.newest.bus:
         return
     if backup.newest.bus == _EMBEDDED:
-        raise errors.UsageError(f"{backup.url}: expected the embedded bus, as the system had; use --bus embedded:")
+        raise errors.UsageError(
+            f"{backup.url}: expected the embedded bus, as the system had; use --bus embedded:. To move it to Kafka, "
+            "then run this command with the restored data directory in place of the URL"
+        )
     raise errors.UsageError(
         f"{backup.url}: the system ran on Kafka; name an empty cluster with --bus kafka://HOST:PORT, or use "
         "--keep-topics if its cluster still exists"
@@ -333,11 +346,7 @@ def _write_all(
     backup: Backup, plan: RestorePlan, data_dir: Path, bus_url: str, clock: clocks.Clock, progress: Progress
 ) -> None:
     """Restores the backup's files into `data_dir`. Also restores the topics, unless `bus_url` is empty."""
-    mark = data_dir / system_file.RESTORING_FILE
-    private_files.make_directory(data_dir)
-    private_files.write_new(mark, b"")
-    for name in set(os.listdir(data_dir)) - {mark.name, "lost+found"}:
-        _remove(data_dir / name)
+    mark = prepare_directory(data_dir)
     files = FileTracker()
     with contextlib.ExitStack() as stack:
         importer = None

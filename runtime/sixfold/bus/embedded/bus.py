@@ -53,7 +53,6 @@ class EmbeddedExporter:
 
 
 _MEMBERS_RETRY_DELAY_S = 0.1
-_TABLES = "\0tables"
 """Internal table of each consumer group, with the partition counts of the group's other tables. Functions cannot use
 this name."""
 
@@ -167,16 +166,16 @@ class EmbeddedBus:
         partition_counts: dict[str, int] = {}
         for table in tables:
             validation.check_table_name(table)
-            created = await self._get_state(group, _TABLES, 0, table.encode())
+            created = await self._get_state(group, protocol.TABLES_TABLE, 0, table.encode())
             partition_counts[table] = partitions if created is None else int(created)
             if created is None:
-                row = protocol.StateRow(_TABLES, 0, table.encode(), b"%d" % partitions)
+                row = protocol.StateRow(protocol.TABLES_TABLE, 0, table.encode(), b"%d" % partitions)
                 await self._topic_cache.write([], group=group, state=[row])
         return partition_counts
 
     async def count_table_partitions(self, group: str, table: str) -> int:
         validation.check_table_name(table)
-        created = await self._get_state(group, _TABLES, 0, table.encode())
+        created = await self._get_state(group, protocol.TABLES_TABLE, 0, table.encode())
         # Rows are stored together with an offset of their partition, also in a table that `create_tables` never saw.
         used = [partition.partition + 1 for partition in await self.committed(group)]
         return max([int(created or 0), *used])

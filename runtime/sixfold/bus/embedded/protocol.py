@@ -119,6 +119,7 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
 
 VERSION = 15
 """Version of this protocol. Both ends must use the same."""
+TABLES_TABLE = "\0tables"
 OFFSET_METADATA_TABLE = "\0notes"
 """Table with the metadata of committed offsets."""
 

@@ -177,7 +177,8 @@ def _make_private(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def _open_read_only(path: Path) -> Iterator[apsw.Connection]:
+def open_read_only(path: Path) -> Iterator[apsw.Connection]:
+    """Opens the file of a log, and changes nothing. Raises BusError if it is damaged."""
     # Without `immutable`, SQLite would create a write-ahead log. With it, SQLite would ignore an existing one.
     # The VFS without locks verifies no checksums.
     option = "vfs=unix-none" if integrity.get_wal_path(path).exists() else f"immutable=1&vfs={integrity.load_vfs()}"
@@ -215,7 +216,7 @@ def verify(directory: Path, on_progress: Callable[[int, int], None], *, has_owne
         raise corruption_error(path, error) from error
     if has_owner or inspect(directory) is None:
         return
-    with _open_read_only(path) as connection:
+    with open_read_only(path) as connection:
         integrity.check_header(connection)
         integrity.check_wal(connection, path)
         problem, *_ = connection.execute("PRAGMA quick_check(1)").fetchall()[0]
@@ -231,7 +232,7 @@ def inspect(directory: Path) -> StoredLog | None:
     _check_size(path)
     if not path.exists() or not path.stat().st_size:
         return None
-    with _open_read_only(path) as connection:
+    with open_read_only(path) as connection:
         if not connection.execute("SELECT count(*) FROM sqlite_schema").get:
             return None
         if connection.pragma("application_id") != _APPLICATION_ID:
@@ -250,7 +251,7 @@ def inspect(directory: Path) -> StoredLog | None:
 
 def read_stored_records(directory: Path, topic: str) -> Generator[Record, None, None]:
     """Reads all records of a topic, one partition after the other. Raises BusError."""
-    with _open_read_only(directory / FILE_NAME) as connection:
+    with open_read_only(directory / FILE_NAME) as connection:
         query = "SELECT p.id, p.number FROM partitions p JOIN topics t ON p.topic = t.id WHERE t.name = ?"
         for partition, index in list(connection.execute(query, (topic,))):
             for row_id, payload in connection.execute(
@@ -262,7 +263,7 @@ def read_stored_records(directory: Path, topic: str) -> Generator[Record, None, 
 def measure(directory: Path) -> dict[str, int]:
     """Returns the bytes of each topic's records, and of each table's rows by `<group>/<table>`. Raises BusError."""
     sizes: dict[str, int] = {}
-    with _open_read_only(directory / FILE_NAME) as connection:
+    with open_read_only(directory / FILE_NAME) as connection:
         partitions = connection.execute("SELECT p.id, t.name FROM partitions p JOIN topics t ON p.topic = t.id")
         for partition, topic in list(partitions):
             query = "SELECT coalesce(sum(bytes), 0) FROM batches WHERE position BETWEEN ? AND ?"

@@ -170,7 +170,9 @@ class KafkaImporter:
         """Creates the topics, without retention and, if possible, compaction. Returns their final settings."""
         brokers = len(await context.admin.fetch_brokers())
         specs = {
-            topic.spec.name: msgspec.structs.replace(topic.spec, replication=min(topic.spec.replication or 1, brokers))
+            topic.spec.name: msgspec.structs.replace(
+                topic.spec, replication=topic.spec.replication and min(topic.spec.replication, brokers)
+            )
             for topic in self._topics.values()
         }
         versions = await context.admin.fetch_versions(await context.admin.describe(None))

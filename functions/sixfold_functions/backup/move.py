@@ -1,0 +1,146 @@
+"""Moves a stopped system from the embedded log to Kafka and a new data directory. The old directory is only read."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+from pathlib import Path
+
+import msgspec
+
+from sixfold import bus as buses
+from sixfold import clock as clocks
+from sixfold import errors, platform, topics
+from sixfold.bus import changes
+from sixfold.bus.migration import Migration, open_migration
+from sixfold.files import system_file
+from sixfold.sql.database import BINDING_TABLE
+from sixfold.worker import pause
+from sixfold_functions.backup import restore, settings
+from sixfold_functions.backup.errors import BackupError
+from sixfold_functions.backup.restore import Progress
+
+_NOT_COPIED = {"bus", "backup", "run", "tables", "lost+found", system_file.FILE, system_file.GATEWAY_FILE}
+_LINK_DEPTH_MAX = 2
+"""Symbolic links down to this level are followed, as in a backup. Otherwise both systems would share their targets."""
+
+
+class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Result of a move to Kafka."""
+
+    topics: int
+    tables: int
+    groups: int
+    paused: list[str]
+    outbox_statement: str
+    """SQL that binds an outbox to the new bus. Empty if no relay can have run."""
+
+
+def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progress: Progress) -> MoveResult:
+    """Copies the system in `source` to `data_dir` and the cluster at `bus_url`. Blocks. Raises SixfoldError.
+
+    After an interruption, the next call deletes what this one has written, and starts again.
+    """
+
+    def on_verified(read_bytes: int, size_bytes: int) -> None:
+        progress(f"verifying the log, {read_bytes:,} of {size_bytes:,} bytes")
+
+    try:
+        _check_locations(source, data_dir, bus_url)
+        with open_migration(source, on_verified) as migration:
+            mark = restore.prepare_directory(data_dir)
+            for name in sorted(set(os.listdir(source)) - _NOT_COPIED):
+                _copy(source / name, data_dir / name, 1, progress)
+
+            progress("checking that no function runs on the cluster")
+            asyncio.run(_check_no_members(migration, buses.open_bus(bus_url, data_dir=data_dir, clock=clock)))
+
+            importer = buses.open_importer(bus_url, data_dir=data_dir, clock=clock, journal=mark)
+            with contextlib.closing(importer):
+                for page in migration.read_pages(clocks.now_ms(clock), progress):
+                    importer.apply(page)
+                importer.finish(progress)
+
+            bus = buses.open_bus(bus_url, data_dir=data_dir, clock=clock)
+            result = asyncio.run(_finish_groups(migration, bus, clock, progress))
+            restore.remove_mark(mark)
+    except changes.NotEmptyError as error:
+        raise BackupError(f"{error}. Use another cluster, or delete that topic if nothing needs it") from error
+    except OSError as error:
+        raise BackupError(f"cannot move {source} to {data_dir}: {error}; fix that, then try again") from error
+    return result
+
+
+def _check_locations(source: Path, data_dir: Path, bus_url: str) -> None:
+    if not buses.has_changelogs(bus_url):
+        raise errors.UsageError(
+            f"expected a backup, found the data directory {source}; to move it to Kafka, add --bus kafka://HOST:PORT"
+        )
+    if data_dir.resolve().is_relative_to(source.resolve()) or source.resolve().is_relative_to(data_dir.resolve()):
+        raise errors.UsageError(
+            f"expected a new data directory apart from {source}, found {data_dir}; choose another --data-dir"
+        )
+    if (source / system_file.RESTORING_FILE).exists():
+        raise errors.UsageError(f"the restore of {source} has not finished; run that restore again first")
+    if (backup_settings := settings.read(source)) is not None:
+        raise errors.UsageError(
+            f"the backup to {backup_settings.url} cannot continue on another bus; run `sixfold --data-dir {source} "
+            "--bus embedded: backup stop`, and start a backup to a new place after the move"
+        )
+    restore.check_empty(data_dir)
+
+
+def _copy(source: Path, target: Path, depth: int, progress: Progress) -> None:
+    """Copies a file or a directory durably, without sockets and pipes."""
+    if source.is_symlink() and (depth > _LINK_DEPTH_MAX or not source.exists()):
+        target.symlink_to(source.readlink())
+        return
+    progress(f"copying {source}")
+    if source.is_dir():
+        target.mkdir(mode=0o700)
+        for path in source.iterdir():
+            _copy(path, target / path.name, depth + 1, progress)
+    elif source.is_file():
+        shutil.copyfile(source, target)
+    else:
+        return
+
+    status = source.stat()
+    if os.geteuid() == 0:  # services of a system that root runs have users of their own
+        os.chown(target, status.st_uid, status.st_gid)
+    shutil.copystat(source, target)
+    if target.is_dir():
+        target.chmod(status.st_mode | 0o700)  # a repeated move must be able to delete it
+    platform.sync_path(target)
+
+
+async def _check_no_members(migration: Migration, bus: buses.Bus) -> None:
+    async with bus:
+        if running := [group for group in migration.offsets if await bus.list_members(group)]:
+            raise BackupError(
+                f"expected no workers on {bus.url}, found those of {', '.join(running)}; stop them, then try again"
+            )
+
+
+async def _finish_groups(migration: Migration, bus: buses.Bus, clock: clocks.Clock, progress: Progress) -> MoveResult:
+    paused = []
+    statement = ""
+    async with bus:
+        for group in migration.offsets:
+            progress(f"the offsets of {group}")
+            await migration.commit_offsets(bus, group)
+            if group + topics.PAUSE_SUFFIX in migration.topics and await pause.read(bus, group) is not None:
+                await pause.pause(bus, group, clock)  # saves the offsets, which expire on Kafka
+                paused.append(group)
+        if topics.TICKS.name in migration.topics:
+            bus_id = await bus.read_id(topics.TICKS.name)
+            statement = f"UPDATE {BINDING_TABLE} SET bus_id = '{bus_id}'"  # noqa: S608 (it is only printed)
+    return MoveResult(
+        topics=len(migration.topics),
+        tables=len(migration.tables),
+        groups=len(migration.offsets),
+        paused=paused,
+        outbox_statement=statement,
+    )

@@ -1,0 +1,118 @@
+"""Converts a stopped embedded log to an export for Kafka, in which each table is a changelog."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import hashlib
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from sixfold import errors
+from sixfold.bus import changelog_topics, changes
+from sixfold.bus.base import Bus, Cleanup, TopicPartition
+from sixfold.bus.embedded import record_batch, stopped_log
+
+BATCH_BYTES = 64 * 1024
+"""Approximate size of the keys and values in a batch of rows."""
+
+
+@contextlib.contextmanager
+def open_migration(data_dir: Path, on_progress: Callable[[int, int], None]) -> Iterator[Migration]:
+    """Verifies and locks the log in `data_dir`. Raises UsageError with all that Kafka cannot store.
+
+    `on_progress` gets the bytes that were verified, and all bytes.
+    """
+    with stopped_log.open_stopped_log(data_dir / "bus", on_progress) as log:
+        migration = Migration(log)
+        if problems := migration.list_problems():
+            raise errors.UsageError(
+                f"expected data that Kafka can store, found {'; '.join(problems)}. Nothing was changed. Use other "
+                "names, and remove these topics with `sixfold topics delete`"
+            )
+        yield migration
+
+
+class Migration:
+    """The content of an embedded log for Kafka. Import all of `read_pages`, then call `commit_offsets`."""
+
+    def __init__(self, log: stopped_log.StoppedLog) -> None:
+        self._log = log
+        self.topics = log.topics
+        self.offsets = {group: log.read_offsets(group) for group in log.groups}
+        self.tables = {
+            changelog_topics.format_topic_name(group, table.name): table
+            for group in log.groups
+            for table in log.list_tables(group)
+        }
+        """By the names of their changelogs."""
+
+    def list_problems(self) -> list[str]:
+        """Describes the topics that cannot be on Kafka."""
+        reserved = [name for name in self.topics if name.endswith(changelog_topics.SUFFIX)]
+        problems = [f"the topic {name}, whose suffix is that of tables" for name in reserved]
+        similar_names = collections.defaultdict(list)
+        for name in sorted({*self.topics, *self.tables}):
+            similar_names[name.replace(".", "_")].append(name)
+        collisions = [" and ".join(names) for names in similar_names.values() if len(names) > 1]
+        return problems + [f"the topics {names}, which differ only in . and _" for names in collisions]
+
+    def read_pages(self, now_ms: int, progress: Callable[[str], None]) -> Iterator[changes.Page]:
+        """Yields the topics, the tables, and the offsets without their metadata."""
+        for name, spec in self.topics.items():
+            partitions = [TopicPartition(name, number) for number in range(spec.partitions)]
+            starts = tuple(map(self._log.get_start, partitions))
+            if spec.cleanup is Cleanup.COMPACT:  # on Kafka, a later start means that rows were lost
+                starts = (0,) * spec.partitions
+            yield changes.Page(topics=[changes.Topic(_derive_id(name), spec, starts)])
+            for partition in partitions:
+                for batch in self._log.read_batches(partition, _derive_id(name)):
+                    progress(f"reading topic {name}, partition {batch.partition}, offset {batch.base_offset:,}")
+                    yield changes.Page(batches=[batch])
+
+        for name, table in self.tables.items():
+            spec = changelog_topics.build_topic_spec(name, table.partitions)
+            yield changes.Page(topics=[changes.Topic(_derive_id(name), spec, (0,) * table.partitions)])
+            for batch in self._read_changelog(table, _derive_id(name), now_ms):
+                progress(f"reading {name}, partition {batch.partition}, row {batch.base_offset:,}")
+                yield changes.Page(batches=[batch])
+
+        for group, offsets in self.offsets.items():
+            commits = [
+                changes.Commit(group, _derive_id(topic), number, committed.offset)
+                for (topic, number), committed in offsets.items()
+            ]
+            yield changes.Page(commits=commits)
+
+    def _read_changelog(self, table: stopped_log.Table, topic_id: str, now_ms: int) -> Iterator[changes.Batch]:
+        for number in range(table.partitions):
+            offset = 0
+            for entries in _split_rows(self._log.read_rows(table.group, table.name, number), now_ms):
+                payload = record_batch.encode_compacted(list(range(len(entries))), entries)
+                yield changes.Batch(topic_id, number, offset, offset + len(entries) - 1, payload)
+                offset += len(entries)
+
+    async def commit_offsets(self, bus: Bus, group: str) -> None:
+        """Commits the offsets of a group with their metadata, as those that its tables reflect."""
+        committed = self.offsets[group]
+        offsets = {partition: entry.offset for partition, entry in committed.items()}
+        metadata = {partition: entry.metadata for partition, entry in committed.items()}
+        await bus.reset_offsets(group, offsets, metadata=metadata)
+
+
+def _derive_id(topic: str) -> str:
+    return hashlib.blake2s(topic.encode(), digest_size=16).hexdigest()
+
+
+def _split_rows(rows: Iterable[tuple[bytes, bytes]], now_ms: int) -> Iterator[list[record_batch.Entry]]:
+    entries: list[record_batch.Entry] = []
+    size_bytes = 0
+    for key, value in rows:
+        entries.append((key, value, now_ms, []))
+        size_bytes += len(key) + len(value)
+        if size_bytes >= BATCH_BYTES:
+            yield entries
+            entries = []
+            size_bytes = 0
+    if entries:
+        yield entries
