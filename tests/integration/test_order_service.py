@@ -183,8 +183,9 @@ async def test_move_to_kafka_loses_nothing_and_repeats_no_step(empty_cluster: st
     migrate = [sys.executable, "-m", "alembic", f"--config={EXAMPLE}/alembic.ini", "upgrade", "head"]
     await asyncio.to_thread(subprocess.run, migrate, cwd=tmp_path, check=True)
 
-    async def count_timers() -> int:
-        return len(await read_timers("embedded:", old))
+    async def count_runs_with_timers() -> int:
+        rows = b"".join(key + value for key, value in await read_timers("embedded:", old))
+        return sum(order_id.encode() in rows for order_id in order_ids)
 
     async def read_histories() -> set[tuple[str, ...]]:
         return {tuple(sorted((await http.get(f"/orders/{order_id}")).json()["history"])) for order_id in order_ids}
@@ -203,7 +204,7 @@ async def test_move_to_kafka_loses_nothing_and_repeats_no_step(empty_cluster: st
             dead_letters = await waiting.eventually(
                 lambda: run_sixfold(tmp_path, "dlq", "list", "shop.ship"), "a dead letter", HANG_TIMEOUT_S
             )
-            await waiting.wait_until_equal(count_timers, 8, HANG_TIMEOUT_S)
+            await waiting.wait_until_equal(count_runs_with_timers, 8, HANG_TIMEOUT_S)
             await waiting.wait_until_equal(read_revenue, 8 * 600, HANG_TIMEOUT_S)
             server.terminate()
             await waiting.eventually(lambda: server.poll() is not None, "the server stops", HANG_TIMEOUT_S)
