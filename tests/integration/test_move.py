@@ -40,7 +40,8 @@ async def test_repeated_move_keeps_offsets_metadata_rows_and_pauses(
     kafka: Bus, names: naming.Names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migration, "BATCH_BYTES", 20)
-    source, target = tmp_path / "old", tmp_path / "new"
+    source = tmp_path / "old"
+    target = tmp_path / "new"
     group = names("billing")
     orders = TopicPartition(names("orders"), 0)
     latest = TopicPartition(names("latest"), 0)
@@ -81,7 +82,8 @@ async def test_repeated_move_keeps_offsets_metadata_rows_and_pauses(
 
 
 async def test_move_is_rejected_before_anything_is_written(tmp_path: Path) -> None:
-    source, target = tmp_path / "old", tmp_path / "new"
+    source = tmp_path / "old"
+    target = tmp_path / "new"
     async with open_bus("embedded:", data_dir=source) as bus:
         await bus.create_topics([TopicSpec(name="news.changelog"), TopicSpec(name="shop_totals_changelog")])
         await bus.create_tables("shop", ["totals"], 1)

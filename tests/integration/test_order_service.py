@@ -176,7 +176,8 @@ async def kill_move(directory: Path, arguments: list[str], mark: Path) -> None:
 @pytest.mark.integrity
 @pytest.mark.timeout(600)
 async def test_move_to_kafka_loses_nothing_and_repeats_no_step(empty_cluster: str, tmp_path: Path) -> None:
-    old, new = tmp_path / ".sixfold", tmp_path / "new"
+    old = tmp_path / ".sixfold"
+    new = tmp_path / "new"
     on_kafka = ["--bus", empty_cluster, "--data-dir", str(new)]
     (tmp_path / "recording_carrier.py").write_text(RECORDING_CARRIER)
     (tmp_path / "without_functions.py").write_text(API_WITHOUT_FUNCTIONS)
