@@ -52,7 +52,8 @@ class Profile(msgspec.Struct):
 HOURS = Tumbling(
     name="hours",
     size_s=3600,
-    grace_s=0, idle_s=60,
+    grace_s=0,
+    idle_s=60,
     initial=0,
     add=operator.add,
     result=lambda w: Note(user=w.key, text=str(w.value)),

@@ -15,6 +15,8 @@ from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, Verbatim, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
+from sixfold.devtools.repair import session
+from sixfold.devtools.repair.corrections import LISTED_MAX
 from sixfold.operations.tables import exporting, importing
 from sixfold.process import Process
 from sixfold.search.rows import search_rows
@@ -22,6 +24,7 @@ from sixfold.search.scan import Budget
 from sixfold.state import queries
 from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows, TableInfo
 from sixfold.state.windows import OpenWindow
+from sixfold.user_code import load_catalog_topology
 from sixfold.worker import pause
 
 app = typer.Typer(
@@ -29,6 +32,7 @@ app = typer.Typer(
     no_args_is_help=True,
 )
 
+SHOWN_DIFFERENCES_MAX = 20
 FunctionArgument = Annotated[str, typer.Argument(help="The function.", autocompletion=completion.complete_function)]
 TableArgument = Annotated[str, typer.Argument(metavar="TABLE", help="Name of its table or its windows.")]
 PartitionOption = Annotated[
@@ -194,6 +198,83 @@ async def import_state(
     advice = f"; {function} is paused, continue with `sixfold resume {function}`" if is_paused else ""
     outcome = "dry run: nothing was changed" if dry_run else f"{file} was imported{advice}"
     return Result({**msgspec.structs.asdict(plans[-1]), "dry_run": dry_run, "paused": is_paused}, outcome)
+
+
+@command(app, "repair")
+async def repair_state(
+    ctx: typer.Context,
+    process: Process,
+    function: FunctionArgument,
+    file: Annotated[Path, typer.Argument(help="An export from before the bug.")],
+    *,
+    apply: Annotated[bool, typer.Option("--apply", help="Write the corrected rows.")] = False,
+    allow_side_effects: Annotated[
+        bool, typer.Option("--allow-side-effects", help="Accept that the handler's own calls happen again. Required.")
+    ] = False,
+    as_json: output.JsonOption = False,
+) -> Result:
+    """Replay the events since an export with the corrected code in --app, and show the rows and outputs that differ.
+
+    It moves no offset and sends no event. A function with resources is rejected. Repeat it after a failure.
+
+    Example:  sixfold --app app.py tables repair bill bill.jsonl --allow-side-effects --apply
+    """
+    _check_not_service(ctx, function)
+    catalog = base.get_catalog(ctx)
+    declared = base.get_function(ctx, function)
+    session.check_function(declared)
+    if not allow_side_effects:
+        raise errors.UsageError(
+            "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "
+            "its own requests and files are real. Check that they may happen again, and add --allow-side-effects"
+        )
+    process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
+    reports = []
+
+    def on_report(report: session.Report) -> None:
+        reports.append(report)
+        if not as_json:
+            Result(report, _render_report(report)).print(as_json=False)
+
+    await session.repair(process, declared, file, apply=apply, on_report=on_report)
+    is_paused = await pause.read(process.require_bus(), function) is not None
+    advice = f"; continue with `sixfold resume {function}`" if is_paused else ""
+    outcome = f"{function} was repaired{advice}" if apply else "nothing was changed; --apply writes the rows"
+    return Result({**msgspec.structs.asdict(reports[-1]), "applied": apply, "paused": is_paused}, outcome)
+
+
+def _render_report(report: session.Report) -> list[View]:
+    def format_corrected(difference: Any) -> str:
+        return _format_value(difference.corrected) if difference.is_reproducible else "(differs between replays)"
+
+    views: list[View] = []
+    if report.rows:
+        views.append(
+            table(
+                report.rows[:SHOWN_DIFFERENCES_MAX],
+                {
+                    "Table": "table",
+                    "Key": "key",
+                    "Stored": lambda row: _format_value(row.stored),
+                    "Corrected": format_corrected,
+                },
+            )
+        )
+    if report.outputs:
+        views.append(
+            table(
+                report.outputs[:SHOWN_DIFFERENCES_MAX],
+                {"Cause": "cause", "Sent": lambda entry: _format_value(entry.sent), "Corrected": format_corrected},
+            )
+        )
+    views += [
+        f"Events replayed: {report.events:,}. Dead letters left out: {report.dead_letters:,}.",
+        f"Rows to correct: {report.corrected_rows:,}. Not reproducible, and left alone: {report.unreproducible_rows:,}.",
+        f"Events and windows with other outputs, which are not sent: {report.differing_outputs:,}.",
+    ]
+    if max(len(report.rows), len(report.outputs)) > SHOWN_DIFFERENCES_MAX:
+        views.append(f"The tables show the first {SHOWN_DIFFERENCES_MAX}; --json lists up to {LISTED_MAX:,}.")
+    return [*views, *report.warnings]
 
 
 def _render_plan(plan: importing.Plan) -> list[View]:

@@ -150,3 +150,13 @@ def is_broadcast(function: AnyFunction, record: Record) -> bool:
         return False
     event_type = dict(record.headers).get("ce_type")
     return event_type in function.broadcast_types
+
+
+def build_source_key(function: AnyFunction, record: Record, attributes: cloudevents.Attributes) -> str:
+    """Returns the text from which `function` derives the ids of its outputs for `record`."""
+    key = cloudevents.build_source_key(
+        record.topic, record.partition, record.offset, attributes, timestamp_ms=record.timestamp_ms
+    )
+    if function.key_by and is_broadcast(function, record):
+        key += f"\0{record.partition}"  # each partition handles this event, and emits events of its own
+    return key

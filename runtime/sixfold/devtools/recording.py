@@ -267,7 +267,7 @@ async def capture(
     inputs = []
     size = 0
     end_offsets = await reader.end_offsets(bus, starts)
-    async with contextlib.aclosing(_read(bus, starts, end_offsets)) as records:
+    async with contextlib.aclosing(read_records(bus, starts, end_offsets)) as records:
         async for record in records:
             if record.offset >= end_offsets[TopicPartition(record.topic, record.partition)]:
                 continue
@@ -363,7 +363,7 @@ async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
     partitions = await list_partitions(bus, function.output_topics) if records else []
     starts = {tp: await bus.offset_at(tp, max(0, since_ms)) for tp in partitions}
-    async for record in _read(bus, starts, await reader.end_offsets(bus, partitions)):
+    async for record in read_records(bus, starts, await reader.end_offsets(bus, partitions)):
         headers = dict(record.headers)
         cause = headers.get("ce_causationid") or b""
         if not is_output(record, function.name) or not (cause in causes or cause.startswith(window_causes)):
@@ -379,16 +379,17 @@ async def _read_dead_letters(
     positions = {(record.topic, record.partition, record.offset) for record in records}
     partitions = await list_partitions(bus, [function.dead_letter_topic]) if records else []
     starts = {tp: (await bus.offsets(tp)).start for tp in partitions}
-    async for record in _read(bus, starts, await reader.end_offsets(bus, partitions)):
+    async for record in read_records(bus, starts, await reader.end_offsets(bus, partitions)):
         letter = dead_letters.parse_dead_letter(record)
         if letter.function == function.name and (letter.topic, letter.partition, letter.offset) in positions:
             error = f"{letter.error_type.rpartition('.')[2]}: {letter.error_message}"
             yield DeadLetterLine(topic=letter.topic, partition=letter.partition, offset=letter.offset, error=error)
 
 
-async def _read(
+async def read_records(
     bus: Bus, starts: Mapping[TopicPartition, int], end_offsets: Mapping[TopicPartition, int]
 ) -> AsyncGenerator[base.Record, None]:
+    """Yields the records from `starts` to `end_offsets`, and possibly later ones."""
     if not starts:
         return
     async with bus.assign(list(starts)) as consumer:

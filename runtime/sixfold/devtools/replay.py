@@ -12,7 +12,6 @@ produce these rows. Otherwise, the replay starts with these rows and notes that 
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import heapq
 import operator
@@ -25,51 +24,22 @@ from typing import Any
 
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import encryption, errors, origin, publisher
+from sixfold import encryption, errors, origin
 from sixfold.bus import binding
 from sixfold.bus.base import EARLIEST, NewRecord, Record, State
-from sixfold.concurrency.context_variables import copy_context
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
+from sixfold.devtools.replayer import RecordClock, Replayer, find_next_due_ms, get_time_ms
 from sixfold.process import Process
 from sixfold.state import rows as state_rows
 from sixfold.state import timers, windows
-from sixfold.state.window_store import WindowChanges, open_store
-from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP
 from sixfold.worker.origins import OriginReader
 from sixfold_events import DecodeError, cloudevents, models
-from sixfold_events.event import require_event
 from sixfold_events.type_registry import TypeRegistry
 
 
 class NothingToReplayError(errors.UsageError):
     """The recording contains no record that the function consumes."""
-
-
-class RecordClock:
-    """The clock of a replay. It shows the timestamp of the record that is being handled, not the real time."""
-
-    def __init__(self) -> None:
-        self._now_s = 0.0
-
-    def now(self) -> float:
-        return self._now_s
-
-    def monotonic(self) -> float:
-        return self._now_s
-
-    def boot_time(self) -> clocks.BootTime:
-        return clocks.BootTime("replay", self._now_s)
-
-    async def sleep(self, seconds: float) -> None:
-        """Advances the clock without waiting."""
-        self._now_s += max(0.0, seconds)
-        await asyncio.sleep(0)
-
-    def advance_to(self, time_ms: int) -> None:
-        """Advances the clock to `time_ms`. It never goes back, because partitions may have different times."""
-        self._now_s = max(self._now_s, time_ms / 1000)
 
 
 class SnapshotTiming(enum.Enum):
@@ -120,7 +90,7 @@ async def replay(
         process = Process(name="replay", data_dir=Path(directory), registry=registry, clock=clock)
         process.resources.provide(encryption.open_encryptor, encryption.RedactingEncryptor(keys or encryption.NoKeys()))
         try:
-            return await _Replayer(capture, function, process, clock).run()
+            return await _RecordingReplay(capture, function, process, clock).run()
         finally:
             await process.resources.close()
 
@@ -147,7 +117,9 @@ def compute_snapshot_timing(capture: recording.Recording) -> dict[int, SnapshotT
     return timings
 
 
-def extract_comparable_fields(record: NewRecord | recording.OutputLine, registry: TypeRegistry) -> dict[str, Any]:
+def extract_comparable_fields(
+    record: NewRecord | Record | recording.OutputLine, registry: TypeRegistry
+) -> dict[str, Any]:
     """Returns the parts of an emitted record that a replay compares: topic, type, key and data.
 
     Data that cannot be decoded is returned as base64. Encrypted fields are emptied, because their ciphertexts differ.
@@ -163,7 +135,7 @@ def extract_comparable_fields(record: NewRecord | recording.OutputLine, registry
     return {"topic": record.topic, "type": kind, **key, **data}
 
 
-class _Replayer:
+class _RecordingReplay:
     def __init__(
         self, capture: recording.Recording, function: AnyFunction, process: Process, clock: RecordClock
     ) -> None:
@@ -172,7 +144,8 @@ class _Replayer:
         self._process = process
         self._registry = process.registry
         self._clock = clock
-        self._dry_run = dry_run.DryRun(function, process)
+        self._rows = dry_run.OverlayTables()
+        self._replayer = Replayer(function, process, self._rows)
         self._timers: dict[tuple[int, bytes], timers.Timer] = {}
         self._heap: list[tuple[int, int, bytes]] = []
         self._result = Replay()
@@ -180,17 +153,17 @@ class _Replayer:
     async def run(self) -> Replay:
         self._load_initial_state()
         for chunk in self._iter_chunks():
-            now_ms = _get_time_ms(chunk[-1])
+            now_ms = get_time_ms(chunk[-1])
             for spec in self._function.windows:
-                await self._close_windows(spec, chunk[0].partition, _get_time_ms(chunk[0]))
+                await self._close_windows(spec, chunk[0].partition, get_time_ms(chunk[0]))
             self._fire(now_ms)
             self._clock.advance_to(now_ms)
-            for result in await self._dry_run.call(chunk):
-                self._dry_run.commit([result])
+            for result in await self._replayer.call(chunk):
+                self._replayer.commit([result])
                 self._add_result(result)
         self._fire(self._capture.head.captured_ms)
         await self._close_last_windows()
-        for (table, number), written in sorted(self._dry_run.rows.written.items()):
+        for (table, number), written in sorted(self._rows.written.items()):
             stored = await written.scan(None, table, number, start=b"", end=None, limit=None)
             visible = state_rows.list_visible(stored, self._capture.head.captured_ms)
             live_rows = {key.decode(): dry_run.decode_row(data) for key, data in visible}
@@ -203,7 +176,7 @@ class _Replayer:
         timings = compute_snapshot_timing(self._capture)
         rows = [row for row in self._capture.rows if timings.get(row.partition) is not SnapshotTiming.AFTER]
         state = recording.group_rows(rows)
-        self._dry_run.rows.apply_writes(state)
+        self._rows.apply_writes(state)
         self._apply_timer_writes(state)
         if self._function.start != EARLIEST and any(part.first == 0 for part in self._capture.head.partitions):
             self._result.notes.append(
@@ -269,16 +242,10 @@ class _Replayer:
 
     async def _close_windows(self, spec: windows.Spec, number: int, now_ms: int) -> None:
         """Closes the windows of the partition `number` that are due by `now_ms`."""
-        rows = self._dry_run.rows
-        while (due_ms := await _find_next_due_ms(spec, number, rows)) is not None and due_ms <= now_ms:
-            changes = WindowChanges(open_store(spec, number, rows))
-            for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
-                if (event := copy_context().run(spec.result, window)) is not None:
-                    record = publisher.create_record(
-                        encryption.redact(require_event(event)), source="/replay", clock=self._clock
-                    )
-                    self._result.windows.append(extract_comparable_fields(record, self._registry))
-            rows.apply_writes(changes.encode())
+        while (results := await self._replayer.close_due(spec, number, now_ms)) is not None:
+            self._result.windows += [
+                extract_comparable_fields(record, self._registry) for _, record in results if record
+            ]
 
     async def _close_last_windows(self) -> None:
         """Closes the windows that are due at the end of the recording, unless the recorded function had not yet."""
@@ -287,7 +254,7 @@ class _Replayer:
         for number, timing in sorted(compute_snapshot_timing(self._capture).items()):
             for spec in self._function.windows:
                 end_ms = self._capture.head.captured_ms
-                open_due_ms = await _find_next_due_ms(spec, number, recorded)
+                open_due_ms = await find_next_due_ms(spec, number, recorded)
                 if timing is SnapshotTiming.AFTER and open_due_ms is not None:
                     end_ms = min(end_ms, open_due_ms - 1)
                 await self._close_windows(spec, number, end_ms)
@@ -320,20 +287,10 @@ class _Replayer:
             if timer is None or timer.due_ms != due_ms:
                 continue  # the timer was replaced or cancelled
             del self._timers[number, key]
-            self._dry_run.rows.apply_writes({(timers.TABLE, number): {key: None}})
+            self._rows.apply_writes({(timers.TABLE, number): {key: None}})
             record = timer.record()
             cause = cloudevents.parse_attributes(record.headers).causation_id
             self._result.outputs[cause].append(extract_comparable_fields(record, self._registry))
-
-
-async def _find_next_due_ms(spec: windows.Spec, number: int, rows: dry_run.OverlayTables) -> int | None:
-    store = open_store(spec, number, rows)
-    await store.load_progress()
-    return store.due_ms
-
-
-def _get_time_ms(record: Record) -> int:
-    return origin.get_time_us(record.origin) // 1000 if record.origin else record.timestamp_ms
 
 
 def serialize_timers(pending: Iterable[timers.Timer], registry: TypeRegistry) -> list[dict[str, Any]]:

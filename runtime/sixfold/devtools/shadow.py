@@ -1,7 +1,7 @@
 """Runs a new version of a function on live traffic, and compares the outputs.
 
 The new version is called the shadow. It starts at the committed offsets of the running version, with a copy of the
-table rows of that moment. It updates this copy in memory. It handles each record once, and publishes, stores and
+table rows of that moment. It updates this copy. It handles each record once, and publishes, stores and
 commits nothing. Its resources are real.
 
 The outputs of the running version are read from its output topics. They are the events with source `/functions/NAME`
@@ -29,6 +29,7 @@ from sixfold.bus.base import Consumer, OffsetAndMetadata, Position, Record, Topi
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
 from sixfold.devtools.replay import Difference, extract_comparable_fields
+from sixfold.devtools.replayer import Replayer
 from sixfold.operations.tables import row_store
 from sixfold.operations.tables.snapshot import Snapshot
 from sixfold.process import Process
@@ -99,7 +100,7 @@ class Shadow:
         """Its consumer group, for which no offset is ever committed."""
         self.report = Report()
         self._new = new
-        self._dry_run = dry_run.DryRun(new, process)
+        self._replayer = Replayer(new, process, dry_run.OverlayTables())
         self._running = running
         self._process = process
         self._bus = process.require_bus()
@@ -140,7 +141,7 @@ class Shadow:
                 f"none of the topics that {self._running.name} consumes exists yet; start it first"
             )
         snapshot = await Snapshot.take_intact(database, self._bus, self._running)
-        self._dry_run.rows = dry_run.OverlayTables(snapshot.rows)
+        self._replayer = Replayer(self._new, self._process, snapshot.rows)
         self._finished = {tp: offset_metadata.decode(*entry) for tp, entry in snapshot.offsets.items()}
         async with (
             self._bus.assign(sources, group=self.group) as records,
@@ -173,8 +174,8 @@ class Shadow:
             finished = self._finished.get(tp, ())
             records = [record for record in fetched if not any(first <= record.offset < end for first, end in finished)]
             for start in range(0, len(records), size):
-                results = await self._dry_run.call(records[start : start + size])
-                self._dry_run.commit(results)
+                results = await self._replayer.call(records[start : start + size])
+                self._replayer.commit(results)
                 for result in results:
                     self.report.handled += 1
                     record = result.record

@@ -507,9 +507,9 @@ async def _reset(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
 
 async def _add_revision(bus: Bus, plan: Plan, writes: writer.Writes, clock: clocks.Clock) -> None:
     """Marks earlier exports as outdated. The function may return to their offsets, with other rows."""
-    moved = {move.partition for move in plan.moves if move.new_offset != max(move.old_offset or 0, move.start_offset)}
+    numbers = {move.partition for move in plan.moves}
     revision = Revision(time_ms=clocks.now_ms(clock), command=plan.command)
     for step in plan.state:
         if step.kind in ("table", "windows"):
             existing = range(await bus.count_table_partitions(plan.function, step.table))
-            writes.put_revision([step.table], moved.union(step.emptied_partitions).intersection(existing), revision)
+            writes.put_revision([step.table], numbers.intersection(existing), revision)

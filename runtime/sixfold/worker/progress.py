@@ -65,7 +65,7 @@ async def convert(
     else:
         frontier = stored.frontier or checkpoint.frontier
         handled = await _list_handled(
-            bus, partition, (base, end), lambda record: _is_handled(record, stored, old_writers, frontier)
+            bus, partition, (base, end), lambda record: is_handled(record, stored, old_writers, frontier)
         )
     finished = offset_metadata.encode(base, _merge([*handled, *offset_metadata.decode(base, metadata)]))
     may_repeat = function.delivery == "at-least-once" and not function.tables
@@ -79,7 +79,7 @@ async def convert(
 
 
 async def _list_handled(
-    bus: Bus, partition: TopicPartition, span: Range, is_handled: Callable[[Record], bool]
+    bus: Bus, partition: TopicPartition, span: Range, predicate: Callable[[Record], bool]
 ) -> list[Range]:
     """Reads the records in `span`, and returns the ranges of the handled ones. Offsets without a record split none."""
     first, end = span
@@ -90,7 +90,7 @@ async def _list_handled(
         await consumer.seek(partition, max(first, readable.start))
         async for records in reader.read_to_end(consumer, {partition: min(end, readable.end)}):
             for record in itertools.takewhile(lambda record: record.offset < end, records):
-                if not is_handled(record):
+                if not predicate(record):
                     start = None
                     continue
                 if start is None:
@@ -99,7 +99,7 @@ async def _list_handled(
     return list(ends.items())
 
 
-def _is_handled(record: Record, stored: PartitionCheckpoint, writers: Writers, frontier: bytes) -> bool:
+def is_handled(record: Record, stored: PartitionCheckpoint, writers: Writers, frontier: bytes) -> bool:
     """The rule of `TimeOrderedPartition.track`, for the writers that the checkpoint had."""
     inherited = dict(binding.verify(record).headers).get(origin.HEADER)
     if inherited is None or not writers.accepts(inherited, record):

@@ -248,6 +248,12 @@ def test_a_rewind_builds_state_again_and_says_that_an_inbox_skips_events(shop: S
     assert shop.read_state() == state
 
 
+@checks({"tables repair": "A function with resources is rejected"})
+def test_a_repair_does_not_use_a_database_or_run_a_step(shop: Shop) -> None:
+    for name, reason in (("book", "has resources"), ("relay", "has resources"), ("fulfil", "workflow")):
+        assert reason in shop.call(*shop.app, "tables", "repair", name, "unread", "--allow-side-effects", code=2)
+
+
 @checks({"tables export": "The function can run meanwhile", "tables import": "It sends no event"})
 def test_an_import_changes_only_its_rows_and_refuses_a_workflow(shop: Shop, tmp_path: Path) -> None:
     state = shop.read_state()

@@ -26,7 +26,10 @@ LINE_BYTES_MAX = 16 * ROW_BYTES_MAX
 class FileReader:
     """The content of a file, after `read`. Its timers are stored by name, and its deletions as tombstones."""
 
-    def __init__(self, path: Path, function: AnyFunction, live: Snapshot, partitions: int) -> None:
+    def __init__(
+        self, path: Path, function: AnyFunction, live: Snapshot, partitions: int, *, allows_dropped_fields: bool = False
+    ) -> None:
+        self._allows_dropped_fields = allows_dropped_fields
         self.path = path
         self.head: lines.Head | None = None
         self.offsets: dict[TopicPartition, OffsetAndMetadata] = {}
@@ -178,7 +181,11 @@ class FileReader:
             ) from error
         if codec.encode_unchecked(value) != data:
             unknown = row_codec.list_unknown_fields(value, msgspec.msgpack.decode(data))
-            if unknown and self._live.rows.get_row_nowait(table, number, key) != stored:
+            if (
+                unknown
+                and not self._allows_dropped_fields
+                and self._live.rows.get_row_nowait(table, number, key) != stored
+            ):
                 raise ValueError(f"the type has no field {unknown[0]}, so its value would be lost; rename or delete it")
             codec.decode_checked(data)
 

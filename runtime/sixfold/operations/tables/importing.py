@@ -51,7 +51,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
 
 
-def _check_function(function: AnyFunction) -> None:
+def check_function(function: AnyFunction) -> None:
     """Raises UsageError if only the framework may write the state of `function`."""
     if isinstance(function, WorkflowFunction):
         raise errors.UsageError(f"{function.name} belongs to a workflow; change its runs with `sixfold workflows`")
@@ -72,7 +72,7 @@ async def import_file(
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
-    _check_function(function)
+    check_function(function)
     command = _format_command(function, path)
     with row_store.open_database() as database:
         live = await Snapshot.take(database, bus, function)

@@ -65,6 +65,11 @@ class RowStore:
     def clear(self) -> None:
         self._execute("DELETE FROM $")
 
+    def copy(self, name: str) -> RowStore:
+        store = RowStore(self.database, name)
+        store._execute(f"INSERT INTO $ SELECT * FROM {self._name}")  # noqa: S608 (a constant of the caller)
+        return store
+
     def put(self, table: str, partition: int, key: bytes, value: bytes | None) -> None:
         """Stores a write. None is a tombstone, which only `has` and `iterate_writes` show."""
         self._execute("INSERT OR REPLACE INTO $ VALUES (?, ?, ?, ?)", table, partition, key, value)

@@ -25,6 +25,9 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     time_ms: int = 0
     command: str = ""
+    base_revision_ms: int = 0
+    base_ms: int = 0
+    """For a repair: the revision and the time of its export. Later exports have the rows that it has corrected."""
 
 
 class Snapshot:

@@ -30,6 +30,11 @@ class WindowResultError(errors.DeclarationError):
     """The result of a window cannot be computed or stored. The window stays open until the code is fixed."""
 
 
+def format_window_id(spec: windows.Spec, number: int, window: windows.ClosedWindow) -> str:
+    """Returns the causation id of a window's result."""
+    return f"{spec.name}/{number}/{window.start_ms}/{window.key}"
+
+
 class Triggers:
     """Does what is due at a time, and adds the results to the next commit."""
 
@@ -122,7 +127,7 @@ class Triggers:
             timestamp_ms=clocks.now_ms(self._process.clock),
             key=window.key.encode(),
             value=None,
-            headers=[("ce_id", f"{spec.name}/{number}/{window.start_ms}/{window.key}".encode())],
+            headers=[("ce_id", format_window_id(spec, number, window).encode())],
             origin=origin.create_for_window(due_ms, self._function.name, spec.name, window.end_ms, window.key, number),
         )
         effects = Effects(self._function, cause, self._process, sequencer.state.tables, cause=read_cause(cause))

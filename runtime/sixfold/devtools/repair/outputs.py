@@ -1,0 +1,201 @@
+"""Compares the events that a function has sent with those of two replays.
+
+They are matched by their cause. Their ids count a handler's emits, so a missing emit shifts them.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import apsw
+import msgspec
+
+from sixfold import errors
+from sixfold.bus.base import NewRecord, Record, TopicPartition
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.window_specs import WINDOW_END_HEADER
+from sixfold.devtools import recording
+from sixfold.devtools.replay import extract_comparable_fields
+from sixfold.operations.tables.row_store import RowStore
+from sixfold.process import Process
+from sixfold.schema_registry import resolver
+from sixfold.state import windows
+from sixfold_events import DecodeError, cloudevents
+
+_UNSENT_TIMERS_MAX = 100
+"""How many more indexes of derived ids are tried than a cause has outputs."""
+
+
+class OutputDifference(msgspec.Struct, frozen=True, kw_only=True):
+    """The outputs of one event or window that the corrected code would not have sent, and those that it would have."""
+
+    cause: str
+    """The id of the event, or WINDOWS/PARTITION/START_MS/KEY."""
+    sent: list[dict[str, Any]]
+    corrected: list[dict[str, Any]]
+    is_reproducible: bool
+
+
+class _Sent(NamedTuple):
+    event_id: str
+    content: bytes
+    timestamp_ms: int
+    window_end_ms: int | None
+
+
+class Outputs:
+    """The outputs since an export. The replays have the numbers 0 and 1."""
+
+    def __init__(self, database: apsw.Connection, process: Process, function: AnyFunction) -> None:
+        self.incomplete_topics: set[str] = set()
+        """Retention or compaction may have removed sent events there."""
+        self._execute = database.execute
+        self._process = process
+        self._function = function
+        self._positions: dict[TopicPartition, int] = {}
+        self._execute(
+            "CREATE TABLE sent (cause, id, content, type, timestamp_ms, window_end_ms, UNIQUE (cause, id, content));"
+            "CREATE TABLE replayed (replay, cause, id, content, is_provisional, UNIQUE (replay, cause, id, content));"
+            "CREATE TABLE causes (cause, source_key, UNIQUE (cause, source_key));"
+            "CREATE TABLE exported_timers (id PRIMARY KEY); CREATE TABLE waiting_timers (id PRIMARY KEY)"
+        )
+
+    async def describe(self, record: NewRecord | Record) -> bytes:
+        """Returns the topic, type, key and data of an output, as canonical JSON."""
+        registry = self._process.registry
+        fields = extract_comparable_fields(record, registry)
+        if "data" not in fields:
+            with contextlib.suppress(DecodeError):
+                decode = functools.partial(registry.decode, record.value, record.headers, record.topic)
+                await resolver.decode_with_lookup(self._process, decode)
+                fields = extract_comparable_fields(record, registry)
+        return msgspec.json.encode(fields, order="sorted")
+
+    async def read_sent(self, since_ms: int) -> None:
+        """Reads what the function has sent since `since_ms`, or since the last call."""
+        bus = self._process.require_bus()
+        specs = await bus.topics(self._function.output_topics) if self._function.emits else {}
+        partitions = [TopicPartition(name, number) for name, spec in specs.items() for number in range(spec.partitions)]
+        ranges = await bus.written_offsets(partitions) if partitions else {}
+        for partition in sorted(ranges.keys() - self._positions.keys()):
+            start = self._positions[partition] = await bus.offset_at(partition, max(0, since_ms - recording.SKEW_MS))
+            if 0 < start <= ranges[partition].start or specs[partition.topic].cleanup.is_compacted:
+                self.incomplete_topics.add(partition.topic)
+        ends = {partition: offsets.end for partition, offsets in ranges.items()}
+        with Wait("reading the outputs since the export"):
+            async for record in recording.read_records(bus, self._positions, ends):
+                if recording.is_output(record, self._function.name):
+                    await self._add_sent(record)
+        self._positions = ends
+        self._execute("DELETE FROM replayed WHERE is_provisional; DELETE FROM waiting_timers")
+
+    async def _add_sent(self, record: Record) -> None:
+        attributes = cloudevents.parse_attributes(record.headers, 0, record.value)
+        window_end = dict(record.headers).get(WINDOW_END_HEADER)
+        is_window = attributes.causation_id.startswith(tuple(f"{spec.name}/" for spec in self._function.windows))
+        end_ms = int(window_end) if window_end and is_window else None
+        row = (
+            attributes.causation_id,
+            attributes.id,
+            await self.describe(record),
+            attributes.type,
+            record.timestamp_ms,
+            end_ms,
+        )
+        self._execute("INSERT OR IGNORE INTO sent VALUES (?, ?, ?, ?, ?, ?)", row)
+
+    def add_event(self, event_id: str, record: Record) -> None:
+        """Notes a replayed event."""
+        attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
+        source_key = key_by.build_source_key(self._function, record, attributes)
+        self._execute("INSERT OR IGNORE INTO causes VALUES (?, ?)", (event_id, source_key.encode()))
+
+    async def add_window(self, replay: int, cause: str, record: NewRecord | None) -> None:
+        """Notes a window that a replay has closed, with its result."""
+        self._execute("INSERT OR IGNORE INTO causes VALUES (?, x'')", (cause,))
+        if record is not None:
+            self._execute(
+                "INSERT OR IGNORE INTO replayed VALUES (?, ?, '', ?, 0)", (replay, cause, await self.describe(record))
+            )
+
+    async def add_replayed(self, replay: int, record: NewRecord, *, is_provisional: bool = False) -> None:
+        """Notes an output of a replay. A provisional one counts until the next `read_sent`."""
+        attributes = cloudevents.parse_attributes(record.headers, 0, record.value)
+        row = replay, attributes.causation_id, attributes.id, await self.describe(record), is_provisional
+        self._execute("INSERT OR IGNORE INTO replayed VALUES (?, ?, ?, ?, ?)", row)
+
+    def add_exported_timer(self, record: NewRecord) -> None:
+        """Notes a timer whose event counts although its cause is not replayed."""
+        self._execute("INSERT OR IGNORE INTO exported_timers VALUES (?)", (get_id(record),))
+
+    def add_waiting_timer(self, record: NewRecord) -> None:
+        """Notes a timer that had not fired at the last snapshot."""
+        self._execute("INSERT OR IGNORE INTO waiting_timers VALUES (?)", (get_id(record),))
+
+    async def has_fired(self, record: NewRecord) -> bool:
+        """Whether the event of a timer was sent, possibly with other data."""
+        attributes = cloudevents.parse_attributes(record.headers, 0, record.value)
+        matches = self._execute(
+            "SELECT count(*) FROM sent WHERE cause = ?1 AND id NOT IN waiting_timers AND (id = ?3 AND type = ?4"
+            " OR content = ?2 AND id NOT IN (SELECT id FROM replayed WHERE replay = 0 AND cause = ?1 AND content = ?2))",
+            (attributes.causation_id, await self.describe(record), attributes.id, attributes.type),
+        )
+        return bool(matches.get)
+
+    def compare(self, live: RowStore, corrected: RowStore, period_ms: range) -> Iterator[OutputDifference]:
+        """`period_ms` lasts from the export to the snapshot `live`. Raises UsageError if a window would close again."""
+        for (cause,) in self._execute(
+            "SELECT DISTINCT cause FROM (SELECT cause, content, 1 AS count FROM sent UNION ALL"
+            " SELECT cause, content, -1 FROM replayed WHERE replay = 0) GROUP BY cause, content HAVING sum(count) ORDER BY cause"
+        ):
+            sent = collections.Counter(self._select_sent(cause, live, corrected, period_ms))
+            first = self._count_replayed(0, cause)
+            if sent != first:
+                yield OutputDifference(
+                    cause=cause,
+                    sent=list(map(msgspec.json.decode, (sent - first).elements())),
+                    corrected=list(map(msgspec.json.decode, (first - sent).elements())),
+                    is_reproducible=first == self._count_replayed(1, cause),
+                )
+
+    def _count_replayed(self, replay: int, cause: str) -> collections.Counter[bytes]:
+        rows = self._execute("SELECT content FROM replayed WHERE replay = ? AND cause = ?", (replay, cause))
+        return collections.Counter(content for (content,) in rows)
+
+    def _select_sent(self, cause: str, live: RowStore, corrected: RowStore, period_ms: range) -> Iterator[bytes]:
+        """Omits what was sent before the export or after the snapshot, also for another event with this id."""
+        query = "SELECT id, content, timestamp_ms, window_end_ms FROM sent WHERE cause = ? AND id NOT IN waiting_timers"
+        outputs = list(map(_Sent._make, self._execute(query, (cause,))))
+        source_keys = [
+            key.decode() for (key,) in self._execute("SELECT source_key FROM causes WHERE cause = ?", (cause,))
+        ]
+        indexes = range(-len(outputs) - _UNSENT_TIMERS_MAX, len(outputs))
+        own_ids = {
+            cloudevents.derive_event_id(self._function.name, key, index) for key in source_keys for index in indexes
+        }
+        for output in outputs:
+            if output.window_end_ms is None:
+                if output.event_id in own_ids or self._execute("SELECT ? IN exported_timers", (output.event_id,)).get:
+                    yield output.content
+                continue
+            table, number, start_ms, key = cause.split("/", 3)
+            row = table, int(number), windows.format_window_key(key, int(start_ms), output.window_end_ms)
+            if live.has(*row):
+                continue
+            if corrected.has(*row) and output.timestamp_ms >= period_ms.start:
+                raise errors.UsageError(
+                    f"the window {cause} has closed, but is still open with this code, so its result would be sent again; "
+                    "repeat the repair when later events would have closed it"
+                )
+            if source_keys or output.timestamp_ms in period_ms:
+                yield output.content
+
+
+def get_id(record: NewRecord) -> str:
+    return cloudevents.parse_attributes(record.headers, 0, record.value).id

@@ -1,0 +1,258 @@
+"""The steps of a repair. It changes rows, open windows and waiting timers. It moves no offset, and sends nothing.
+
+1. Replay the events between the export and a new snapshot, while the function runs.
+2. Pause the function, replay what it has handled meanwhile, and write the differences.
+
+Each event is replayed twice: with the time of its record, and with the current time. The worker's time was between them.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold import encryption, errors, origin, times
+from sixfold.bus.base import OffsetAndMetadata, TopicPartition
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import AnyFunction
+from sixfold.devtools.repair.corrections import LISTED_MAX, Corrections, RowDifference
+from sixfold.devtools.repair.inputs import Handled, Input, Inputs, read_checkpoint
+from sixfold.devtools.repair.outputs import OutputDifference, Outputs
+from sixfold.devtools.repair.replays import PartitionReplay
+from sixfold.devtools.replayer import Replayer
+from sixfold.operations.tables import exporting, importing, row_store, writer
+from sixfold.operations.tables.file_reader import FileReader
+from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
+from sixfold.process import Process
+from sixfold.schema_registry import resolver
+from sixfold.state import rows, timers
+from sixfold.worker import pause, retry
+from sixfold.workflows import determinism
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """What a repair changes, and what stays wrong. Each list has at most `LISTED_MAX` entries."""
+
+    function: str
+    events: int
+    dead_letters: int
+    """The events that were left out. A redrive handles them."""
+    corrected_rows: int
+    unreproducible_rows: int
+    differing_outputs: int
+    rows: list[RowDifference]
+    outputs: list[OutputDifference]
+    warnings: list[str]
+
+
+def check_function(function: AnyFunction) -> None:
+    """Raises UsageError if the events of `function` do not determine its state."""
+    importing.check_function(function)
+    if function.resources or function.has_inbox or function.reads or function.background:
+        raise errors.UsageError(
+            f"{function.name} has resources or reads=, which a replay would use again, with other results; correct its rows "
+            "with `sixfold tables import`"
+        )
+    if not function.tables:
+        raise errors.UsageError(f"expected a function with tables or windows, found {function.name}")
+
+
+async def repair(
+    process: Process, function: AnyFunction, path: Path, *, apply: bool, on_report: Callable[[Report], None]
+) -> None:
+    """Calls `on_report`, and with `apply` then writes the rows. The handler is called twice for each event.
+
+    Raises UsageError before any change. After another error or a kill, repeat the call.
+    """
+    check_function(function)
+    bus = process.require_bus()
+    for cls in function.emits if function.timers else ():  # a stored timer needs the id of its schema
+        await resolver.get_schema_prefix(process, cls)
+    with row_store.open_database() as database:
+        live = await Snapshot.take(database, bus, function)
+        session = _Session(process, function, live, path, await exporting.count_partitions(bus, function))
+        report = await session.advance()
+        if not apply:
+            on_report(report)
+            return
+        async with writer.Interruption(bus, function.name, process.clock, session.command) as interruption:
+            on_report(await session.advance())
+            await session.write(interruption)
+
+
+class _Session:
+    def __init__(self, process: Process, function: AnyFunction, live: Snapshot, path: Path, partitions: int) -> None:
+        file = FileReader(path, function, live, partitions, allows_dropped_fields=True)
+        file.read()
+        if file.head is None or file.head.export != function.name:
+            raise errors.UsageError(f"expected a whole export of {function.name}, found another file at {path}")
+        self.command = shlex.join(
+            ["sixfold", "tables", "repair", function.name, str(path.resolve()), "--allow-side-effects", "--apply"]
+        )
+        self._process = process
+        self._bus = process.require_bus()
+        self._function = function
+        self._live = live
+        self._head = file.head
+        self._first = file.rows
+        self._second = file.rows.copy("second")
+        self._replays: dict[int, list[PartitionReplay]] = {}
+        self._dead_letters = 0
+        self._is_repeated = False
+        self._unstable_calls = determinism.list_time_and_random_calls(function.handler)
+        self._writes = writer.Writes(live, 0)
+
+        database = live.rows.database
+        self._inputs = Inputs(
+            database, process, function, _list_handled(file.offsets, file.rows), file.head.revision.time_ms
+        )
+        self._outputs = Outputs(database, process, function)
+        for number in range(partitions):
+            for _, row in file.rows.scan(timers.TABLE, number):
+                self._outputs.add_exported_timer(timers.decode(row).record())
+
+    async def advance(self) -> Report:
+        """Replays up to a new snapshot, and compares the result with it."""
+        live = self._live
+        started_ms = clocks.now_ms(self._process.clock)
+        await live.update()
+        now_ms = clocks.now_ms(self._process.clock)
+        await self._check_history()
+        await self._inputs.advance(_list_handled(live.offsets, live.rows))
+        for number in live.numbers:
+            await self._replay(number, now_ms)
+        await self._outputs.read_sent(min(self._head.time_ms, self._inputs.first_timestamp_ms or now_ms))
+
+        times_ms = dict.fromkeys(live.numbers, now_ms)
+        if self._function.ordering == "time":
+            times_ms = {n: origin.get_time_us(read_checkpoint(live.rows, n).frontier) // 1000 for n in live.numbers}
+        self._writes = writer.Writes(live, now_ms)
+        corrections = Corrections(self._function, self._writes, self._first, self._second, self._outputs, times_ms)
+        outputs: list[OutputDifference] = []
+        output_count = 0
+        with Wait("comparing rows and outputs"):
+            corrections.compare_rows(may_agree_by_chance=bool(self._unstable_calls))
+            for number in live.numbers:
+                await corrections.compare_timers(number)
+            for difference in self._outputs.compare(live.rows, self._first, range(self._head.time_ms + 1, started_ms)):
+                self._check_feedback(difference)
+                output_count += 1
+                if output_count <= LISTED_MAX:
+                    outputs.append(difference)
+        return Report(
+            function=self._function.name,
+            events=self._inputs.count - self._dead_letters,
+            dead_letters=self._dead_letters,
+            corrected_rows=corrections.corrected_count,
+            unreproducible_rows=corrections.unreproducible_count,
+            differing_outputs=output_count,
+            rows=sorted(corrections.differences, key=lambda row: (row.table, row.key, row.partition)),
+            outputs=outputs,
+            warnings=list(self._list_warnings()),
+        )
+
+    async def write(self, interruption: writer.Interruption) -> None:
+        live = self._live
+        tables = {change.table for change in self._writes}
+        if not (tables or self._is_repeated or live.problem):
+            return
+        await self._bus.create_tables(live.name, sorted(tables.union(self._function.tables)), self._head.partitions)
+        revision = Revision(
+            time_ms=max(clocks.now_ms(self._process.clock), live.revision.time_ms + 1),
+            command=self.command,
+            base_revision_ms=self._head.revision.time_ms,
+            base_ms=self._head.time_ms,
+        )
+        self._writes.put_revision(self._function.tables, live.numbers, revision)
+        await interruption.write(live.numbers, lambda: self._writes.commit(self._bus, live.offsets))
+
+    async def _check_history(self) -> None:
+        """Raises UsageError unless only events have changed the state since the export."""
+        live = self._live
+        head = self._head
+        state = await pause.read(self._bus, live.name)
+        if state and state.rewind and state.rewind.command != self.command:
+            raise unfinished_error(live.name, state.rewind)
+        self._is_repeated = bool(state and state.rewind)
+        if any(live.log_ids.get(topic) != log_id for topic, log_id in head.log_ids.items()):
+            raise errors.UsageError(
+                "the export is from another bus, or a topic or group was deleted since; use a newer one"
+            )
+        if live.problem and self._function.ordering == "time" and not self._is_repeated:
+            raise errors.UsageError(live.problem)  # its checkpoint may be lost too
+
+        revision = live.revision
+        is_base = revision.base_revision_ms == head.revision.time_ms and head.time_ms <= revision.base_ms
+        if revision != head.revision and not is_base and not (live.problem and revision == Revision()):
+            raise errors.UsageError(
+                f"a repair from this export would undo `{revision.command}` of {times.format_time(revision.time_ms)}; use a "
+                "newer export, or correct the rows with `sixfold tables import`"
+            )
+
+    async def _replay(self, number: int, now_ms: int) -> None:
+        if number not in self._replays:
+            self._replays[number] = [
+                PartitionReplay(self._function, self._process, store, self._outputs, replay=index, number=number)
+                for index, store in enumerate((self._first, self._second))
+            ]
+        replays = self._replays[number]
+        for replay, time_ms in zip(replays, (self._head.time_ms, now_ms), strict=True):
+            await replay.open()
+            replay.clock.advance_to(time_ms)
+        live = Replayer(self._function, self._process, self._live.rows)
+        with Wait(f"replaying partition {number}") as wait:
+            for count, entry in enumerate(self._inputs.iterate(number)):
+                wait.count(count, unit="events")
+                if await _has_failed(entry, live):
+                    self._dead_letters += 1
+                    continue
+                for replay in replays:
+                    await replay.handle(entry.record)
+        for replay in replays:
+            await replay.finish(read_checkpoint(self._live.rows, number).frontier, self._live.rows)
+
+    def _check_feedback(self, difference: OutputDifference) -> None:
+        consumed = {cls.__event__.type for cls in self._function.on}
+        types = {output["type"] for output in (*difference.sent, *difference.corrected)} & consumed
+        if types:
+            raise errors.UsageError(
+                f"for {difference.cause}, this code sends itself another {min(types)} than {self._function.name} did, so the "
+                "replay would read the wrong one; correct the rows with `sixfold tables import`"
+            )
+
+    def _list_warnings(self) -> Iterator[str]:
+        function = self._function
+        for call in self._unstable_calls:
+            yield f"The code calls {call}. A row that depends on it can differ without a bug, so check the rows."
+        if self._inputs.has_unordered:
+            yield "Redrives and ticks are replayed at their own time. A row that depends on their place can differ without a bug."
+        indexes = (
+            self._first.scan(table, n, rows.INDEX_START, rows.DECLARATION_KEY, 1)
+            for table in function.tables
+            for n in self._live.numbers
+        )
+        if function.ordering != "time" and any(map(any, indexes)):
+            yield "Rows with ttl_s expire by the clock. After an outage, a row that depends on them can differ without a bug."
+        for topic in sorted(self._outputs.incomplete_topics):
+            yield f"{topic} may have lost outputs, which are then listed as not sent."
+        if encryption.emits_encrypted_fields(function):
+            yield "Encrypted fields of outputs and timers are not compared."
+        if function.replies:
+            yield "Replies are not compared."
+
+
+def _list_handled(
+    offsets: Mapping[TopicPartition, OffsetAndMetadata], store: row_store.RowStore
+) -> dict[TopicPartition, Handled]:
+    return {partition: Handled(partition, entry, store) for partition, entry in sorted(offsets.items())}
+
+
+async def _has_failed(entry: Input, live: Replayer) -> bool:
+    """On Kafka, a crash can leave the dead letter of an event that then succeeds. Its redrive would be skipped."""
+    if not entry.has_dead_letter:
+        return False
+    return entry.is_redriven or not await live.has_handled(retry.parse_retry_record(entry.record).record)

@@ -1,0 +1,140 @@
+"""Handles a series of records as a worker would, on a copy of the tables. `replay`, `shadow` and `tables repair` use it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from sixfold import clock as clocks
+from sixfold import encryption, origin, publisher
+from sixfold.bus import binding
+from sixfold.bus.base import NewRecord, Record
+from sixfold.concurrency.context_variables import copy_context
+from sixfold.declaration.functions import AnyFunction
+from sixfold.devtools import dry_run, recording
+from sixfold.operations.tables.row_store import RowStore
+from sixfold.process import Process
+from sixfold.state import deduplication, windows
+from sixfold.state.overlay import TableReader
+from sixfold.state.window_store import WindowChanges, open_store
+from sixfold.worker import retry
+from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP, format_window_id
+from sixfold_events.event import require_event
+
+
+class RecordClock:
+    """The clock of a replay. It shows the timestamp of the record that is being handled, not the real time."""
+
+    def __init__(self) -> None:
+        self._now_s = 0.0
+
+    def now(self) -> float:
+        return self._now_s
+
+    def monotonic(self) -> float:
+        return self._now_s
+
+    def boot_time(self) -> clocks.BootTime:
+        return clocks.BootTime("replay", self._now_s)
+
+    async def sleep(self, seconds: float) -> None:
+        """Advances the clock without waiting."""
+        self._now_s += max(0.0, seconds)
+        await asyncio.sleep(0)
+
+    def advance_to(self, time_ms: int) -> None:
+        """Advances the clock to `time_ms`. It never goes back, because partitions may have different times."""
+        self._now_s = max(self._now_s, time_ms / 1000)
+
+
+class WindowResult(NamedTuple):
+    cause: str
+    """The causation id that a worker gives the result."""
+    record: NewRecord | None
+
+
+class Replayer:
+    """Skips duplicates, calls the handler, and closes windows. Timers are stored by name, and do not fire."""
+
+    def __init__(self, function: AnyFunction, process: Process, rows: dry_run.OverlayTables | RowStore) -> None:
+        """Raises DryRunError for a relay or an inbox."""
+        self._function = function
+        self._process = process
+        self._rows = rows
+        self._dry_run = dry_run.DryRun(function, process, rows)
+        self._deduplicators: dict[int, deduplication.Deduplicator] = {}
+
+    async def call(self, records: Sequence[Record]) -> list[dry_run.DryRunResult]:
+        """Returns a result for each record. Pass them to `commit` before the next call."""
+        skipped = {}
+        for index, record in enumerate(records):
+            original = retry.parse_retry_record(record).record if record.topic == self._function.retry_topic else record
+            if await self.has_handled(original):
+                skipped[index] = dry_run.DryRunResult(
+                    record=original, event_id=recording.get_event_id(original), skipped=True
+                )
+        results = iter(
+            await self._dry_run.call([record for index, record in enumerate(records) if index not in skipped])
+        )
+        return [skipped.get(index) or next(results) for index in range(len(records))]
+
+    def commit(self, results: Sequence[dry_run.DryRunResult]) -> None:
+        """Stores the rows and the event ids of the successful `results`."""
+        for result in results:
+            if result.error is None and not result.skipped:
+                self._rows.apply_writes(result.rows)
+                record = result.record
+                if deduplicator := self._deduplicators.get(record.partition):
+                    deduplicator.add(_compute_digests(record), clocks.now_ms(self._process.clock), record.topic)
+
+    async def has_handled(self, record: Record) -> bool:
+        """Whether the function skips duplicates, and knows the event of `record`."""
+        function = self._function
+        if not function.skips_duplicates:
+            return False
+        if record.partition not in self._deduplicators:
+            lagging_topics = self._process.topology.list_lagging_topics(function)
+            self._deduplicators[record.partition] = deduplication.Deduplicator(
+                record.partition, self._rows, function.dedupe_s, lagging_topics=lagging_topics
+            )
+            await self._deduplicators[record.partition].load()
+        now_ms = clocks.now_ms(self._process.clock)
+        published_ms = deduplication.find_published_ms(record)
+        return any(
+            self._deduplicators[record.partition].has(digest, now_ms, published_ms)
+            for digest in _compute_digests(record)
+        )
+
+    async def close_due(self, spec: windows.Spec, number: int, now_ms: int) -> list[WindowResult] | None:
+        """Closes the next windows of the partition `number`. Returns None if nothing is due by `now_ms`."""
+        due_ms = await find_next_due_ms(spec, number, self._rows)
+        if due_ms is None or due_ms > now_ms:
+            return None
+        changes = WindowChanges(open_store(spec, number, self._rows))
+        results = []
+        for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
+            record = None
+            if (event := copy_context().run(spec.result, window)) is not None:
+                record = publisher.create_record(
+                    encryption.redact(require_event(event)), source="/replay", clock=self._process.clock
+                )
+            results.append(WindowResult(format_window_id(spec, number, window), record))
+        self._rows.apply_writes(changes.encode())
+        return results
+
+
+def _compute_digests(record: Record) -> deduplication.Digests:
+    return deduplication.compute_identity_digests(binding.verify(record))
+
+
+async def find_next_due_ms(spec: windows.Spec, number: int, rows: TableReader) -> int | None:
+    """Returns when the next window of a partition closes; None if none waits for a time."""
+    store = open_store(spec, number, rows)
+    await store.load_progress()
+    return store.due_ms
+
+
+def get_time_ms(record: Record) -> int:
+    """Returns the time of a record's origin, or else its timestamp."""
+    return origin.get_time_us(record.origin) // 1000 if record.origin else record.timestamp_ms

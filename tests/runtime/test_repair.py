@@ -1,0 +1,212 @@
+"""The hard cases of `tables repair`. `tests/models/repair.py` generates the ordinary ones."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import random
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Annotated, Any
+
+import pytest
+from tests.runtime.test_pause import Shop
+from tests.runtime.test_table_files import import_lines
+from tests.support import naming
+from tests.support.waiting import CLOCK, deliver
+
+from sixfold import Context, Event, Field, errors, function
+from sixfold.bus import changelog_topics
+from sixfold.bus.base import Bus, TopicPartition
+from sixfold.declaration.functions import AnyFunction
+from sixfold.devtools.repair import session
+from sixfold.operations import rewind
+from sixfold.operations.tables import exporting
+from sixfold.process import Process
+from sixfold.testing import Harness, ManualClock
+from sixfold.worker import dead_letters, pause
+from sixfold_events.type_registry import TypeRegistry
+
+pytestmark = pytest.mark.integrity
+
+
+class Pay(Event, key="account", partitions=1):
+    account: str = "ada"
+    card: Annotated[str, Field(encrypted=True, key="alias/cards")] = "4"
+
+
+class Fee(Event, key="account", partitions=1):
+    cents: int
+    account: str = "ada"
+
+
+@dataclasses.dataclass
+class Incident:
+    """A function that counts each payment twice until its repair."""
+
+    harness: Harness
+    function: AnyFunction
+    clock: ManualClock
+    factor: int = 1
+
+    async def export(self, name: str) -> None:
+        await exporting.export(self.harness.bus, self.function, self.harness.data_dir / name, self.clock)
+        self.clock.advance(1)
+
+    async def repair(self, name: str = "export") -> session.Report:
+        self.factor = 1
+        await self.harness.stop()
+        reports: list[session.Report] = []
+        await session.repair(
+            self.harness.process, self.function, self.harness.data_dir / name, apply=True, on_report=reports.append
+        )
+        return reports[-1]
+
+    async def read(self, table: str = "totals") -> dict[str, Any]:
+        return await self.harness.table(self.function, table)
+
+
+@contextlib.asynccontextmanager
+async def open_incident(
+    extra: Callable[[Pay, Context, int], Awaitable[None]] | None = None, *, reads_fees: bool = False
+) -> AsyncIterator[Incident]:
+    """The export has one payment, and a second one was counted twice."""
+
+    @function(
+        on=[Pay, Fee] if reads_fees else Pay, emits=Fee, timers=True, tables=["totals", "other"], ordering="partition"
+    )
+    async def total(event: Any, ctx: Context) -> None:
+        if isinstance(event, Pay):
+            totals = ctx.table("totals")
+            totals.put(event.account, await totals.get(event.account, 0) + incident.factor * len(event.card))
+            if extra is not None:
+                await extra(event, ctx, incident.factor)
+
+    clock = ManualClock()
+    async with Harness(total, clock=clock, allow_dead_letters=True) as harness:
+        incident = Incident(harness, total, clock)
+        await deliver(harness, Pay())
+        await incident.export("export")
+        incident.factor = 2
+        await deliver(harness, Pay())
+        yield incident
+
+
+async def test_rows_and_waiting_timers_are_corrected_and_outputs_are_only_listed() -> None:
+    async def charge(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.emit(Fee(cents=factor))
+        ctx.schedule(datetime.timedelta(days=1), Fee(cents=10 * factor))
+
+    async with open_incident(charge) as incident:
+        (output,) = (await incident.repair()).outputs
+        assert [event["data"]["cents"] for event in (*output.sent, *output.corrected)] == [2, 1]
+        assert await incident.read() == {"ada": 2}
+        assert not (await incident.repair()).rows
+        incident.harness.start()
+        await incident.harness.advance(datetime.timedelta(days=2))
+        assert [fee.cents for fee in await incident.harness.emitted(Fee)] == [1, 2, 10, 10]
+
+
+async def store_uuid(pay: Pay, ctx: Context, factor: int) -> None:
+    ctx.table("other").put(pay.account, uuid.uuid4().hex)
+
+
+async def store_coin(pay: Pay, ctx: Context, factor: int) -> None:
+    ctx.table("other").put(pay.account, random.random() < 0.5)
+
+
+async def store_time(pay: Pay, ctx: Context, factor: int) -> None:
+    ctx.table("other").put(pay.account, ctx.clock.now())
+
+
+async def count_visits(pay: Pay, ctx: Context, factor: int) -> None:
+    other = ctx.table("other")
+    other.put(pay.account, await other.get(pay.account, 0) + (not await other.get(f"{pay.account}/seen")))
+    other.put(f"{pay.account}/seen", 1, ttl_s=60)
+
+
+@pytest.mark.parametrize("extra", [store_uuid, store_coin, store_time, count_visits])
+async def test_rows_that_cannot_be_reproduced_are_reported_and_left_alone(extra: Any) -> None:
+    async with open_incident(extra) as incident:
+        await incident.harness.stop()
+        for _ in range(2):
+            await incident.harness.publish(*(Pay(account=str(number)) for number in range(40)))
+            incident.clock.advance(100)
+        incident.harness.start()
+        await incident.harness.until_idle()
+        before = await incident.read("other")
+        assert (await incident.repair()).unreproducible_rows
+        assert await incident.read("other") == before
+        assert set((await incident.read()).values()) == {2}
+
+
+async def test_an_event_that_succeeded_after_its_dead_letter_is_replayed() -> None:
+    async with open_incident() as incident:
+        _, record = await incident.harness.records("pay")
+        await incident.harness.bus.publish([dead_letters.to_dead_letter(incident.function, record, 1, OSError())])
+        await incident.repair()
+        assert await incident.read() == {"ada": 2}
+
+
+@pytest.mark.parametrize(
+    ("case", "reason"),
+    [
+        ("import", "would undo `sixfold tables import"),
+        ("rewind", "would undo `sixfold rewind"),
+        ("repair", "would undo `sixfold tables repair"),
+        ("retention", "starts at offset 2, expected 1"),
+        ("key", "this code fails for pay:0:1"),
+        ("feedback", "sends itself another fee"),
+    ],
+)
+async def test_a_repair_that_would_be_wrong_is_refused(tmp_path: Path, case: str, reason: str) -> None:
+    async def charge(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.emit(Fee(cents=factor))
+
+    async with open_incident(charge, reads_fees=case == "feedback") as incident:
+        bus = incident.harness.bus
+        await incident.harness.stop()
+        await incident.export("later")
+        match case:
+            case "import":
+                await import_lines(
+                    bus, incident.function, tmp_path, [{"table": "totals", "key": "ada", "delete": True}]
+                )
+            case "rewind":
+                offsets = await rewind.read_offsets(bus, incident.function, "latest")
+                await rewind.apply(
+                    bus, rewind.build_plan(incident.function, rewind.Request("latest", tables="keep"), offsets), CLOCK
+                )
+            case "repair":
+                await incident.repair()
+            case "retention":
+                await bus.delete_records(TopicPartition("pay", 0), 2)
+            case "key":
+                incident.harness.keys.rejected.add("alias/cards")
+        before = await incident.read()
+        with pytest.raises(errors.UsageError, match=reason):
+            await incident.repair("later" if case == "repair" else "export")
+        assert await incident.read() == before
+        assert await pause.read(bus, incident.function.name) is None
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.parametrize("bus_location", ["kafka"], indirect=True)
+async def test_a_deleted_changelog_is_built_again_from_an_export(bus: Bus, names: naming.Names, tmp_path: Path) -> None:
+    shop = Shop(bus, names, tmp_path)
+    async with shop.run():
+        await shop.publish(3)
+        await shop.wait_for(3, 3)
+        await exporting.export(bus, shop.function, tmp_path / "export", CLOCK)
+        await shop.publish(2)
+        await shop.wait_for(5, 5)
+    await bus.delete_topic(changelog_topics.format_topic_name(shop.name, "totals"))
+    process = Process(name="repair", data_dir=tmp_path, registry=TypeRegistry(shop.types), bus=bus)
+    await session.repair(process, shop.function, tmp_path / "export", apply=True, on_report=print)
+    async with shop.run():
+        await shop.publish(1)
+        await shop.wait_for(6, 6)
+    assert await shop.count_timers() == 12
