@@ -114,7 +114,7 @@ async def store_uuid(pay: Pay, ctx: Context, factor: int) -> None:
 
 
 async def store_coin(pay: Pay, ctx: Context, factor: int) -> None:
-    ctx.table("other").put(pay.account, random.random() < 0.5)
+    ctx.table("other").put(pay.account, random.random() < 0.5)  # noqa: TID251 (the mistake under test)
 
 
 async def store_time(pay: Pay, ctx: Context, factor: int) -> None:

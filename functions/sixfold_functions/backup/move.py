@@ -131,7 +131,7 @@ async def _finish_groups(migration: Migration, bus: buses.Bus, clock: clocks.Clo
         for group in migration.offsets:
             progress(f"the offsets of {group}")
             await migration.commit_offsets(bus, group)
-            if group + topics.PAUSE_SUFFIX in migration.topics and await pause.read(bus, group) is not None:
+            if topics.build_pause_spec(group).name in migration.topics and await pause.read(bus, group) is not None:
                 await pause.pause(bus, group, clock)  # saves the offsets, which expire on Kafka
                 paused.append(group)
         if topics.TICKS.name in migration.topics:
