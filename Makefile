@@ -122,7 +122,7 @@ bench.outbox = bench.outbox --only=$(ONLY)
 bench.connect = bench.connect --only=$(ONLY) --seed $(SEED)
 bench.serverless = bench.serverless
 bench.kubernetes = bench.kubernetes --only=$(ONLY)
-bench.repair = bench.repair
+bench.repair = bench.repair --only=$(ONLY)
 bench.zones = bench.zones
 bench.kms = bench.kms
 bench.volume = bench.volume

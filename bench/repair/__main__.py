@@ -1,37 +1,65 @@
-"""`python -m bench.repair`: the last line is one JSON object. The exit code is 1 if an export is not exact."""
+"""`python -m bench.repair`: the last line is one JSON object. The exit code is 1 if a result is outside its limit."""
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import sys
-from pathlib import Path
+from typing import Any, NamedTuple
 
 from tests.support import brokers
 
 from bench.broker import create_directory
-from bench.repair import exports
+from bench.repair import exports, large_table
 from sixfold.bus import open_bus
 
-ROWS = 300_000
 EXPORTS = 20
+PAUSE_S_MAX = 15
+PEAK_MB_MAX = 300
 
 
-async def _measure(url: str, directory: Path) -> exports.Report:
-    async with open_bus(url, data_dir=directory) as bus:
-        return await exports.measure(bus, "exports", directory, ROWS, EXPORTS)
+class Result(NamedTuple):
+    values: dict[str, Any]
+    has_passed: bool
+
+
+async def _measure_exports(url: str) -> Result:
+    with create_directory() as directory:
+        async with open_bus(url, data_dir=directory) as bus:
+            report = await exports.measure(bus, "exports", directory, rows=300_000, exports=EXPORTS)
+    return Result(report._asdict(), report.exact == EXPORTS)
+
+
+async def _measure_large_table(url: str) -> Result:
+    with create_directory() as directory:
+        async with open_bus(url, data_dir=directory) as bus:
+            report = await large_table.measure(bus, directory, rows=1_000_000, damaged_rows=1_000)
+    return Result(
+        report._asdict(), report.pause_s <= PAUSE_S_MAX and report.peak_mb <= PEAK_MB_MAX and not report.wrong_rows
+    )
+
+
+PARTS = {"exports": _measure_exports, "large-table": _measure_large_table}
 
 
 def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", default="", choices=["", *PARTS])
+    only = parser.parse_args().only
+    results: dict[str, Result] = {}
     with create_directory() as directory:
         try:
             bootstrap = brokers.start_local(directory / "kafka", settings="log.cleaner.backoff.ms=100")
-            urls = {"kafka": f"kafka://{bootstrap}", "embedded": "embedded:"}
-            reports = {name: asyncio.run(_measure(url, directory)) for name, url in urls.items()}
+            for name in [only] if only else PARTS:
+                for bus, url in {"kafka": f"kafka://{bootstrap}", "embedded": "embedded:"}.items():
+                    result = results[f"{name}.{bus}"] = asyncio.run(PARTS[name](url))
+                    print(name, bus, result.values, flush=True)
         finally:
             brokers.destroy(directory / "kafka")
-    print(json.dumps({"exports": {name: report._asdict() for name, report in reports.items()}}))
-    return int(any(report.exact < EXPORTS for report in reports.values()))
+    missed = [name for name, result in results.items() if not result.has_passed]
+    print(json.dumps({**{name: result.values for name, result in results.items()}, "missed": missed}))
+    return int(bool(missed))
 
 
 if __name__ == "__main__":
