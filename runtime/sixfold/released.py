@@ -27,6 +27,8 @@ class Application(NamedTuple):
     """Returns placeholders with the topics and tables of its functions."""
     types: tuple[StoredType, ...]
     """None has the name of a type of the services. One with a topic of theirs has an obstacle."""
+    has_open_release: bool = False
+    """Whether a release or a rollback has not ended, so that another version may run too."""
 
 
 class StoredTypeError(errors.UsageError):

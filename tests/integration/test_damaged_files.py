@@ -43,6 +43,8 @@ UNCHECKED = re.compile(
     | .*lock | run/.* | pipeline/builds/[^/]+/starts | handling/.*\.journal | deploy/instances/[^/]+/(role|tmp)/.*
     # they are not synced, and are ignored if they are damaged; `floor` has two checked copies
     | bus/log\.committed | volume/[^/]+/[^/]+/(scrub|acknowledged|floor)
+    # exports are text that people may edit
+    | release-exports/.*
     # the deployed application's own files
     | deploy/instances/[^/]+/(root|home|revisions)/.*
     # git's formats without a checksum

@@ -27,6 +27,7 @@ from tests.support.waiting import eventually_sync
 from sixfold.auth import credentials
 from sixfold.files import system_file
 from sixfold.gateway_client import Signature
+from sixfold.operations.tables import kept_exports
 from sixfold_functions.serverless import client
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -85,7 +86,12 @@ def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(six
     namesake = Project(sixfold, tmp_path / "other" / "shop")
     assert "--name shop" in sixfold.run_failing("release", namesake.write("other"), code=2)
 
-    assert "version 2 of shop is live" in sixfold.run_ok("release", shop.write("two"), "--no-canary")
+    output = sixfold.run_ok("release", shop.write("two"), "--no-canary")
+    assert "version 2 of shop is live" in output
+    [export] = kept_exports.list_paths(sixfold.data_dir, "shop-count")
+    assert export.name.endswith(".before-version-2.jsonl")
+    assert str(export) in output
+    assert '"key":"ada","value":1' in export.read_text()
     shop.add("ada")
     shop.read_results(2)
     assert shop.call("releases", "rollback", "shop-count", "--force")["number"] == 1
@@ -103,7 +109,9 @@ def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(six
     shown = " ".join(sixfold.run_ok("releases", "show", "shop").split())
     assert ("1 paused (version 2)" in shown, "not run the paused shop-count" in shown) == (True, True), shown
 
+    assert kept_exports.list_paths(sixfold.data_dir, "shop-count") == [export]
     sixfold.run_ok("releases", "delete", "shop", "--yes")
+    eventually_sync(lambda: not export.parent.exists(), "the exports are deleted")
     assert "shop" not in sixfold.run_ok("releases", "list")
     assert read_audit(sixfold, "shop")[-1] == ("DeleteFunction", "")
 

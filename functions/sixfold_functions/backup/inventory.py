@@ -15,7 +15,7 @@ _EXCLUDED = re.compile(
     # belong to one machine or one run
     | backup | run | logs | members | handling | tables | tls | restoring | lost\+found | [^/]*\.log
     | \.?(system|gateway|clock)\.json[^/]* | deploy/(instances|balancers) | pipeline/(scratch|caches)
-    | serverless/(installed|launches|data)
+    | serverless/(installed|launches|data) | release-exports
     | pipeline/builds/[^/]+/(?!(log|tests\.json|result\.json)$)[^/]+
     # a database is rebuilt from its volume
     | mysql

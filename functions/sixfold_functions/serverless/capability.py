@@ -19,6 +19,7 @@ capability = Capability(
         Store("directory", "serverless/installed", "the code and packages of the versions in the catalog"),
         Store("directory", "serverless/data", "the data directory of each application, until it is deleted"),
         Store("directory", "serverless/launches", "the /tmp of each running version, until its processes end"),
+        Store("directory", "release-exports", "the tables before each release of the last 7 days, at most 4 GiB"),
         Store("table", "serverless.release/sixfold-runs", "the runs of releases, for 7 days after their end"),
         Store("topic", "serverless.catalog", "one record for each application and alias, and their latest versions"),
         Store("topic", "serverless.status", "one record for each released function"),

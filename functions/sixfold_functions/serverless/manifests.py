@@ -17,7 +17,7 @@ from sixfold.release import stored_functions
 from sixfold.release.checks.protocol import Manifest
 from sixfold_events.stored_types import StoredType
 from sixfold_functions.serverless.build.objects import read_manifest
-from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
+from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE
 from sixfold_functions.serverless.model import LIVE, Version
 
 TYPES_MAX = 1000
@@ -43,7 +43,10 @@ async def list_applications(process: Process) -> list[released.Application]:
         if version is not None and version.declarations
     }
     cache.by_version_id = applications
-    return list(applications.values())
+    changing = {release.application for release in catalog[RELEASES].values() if release.finished_at_ms is None}
+    return [
+        application._replace(has_open_release=application.name in changing) for application in applications.values()
+    ]
 
 
 async def _load(process: Process, version: Version) -> released.Application:

@@ -246,6 +246,19 @@ class LeftLetters(msgspec.Struct, frozen=True, kw_only=True):
     """By function."""
 
 
+NO_STATE = "it has no state yet"
+"""The only `TableExport.problem` that is no failure."""
+
+
+class TableExport(msgspec.Struct, frozen=True, kw_only=True):
+    """The export of one function before a release."""
+
+    function: str
+    path: str = ""
+    problem: str = ""
+    """Why there is no file."""
+
+
 class Release(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a release or of a rollback."""
 
@@ -259,6 +272,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     """The new version; None until the checks have passed."""
     previous_number: int | None = None
     checks: tuple[CheckResult, ...] = ()
+    exports: tuple[TableExport, ...] = ()
     needs_room: bool = False
     """Whether its checks have found no room. Each function then gives up a worker that the load has added."""
     canary_ends_at_ms: int | None = None

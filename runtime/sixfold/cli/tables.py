@@ -15,7 +15,7 @@ from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, Verbatim, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
-from sixfold.operations.tables import exporting, importing
+from sixfold.operations.tables import exporting, importing, kept_exports
 from sixfold.process import Process
 from sixfold.search.rows import search_rows
 from sixfold.search.scan import Budget
@@ -187,8 +187,15 @@ async def import_state(
         if not as_json:
             Result(plan, _render_plan(plan)).print(as_json=False)
 
+    kept_paths = kept_exports.list_paths(process.data_dir, function)
     await importing.import_file(
-        bus, base.get_function(ctx, function), file, process.clock, on_plan=on_plan, dry_run=dry_run
+        bus,
+        base.get_function(ctx, function),
+        file,
+        process.clock,
+        on_plan=on_plan,
+        dry_run=dry_run,
+        kept_paths=kept_paths,
     )
     is_paused = await pause.read(bus, function) is not None
     advice = f"; {function} is paused, continue with `sixfold resume {function}`" if is_paused else ""

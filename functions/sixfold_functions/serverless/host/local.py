@@ -8,6 +8,9 @@ import functools
 from collections.abc import AsyncIterator, Callable, Collection
 from typing import TYPE_CHECKING
 
+import structlog
+
+from sixfold.operations.tables import kept_exports
 from sixfold.process import Process
 from sixfold.supervisor import control, member_names
 from sixfold.telemetry import logs
@@ -20,7 +23,7 @@ from sixfold_functions.serverless.host.processes import WorkerProcesses
 from sixfold_functions.serverless.host.worker import PREFIX
 from sixfold_functions.serverless.isolation import launch, role
 from sixfold_functions.serverless.launches import Launch
-from sixfold_functions.serverless.model import Version
+from sixfold_functions.serverless.model import TableExport, Version
 from sixfold_functions.shared import sandbox
 
 if TYPE_CHECKING:
@@ -60,6 +63,11 @@ class LocalPlatform:
         call = permissions.open_call(self._process, plan.caller, plan.release.id) if plan.caller else None
         return await checks.check(self._process, plan.candidate, live, on_result=on_result, call=call)
 
+    async def export_tables(self, live: Version, number: int, started_at_ms: int) -> tuple[TableExport, ...]:
+        from sixfold_functions.serverless.release import exports  # the host does not need it
+
+        return await exports.export_tables(self._process, live, number, started_at_ms)
+
     async def open_workers(self, function: str, on_change: Callable[[], None], on_load: OnLoad) -> WorkerProcesses:
         pool = await self._process.resources.get(open_fork_servers)
         members = Members(self._process, function, self._host_id)
@@ -79,11 +87,16 @@ class LocalPlatform:
         pool = await self._process.resources.get(open_fork_servers)
         pool.end_idle({spec.version.launch_key for spec in specs if spec is not None})
         await self._remove_deleted_data()
+        try:
+            await asyncio.to_thread(kept_exports.delete_old, self._process.data_dir, self._process.clock.now())
+        except OSError as error:
+            structlog.get_logger().warning("old exports cannot be deleted", action="exports.kept", reason=str(error))
 
     async def _remove_deleted_data(self) -> None:
-        """Removes the data directories of deleted applications, after their last worker has ended."""
+        """Removes the data directories and exports of deleted applications, after their last worker has ended."""
         # Listed first, so that the catalog has the application of each directory that is in use.
         directories = list((self._process.data_dir / launch.DATA).glob("*"))
+        directories += (self._process.data_dir / kept_exports.DIRECTORY).glob("*/")
         used = {application.id for application in (await STORE.read(self._process))[APPLICATIONS].values()}
         for function in self._functions.values():
             used.update(worker.spec.version.application_id for worker in function.workers)

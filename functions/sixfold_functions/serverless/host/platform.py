@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from sixfold.worker.load import Load
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload
-from sixfold_functions.serverless.model import Version, WorkerStatus
+from sixfold_functions.serverless.model import TableExport, Version, WorkerStatus
 
 if TYPE_CHECKING:
     from sixfold_functions.serverless.release.checking import Checked, OnResult
@@ -58,6 +58,9 @@ class Platform(Protocol):
 
         Raises only errors after which the checks can be repeated.
         """
+
+    async def export_tables(self, live: Version, number: int, started_at_ms: int) -> tuple[TableExport, ...]:
+        """Keeps the tables of `live` before the release of version `number`. A failed export is a result."""
 
     async def open_workers(self, function: str, on_change: Callable[[], None], on_load: OnLoad) -> Workers:
         """Returns the workers of a function, with those that have outlived an earlier host. Raises BusError."""

@@ -29,7 +29,7 @@ from sixfold_functions.serverless.kubernetes.deployments import DeploymentState
 from sixfold_functions.serverless.kubernetes.pods import is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, SILENT_TICKS, PodReport, Reports
 from sixfold_functions.serverless.kubernetes.workers import PodWorkers
-from sixfold_functions.serverless.model import Assignment, CheckResult, Version
+from sixfold_functions.serverless.model import Assignment, CheckResult, TableExport, Version
 from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release import readiness
 from sixfold_functions.serverless.release.checking import Checked, OnResult
@@ -137,6 +137,9 @@ class KubernetesPlatform:
                     await self._process.clock.sleep(_RECONCILE_S)
         finally:
             self._has_changes.set()
+
+    async def export_tables(self, live: Version, number: int, started_at_ms: int) -> tuple[TableExport, ...]:
+        return ()  # the controller has no disk that outlasts it
 
     async def open_workers(self, function: str, on_change: Callable[[], None], on_load: OnLoad) -> PodWorkers:
         await self._is_informed.wait()

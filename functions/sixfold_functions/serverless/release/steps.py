@@ -120,10 +120,26 @@ async def admit(plan: Plan, ctx: StepContext) -> None:
 
 @step(timeout_s=CHECKS_TIMEOUT_S)
 async def check(plan: Plan, ctx: StepContext) -> Rollout:
-    """Runs the checks, and plans the canary. Changes only the release's progress."""
+    """Runs the checks, plans the canary, and exports the tables. In the catalog, it changes only the release's progress."""
     if plan.checks == "skip":
         return Rollout(plan=plan, version=plan.candidate)
-    return await _unless_aborted(ctx, _check(plan, ctx))
+    rollout = await _unless_aborted(ctx, _check(plan, ctx))
+    if plan.checks != "only" and not plan.release.is_rollback:
+        await _unless_aborted(ctx, _export_tables(rollout, ctx))
+    return rollout
+
+
+async def _export_tables(rollout: Rollout, ctx: StepContext) -> None:
+    """It is no step of its own, because open runs of 0.1.0 must replay."""
+    from sixfold_functions.serverless.host.local import open_platform
+
+    catalog = await STORE.read(ctx.process)
+    live = _get_previous_version(catalog, rollout.plan)
+    if live is None or live.id == rollout.version.id:
+        return
+    number = changes.publish_version(catalog[APPLICATIONS][live.application], rollout.version).version.number
+    platform = await ctx.process.resources.get(open_platform)
+    await _update(ctx, exports=await platform.export_tables(live, number, rollout.plan.release.started_at_ms))
 
 
 async def _check(plan: Plan, ctx: StepContext) -> Rollout:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sixfold import times
-from sixfold_functions.serverless.model import SUCCESSES_MIN, Release, ReleaseState
+from sixfold_functions.serverless.model import NO_STATE, SUCCESSES_MIN, Release, ReleaseState
 
 
 def summarize(release: Release) -> str:
@@ -69,6 +69,8 @@ def _format_remarks(release: Release) -> str:
         remarks += f"; it has not run the paused {', '.join(release.paused)} (see `sixfold resume`)"
     if release.is_rollback:
         remarks += _describe_redrive(release) + _describe_left_letters(release)
+    if failures := [export for export in release.exports if export.problem not in ("", NO_STATE)]:
+        remarks += f"; not exported: {', '.join(export.function for export in failures)} ({failures[0].problem})"
     if release.left_out:
         remarks += f"; left out: {', '.join(release.left_out)}"
     return remarks

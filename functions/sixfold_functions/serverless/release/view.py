@@ -21,6 +21,7 @@ from sixfold_functions.serverless.model import (
     Observation,
     Release,
     ReleaseState,
+    TableExport,
     Version,
 )
 
@@ -36,6 +37,7 @@ class Progress:
 
     def __init__(self) -> None:
         self._checks: set[str] = set()
+        self._exports: tuple[TableExport, ...] = ()
         self._summary = ""
         self._comparisons: tuple[Comparison, ...] = ()
         self._comparison_due_s = 0.0
@@ -46,6 +48,9 @@ class Progress:
             if result.name not in self._checks:
                 self._checks.add(result.name)
                 yield from _format_check(result)
+        if release.exports != self._exports:
+            self._exports = release.exports
+            yield from map(_format_export, release.exports)
         if release.state is ReleaseState.CANARY:
             yield from self._list_summary(release)
         is_due = now_s >= self._comparison_due_s or release.state is not ReleaseState.CANARY
@@ -67,6 +72,12 @@ def _format_check(result: CheckResult) -> Iterator[Markup]:
     yield styled("  {} {}{}", mark, result.name, f": {result.detail}" if result.detail else "")
     for problem in result.problems:
         yield styled("         {}", problem.replace("\n", "\n         "))
+
+
+def _format_export(export: TableExport) -> Markup:
+    if export.path:
+        return styled("{} was exported to {}", export.function, export.path)
+    return styled("[yellow]warning:[/yellow] {} was not exported: {}", export.function, export.problem)
 
 
 def _format_comparison(comparison: Comparison) -> str:

@@ -22,6 +22,10 @@ from sixfold.topics import TICKS
 from sixfold.worker import topic_monitor
 
 
+class NoStateError(errors.UsageError):
+    """The function has not run on this bus."""
+
+
 async def count_partitions(bus: Bus, function: AnyFunction) -> int:
     """Returns over how many partitions the keys of `function` are spread."""
     names = function.resolve_sources(await topic_monitor.list_source_candidates(bus, function))
@@ -41,7 +45,7 @@ async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Cloc
     with row_store.open_database() as database:
         snapshot = await Snapshot.take_intact(database, bus, function)
         if not snapshot.offsets:
-            raise errors.UsageError(f"{function.name} has no offsets or state on this bus; check --bus and --data-dir")
+            raise NoStateError(f"{function.name} has no offsets or state on this bus; check --bus and --data-dir")
         head = lines.Head(
             export=function.name,
             version=1,

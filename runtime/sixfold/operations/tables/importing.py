@@ -8,7 +8,7 @@ from __future__ import annotations
 import collections
 import itertools
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -21,7 +21,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import BY_KEY_SUFFIX, INTERNAL_TABLES, AnyFunction
 from sixfold.operations import rewind
-from sixfold.operations.tables import exporting, lines, row_store, writer
+from sixfold.operations.tables import erasure, exporting, lines, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader
 from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
 from sixfold.state import declarations, rows, timers, windows
@@ -67,8 +67,11 @@ async def import_file(
     *,
     on_plan: Callable[[Plan], None],
     dry_run: bool = False,
+    kept_paths: Sequence[Path] = (),
 ) -> None:
     """Checks the file, calls `on_plan`, and then writes it. A function that runs is paused meanwhile.
+
+    The plan names the exports among `kept_paths` that hold a deleted row.
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
@@ -81,12 +84,16 @@ async def import_file(
         file.read()
         planner = _Planner(bus, function, file, live, command, clock)
         plan = await planner.plan()
+        kept_warnings = erasure.list_warnings(kept_paths, (file.rows, planner.writes.rows))  # slow, so before the pause
         if dry_run:
+            plan.warnings.extend(kept_warnings)
             on_plan(plan)
             return
         async with writer.Interruption(bus, function.name, clock, command) as interruption:
             await live.update()
-            on_plan(await planner.plan())
+            plan = await planner.plan()
+            plan.warnings.extend(kept_warnings)
+            on_plan(plan)
             if not planner.has_work:
                 return
             await bus.create_tables(function.name, sorted({*function.tables, *planner.changed_tables}), partitions)

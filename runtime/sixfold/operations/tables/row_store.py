@@ -106,6 +106,10 @@ class RowStore:
         """Yields all rows by table, partition and key."""
         return map(Row._make, self._execute("SELECT * FROM $ WHERE value NOT NULL ORDER BY name, partition, key"))
 
+    def iterate_tombstones(self) -> Iterator[tuple[str, bytes]]:
+        """Yields the table and the key of each tombstone."""
+        yield from self._execute("SELECT name, key FROM $ WHERE value IS NULL")
+
     def iterate_writes(self, base: RowStore) -> Iterator[Change]:
         """Yields the rows and tombstones that would change `base`. Keys descend, so an index precedes its rows."""
         statement = (

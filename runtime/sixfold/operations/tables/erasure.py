@@ -1,0 +1,44 @@
+"""Finds the exports that still hold rows which an import deletes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import INTERNAL_TABLES
+from sixfold.operations.tables import lines
+from sixfold.operations.tables.row_store import RowStore
+from sixfold.state import rows
+
+
+def list_warnings(paths: Sequence[Path], stores: Iterable[RowStore]) -> list[str]:
+    """Returns a warning for each export with a row that has a tombstone in `stores`, in any partition."""
+    if not paths:
+        return []
+    tombstones = (tombstone for store in stores for tombstone in store.iterate_tombstones())
+    deleted = {(table, key) for table, key in tombstones if table not in INTERNAL_TABLES and key < rows.INDEX_START}
+    if not deleted:
+        return []
+    warnings = []
+    for path in paths:
+        try:
+            if _has_any_row(path, deleted):
+                warnings.append(f"{path} still holds deleted rows. To erase them, delete this file.")
+        except FileNotFoundError:  # it has expired meanwhile
+            continue
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            warnings.append(f"{path} cannot be read ({error}), and may still hold deleted rows.")
+    return warnings
+
+
+def _has_any_row(path: Path, keys: Collection[tuple[str, bytes]]) -> bool:
+    with Wait(f"searching {path}"), path.open("rb") as file:
+        for line in map(lines.decode, file):
+            if isinstance(line, lines.Row) and (line.table, line.key.encode()) in keys:
+                return True
+            if isinstance(line, lines.Internal) and (line.internal, line.key) in keys:
+                return True
+    return False

@@ -1,0 +1,41 @@
+"""The exports that releases keep in the data directory, in one directory for each application."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import re
+from pathlib import Path
+
+DIRECTORY = "release-exports"
+AGE_S_MAX = 7 * 24 * 3600
+TOTAL_BYTES_MAX = 4 * 1024**3
+_NAME = re.compile(r"(?P<function>.+)\.\d{8}T\d{6}Z\.before-version-\d+\.jsonl")
+
+
+def format_name(function_name: str, started_at_ms: int, number: int) -> str:
+    """Returns the name of the file for the release of version `number`, which has started at `started_at_ms`."""
+    started_at = datetime.datetime.fromtimestamp(started_at_ms // 1000, datetime.UTC)
+    return f"{function_name}.{started_at:%Y%m%dT%H%M%SZ}.before-version-{number}.jsonl"
+
+
+def list_paths(data_dir: Path, function_name: str) -> list[Path]:
+    """Returns the complete exports of a function, oldest first."""
+    matches = {path: _NAME.fullmatch(path.name) for path in (data_dir / DIRECTORY).glob("*/*")}
+    paths = [path for path, match in matches.items() if match and match["function"] == function_name]
+    return sorted(paths, key=lambda path: path.name)
+
+
+def delete_old(data_dir: Path, now_s: float) -> None:
+    """Deletes the files that exceed `AGE_S_MAX`, and the oldest ones beyond `TOTAL_BYTES_MAX`. Raises OSError."""
+    files = []
+    for path in (data_dir / DIRECTORY).glob("*/*"):
+        with contextlib.suppress(FileNotFoundError):
+            status = path.stat()
+            files.append((status.st_mtime, status.st_size, path))
+    total_bytes = 0
+    for written_s, size_bytes, path in sorted(files, reverse=True):
+        if _NAME.fullmatch(path.name):  # an export that may still fail must not displace others
+            total_bytes += size_bytes
+        if now_s - written_s > AGE_S_MAX or total_bytes > TOTAL_BYTES_MAX:
+            path.unlink(missing_ok=True)
