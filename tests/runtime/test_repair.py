@@ -161,7 +161,7 @@ async def test_an_event_that_succeeded_after_its_dead_letter_is_replayed() -> No
         ("feedback", "sends itself another fee"),
     ],
 )
-async def test_a_repair_that_would_be_wrong_is_refused(tmp_path: Path, case: str, reason: str) -> None:
+async def test_a_repair_that_would_be_wrong_is_rejected(tmp_path: Path, case: str, reason: str) -> None:
     async def charge(pay: Pay, ctx: Context, factor: int) -> None:
         ctx.emit(Fee(cents=factor))
 

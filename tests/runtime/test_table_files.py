@@ -28,7 +28,7 @@ from sixfold.bus.base import Bus, State
 from sixfold.clock import now_ms
 from sixfold.declaration.functions import AnyFunction
 from sixfold.operations import rewind
-from sixfold.operations.tables import exporting, importing, json_values
+from sixfold.operations.tables import exporting, importing, json_values, writer
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import pause
 
@@ -229,9 +229,9 @@ async def test_an_interrupted_import_keeps_the_function_paused_until_it_is_repea
     for pages in range(4):  # noqa: B007 (the bus reads it)
         with pytest.raises(errors.SixfoldError, match="stays paused: killed"):
             await import_lines(FailingBus(bus), shop.function, tmp_path, lines)
-        for refused in (pause.resume(bus, shop.name), export(bus, shop.function, tmp_path)):
+        for rejected in (pause.resume(bus, shop.name), export(bus, shop.function, tmp_path)):
             with pytest.raises(errors.UsageError, match="again: sixfold tables import"):
-                await refused
+                await rejected
     await import_lines(bus, shop.function, tmp_path, lines)
     assert await shop.count_timers() == 3
     async with shop.run():
@@ -247,3 +247,25 @@ def test_the_commands_of_the_page_do_what_it_says(tmp_path: Path) -> None:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     assert '{"balance": 700}' in releases.run("bash", "-euc", script, cwd=tmp_path, PATH=path)
     assert '"eve"' not in (tmp_path / "total.jsonl").read_text()
+
+
+async def test_nothing_is_written_if_the_function_was_resumed_after_its_state_was_read() -> None:
+    async def write() -> None:
+        raise AssertionError
+
+    async with Harness(track) as harness:
+        await harness.stop()
+        async with writer.Interruption(harness.bus, track.name, CLOCK, "a command") as interruption:
+            await pause.resume(harness.bus, track.name)
+            with pytest.raises(errors.UsageError, match="another command has resumed"):
+                await interruption.write([0], write)
+
+
+async def test_other_code_than_the_running_one_neither_omits_a_table_nor_writes_another_type(tmp_path: Path) -> None:
+    async with Harness(track) as harness:
+        await deliver(harness, Visit(user="ada", at_ms=now_ms(harness.clock)))
+        with pytest.raises(errors.UsageError, match="'recent', which this code lacks"):
+            await export(harness.bus, dataclasses.replace(track, tables=("profiles", "hours")), tmp_path)
+        retyped = dataclasses.replace(track, table_types={"recent": str})
+        with pytest.raises(errors.UsageError, match="another type"):
+            await import_lines(harness.bus, retyped, tmp_path, [{"table": "recent", "key": "ada", "value": "x"}])

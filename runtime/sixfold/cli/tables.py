@@ -17,7 +17,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.devtools.repair import session
 from sixfold.devtools.repair.corrections import LISTED_MAX
-from sixfold.operations.tables import exporting, importing
+from sixfold.operations.tables import exporting, importing, kept_exports
 from sixfold.process import Process
 from sixfold.search.rows import search_rows
 from sixfold.search.scan import Budget
@@ -191,8 +191,15 @@ async def import_state(
         if not as_json:
             Result(plan, _render_plan(plan)).print(as_json=False)
 
+    kept_paths = kept_exports.list_paths(process.data_dir, function)
     await importing.import_file(
-        bus, base.get_function(ctx, function), file, process.clock, on_plan=on_plan, dry_run=dry_run
+        bus,
+        base.get_function(ctx, function),
+        file,
+        process.clock,
+        on_plan=on_plan,
+        dry_run=dry_run,
+        kept_paths=kept_paths,
     )
     is_paused = await pause.read(bus, function) is not None
     advice = f"; {function} is paused, continue with `sixfold resume {function}`" if is_paused else ""
@@ -205,7 +212,9 @@ async def repair_state(
     ctx: typer.Context,
     process: Process,
     function: FunctionArgument,
-    file: Annotated[Path, typer.Argument(help="An export from before the bug.")],
+    file: Annotated[
+        Path | None, typer.Argument(help="An export from before the bug. Omit it to list those of releases.")
+    ] = None,
     *,
     apply: Annotated[bool, typer.Option("--apply", help="Write the corrected rows.")] = False,
     allow_side_effects: Annotated[
@@ -228,6 +237,14 @@ async def repair_state(
             "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "
             "its own requests and files are real. Check that they may happen again, and add --allow-side-effects"
         )
+    for application in await released.list_applications(process, catalog):
+        if function in application.function_names and application.has_open_release:
+            raise errors.UsageError(
+                f"a release of {application.name} is open, so the bug may still run; wait for its end"
+            )
+    if file is None:
+        kept = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
+        raise errors.UsageError(f"expected the last export from before the bug as FILE; releases have kept {kept}")
     process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
     reports = []
 

@@ -106,6 +106,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     replayed_partitions: list[int] = []
     """The partition numbers whose events are handled again."""
     dead_letter_topic: str | None = None
+    is_forced: bool = False
 
     @property
     def replayed_offsets(self) -> dict[TopicPartition, int]:
@@ -217,6 +218,7 @@ def build_plan(
         ],
         replayed_partitions=sorted(replayed | emptied),
         dead_letter_topic=function.dead_letter_topic,
+        is_forced=request.force,
     )
     if not plan.emptied_partitions:
         return plan
@@ -478,7 +480,7 @@ async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
         await bus.count_table_partitions(name, step.table)
     state = await pause.read(bus, name)
     unfinished = state and state.rewind
-    if unfinished and not set(unfinished.emptied_partitions) <= set(plan.emptied_partitions):
+    if unfinished and not plan.is_forced and not set(unfinished.emptied_partitions) <= set(plan.emptied_partitions):
         raise errors.UsageError(
             f"an unfinished rewind may have deleted a part of the state of {name}; run it again: {unfinished.command}"
         )

@@ -79,6 +79,12 @@ async def repair(
         if not apply:
             on_report(report)
             return
+        live.check_row_types(function, function.tables)
+        if live.problem and report.unreproducible_rows and not session.is_repeated:
+            raise errors.UsageError(
+                f"{report.unreproducible_rows:,} rows cannot be reproduced, and may be lost. Import the rows that you need "
+                f"after this is resolved: {live.problem}"
+            )
         async with writer.Interruption(bus, function.name, process.clock, session.command) as interruption:
             on_report(await session.advance())
             await session.write(interruption)
@@ -102,7 +108,7 @@ class _Session:
         self._second = file.rows.copy("second")
         self._replays: dict[int, list[PartitionReplay]] = {}
         self._dead_letters = 0
-        self._is_repeated = False
+        self.is_repeated = False
         self._unstable_calls = determinism.list_time_and_random_calls(function.handler)
         self._writes = writer.Writes(live, 0)
 
@@ -158,7 +164,7 @@ class _Session:
     async def write(self, interruption: writer.Interruption) -> None:
         live = self._live
         tables = {change.table for change in self._writes}
-        if not (tables or self._is_repeated or live.problem):
+        if not (tables or self.is_repeated or live.problem):
             return
         await self._bus.create_tables(live.name, sorted(tables.union(self._function.tables)), self._head.partitions)
         revision = Revision(
@@ -177,12 +183,12 @@ class _Session:
         state = await pause.read(self._bus, live.name)
         if state and state.rewind and state.rewind.command != self.command:
             raise unfinished_error(live.name, state.rewind)
-        self._is_repeated = bool(state and state.rewind)
+        self.is_repeated = bool(state and state.rewind)
         if any(live.log_ids.get(topic) != log_id for topic, log_id in head.log_ids.items()):
             raise errors.UsageError(
                 "the export is from another bus, or a topic or group was deleted since; use a newer one"
             )
-        if live.problem and self._function.ordering == "time" and not self._is_repeated:
+        if live.problem and self._function.ordering == "time" and not self.is_repeated:
             raise errors.UsageError(live.problem)  # its checkpoint may be lost too
 
         revision = live.revision
@@ -241,6 +247,8 @@ class _Session:
             yield f"{topic} may have lost outputs, which are then listed as not sent."
         if encryption.emits_encrypted_fields(function):
             yield "Encrypted fields of outputs and timers are not compared."
+        if self._live.problem and not self.is_repeated:
+            yield "A changelog has lost records. The ids of handled events are not restored, so duplicates may count again."
         if function.replies:
             yield "Replies are not compared."
 
@@ -253,6 +261,6 @@ def _list_handled(
 
 async def _has_failed(entry: Input, live: Replayer) -> bool:
     """On Kafka, a crash can leave the dead letter of an event that then succeeds. Its redrive would be skipped."""
-    if not entry.has_dead_letter:
-        return False
-    return entry.is_redriven or not await live.has_handled(retry.parse_retry_record(entry.record).record)
+    if entry.is_redriven:
+        return True
+    return entry.has_dead_letter and not await live.has_handled(retry.parse_retry_record(entry.record).record)

@@ -22,6 +22,10 @@ from sixfold.topics import TICKS
 from sixfold.worker import topic_monitor
 
 
+class NoStateError(errors.UsageError):
+    """The function has not run on this bus."""
+
+
 async def count_partitions(bus: Bus, function: AnyFunction) -> int:
     """Returns over how many partitions the keys of `function` are spread."""
     names = function.resolve_sources(await topic_monitor.list_source_candidates(bus, function))
@@ -37,11 +41,12 @@ async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Cloc
     exists_error = errors.UsageError(f"{path} exists, and may be the only copy of older state; choose another name")
     if await asyncio.to_thread(path.exists):
         raise exists_error
-    counts = collections.Counter(dict.fromkeys(function.tables, 0))
+    counts = collections.Counter(dict.fromkeys((*function.tables, timers.TABLE), 0))
     with row_store.open_database() as database:
         snapshot = await Snapshot.take_intact(database, bus, function)
         if not snapshot.offsets:
-            raise errors.UsageError(f"{function.name} has no offsets or state on this bus; check --bus and --data-dir")
+            raise NoStateError(f"{function.name} has no offsets or state on this bus; check --bus and --data-dir")
+        snapshot.check_has_all_tables()
         head = lines.Head(
             export=function.name,
             version=1,
@@ -55,7 +60,7 @@ async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Cloc
             chunks = (msgspec.json.encode(line) + b"\n" for line in _iterate_lines(head, snapshot, function, counts))
             if not private_files.write_new(path, chunks):
                 raise exists_error
-    return dict(counts)
+    return {table: count for table, count in counts.items() if count or table in function.tables}
 
 
 def _iterate_lines(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import functools
+import stat
 from pathlib import Path
 
 import msgspec
@@ -51,6 +52,10 @@ class FileReader:
     def read(self) -> None:
         """Raises UsageError, with the number of the first invalid line."""
         try:
+            if not stat.S_ISREG(self.path.stat().st_mode):
+                raise errors.UsageError(
+                    f"expected a regular file, which a repeated command can read again, found {self.path}"
+                )
             with self.path.open("rb") as file, Wait(f"checking {self.path}", lambda: f"{self._line_number:,} lines"):
                 for text in iter(functools.partial(file.readline, LINE_BYTES_MAX), b""):
                     self._line_number += 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 import collections
 import itertools
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -21,10 +21,10 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import BY_KEY_SUFFIX, INTERNAL_TABLES, AnyFunction
 from sixfold.operations import rewind
-from sixfold.operations.tables import exporting, lines, row_store, writer
+from sixfold.operations.tables import erasure, exporting, lines, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader
 from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
-from sixfold.state import declarations, rows, timers, windows
+from sixfold.state import rows, timers, windows
 from sixfold.state.window_store import parse_index_key
 from sixfold.topics import TICKS
 from sixfold.worker import pause
@@ -67,8 +67,11 @@ async def import_file(
     *,
     on_plan: Callable[[Plan], None],
     dry_run: bool = False,
+    kept_paths: Sequence[Path] = (),
 ) -> None:
     """Checks the file, calls `on_plan`, and then writes it. A function that runs is paused meanwhile.
+
+    The plan names the exports among `kept_paths` that hold a deleted row.
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
@@ -81,12 +84,16 @@ async def import_file(
         file.read()
         planner = _Planner(bus, function, file, live, command, clock)
         plan = await planner.plan()
+        kept_warnings = erasure.list_warnings(kept_paths, (file.rows, planner.writes.rows))  # slow, so before the pause
         if dry_run:
+            plan.warnings.extend(kept_warnings)
             on_plan(plan)
             return
         async with writer.Interruption(bus, function.name, clock, command) as interruption:
             await live.update()
-            on_plan(await planner.plan())
+            plan = await planner.plan()
+            plan.warnings.extend(kept_warnings)
+            on_plan(plan)
             if not planner.has_work:
                 return
             await bus.create_tables(function.name, sorted({*function.tables, *planner.changed_tables}), partitions)
@@ -136,8 +143,8 @@ class _Planner:
         head = self._file.head
         if head is not None:
             await self._check_export(head, is_repeated=marker is not None)
-        elif marker is None:
-            self._check_single_rows()
+        else:
+            self._check_single_rows(is_repeated=marker is not None)
         new_offsets = [
             lines.Offset(topic=partition.topic, partition=partition.partition, offset=entry.offset)
             for partition, entry in sorted(self.offsets.items())
@@ -229,10 +236,10 @@ class _Planner:
             topics = ", ".join(sorted({source.topic for source in sources}))
             raise file.offset_error(partition, f"expected a partition of {topics}, found {place}")
 
-    def _check_single_rows(self) -> None:
+    def _check_single_rows(self, *, is_repeated: bool) -> None:
         function = self._function
         live = self._live
-        if live.problem:
+        if live.problem and not is_repeated:
             raise errors.UsageError(live.problem)
         if function.key_by and not live.offsets:
             raise errors.UsageError(
@@ -244,17 +251,7 @@ class _Planner:
             if _describe_progress(current) != _describe_progress(entry):
                 problem = f"{function.name} is at offset {current.offset} there, and an import moves no offset"
                 raise self._file.offset_error(partition, f"{problem}; use `sixfold rewind` first")
-        declared = declarations.describe(function)
-        for table, number in itertools.product(self.changed_tables.intersection(function.tables), live.numbers):
-            row = live.rows.get_row_nowait(table, number, rows.DECLARATION_KEY)
-            if (
-                row
-                and declarations.decode(function.name, table, row).row_type.digest != declared[table].row_type.digest
-            ):
-                raise errors.UsageError(
-                    f"this code gives {table!r} another type than its rows have. Pass the running code with --app; to "
-                    "change the type, import a whole export"
-                )
+        live.check_row_types(function, self.changed_tables.intersection(function.tables))
 
     async def _check_export(self, head: lines.Head, *, is_repeated: bool) -> None:
         name = self._function.name
@@ -275,12 +272,10 @@ class _Planner:
                 raise errors.UsageError(
                     f"{name} has run already, so {path} would replace its state; use an unused name="
                 )
-        elif (
-            self.changed_tables or source.problem or self._file.offsets.keys() - source.offsets.keys()
-        ) and not is_repeated:
-            self._check_current(head, source)
+        elif self.changed_tables or source.problem or self._file.offsets.keys() - source.offsets.keys():
+            self._check_current(head, source, is_repeated=is_repeated)
 
-    def _check_current(self, head: lines.Head, source: Snapshot) -> None:
+    def _check_current(self, head: lines.Head, source: Snapshot, *, is_repeated: bool = False) -> None:
         """Raises UsageError unless the export has the current state of its function."""
         path = self._file.path
         if any(source.log_ids.get(topic) != log_id for topic, log_id in head.log_ids.items()):
@@ -293,11 +288,12 @@ class _Planner:
         has_moved = any(
             _describe_progress(exported.get(partition, start))
             != _describe_progress(source.offsets.get(partition, start))
-            for partition in {*exported, *source.offsets}
+            for partition in (exported if is_repeated else {*exported, *source.offsets})
         )
-        if not source.problem:
+        if not is_repeated:
             has_moved |= head.pending_digest != source.compute_pending_digest(self._function)
-            has_moved |= head.revision != source.revision
+            is_revision_lost = bool(source.problem) and source.revision == Revision()
+            has_moved |= head.revision != source.revision and not is_revision_lost
         if has_moved:
             raise errors.UsageError(
                 f"{head.export} has changed since {path} was exported, and an import would undo that. Run `sixfold pause "

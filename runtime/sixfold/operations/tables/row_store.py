@@ -53,6 +53,8 @@ class RowStore:
     def __init__(self, database: apsw.Connection, name: str) -> None:
         """Creates an empty store, which replaces one with this `name`."""
         self.database = database
+        self.write_count = 0
+        """The rows that `apply_writes` has got. Another thread may read it."""
         self._name = name
         self._execute(
             "CREATE TABLE IF NOT EXISTS $ (name, partition, key, value, PRIMARY KEY (name, partition, key)) WITHOUT ROWID"
@@ -76,6 +78,7 @@ class RowStore:
 
     def apply_writes(self, state: State) -> None:
         for (table, partition), rows in state.items():
+            self.write_count += len(rows)
             for key, value in rows.items():
                 if value is None:
                     self._execute(f"DELETE FROM $ WHERE {_ROW}", table, partition, key)  # noqa: S608
@@ -110,6 +113,10 @@ class RowStore:
     def iterate(self) -> Iterator[Row]:
         """Yields all rows by table, partition and key."""
         return map(Row._make, self._execute("SELECT * FROM $ WHERE value NOT NULL ORDER BY name, partition, key"))
+
+    def iterate_tombstones(self) -> Iterator[tuple[str, bytes]]:
+        """Yields the table and the key of each tombstone."""
+        yield from self._execute("SELECT name, key FROM $ WHERE value IS NULL")
 
     def iterate_writes(self, base: RowStore) -> Iterator[Change]:
         """Yields the rows and tombstones that would change `base`. Keys descend, so an index precedes its rows."""

@@ -6,7 +6,8 @@ It has one commit of each partition number. Partitions share no state, so the fu
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterator, Mapping
+import itertools
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import apsw
 import msgspec
@@ -16,7 +17,8 @@ from sixfold.bus.base import Bus, OffsetAndMetadata, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
 from sixfold.operations.tables.row_store import RowStore
-from sixfold.state import rows, timers, windows
+from sixfold.state import declarations, rows, timers, windows
+from sixfold.topics import list_uses
 from sixfold.worker import pause
 
 
@@ -47,8 +49,9 @@ class Snapshot:
     @classmethod
     async def take(cls, database: apsw.Connection, bus: Bus, function: AnyFunction) -> Snapshot:
         """Reads all state of `function`, also if it has a `problem`. Raises BusError."""
-        for table in function.tables:  # raises for a changelog that this user may not see
-            await bus.count_table_partitions(function.name, table)
+        for use in list_uses(function):
+            if use.table and not use.is_optional:  # raises for a changelog that this user may not see
+                await bus.count_table_partitions(function.name, use.table)
         snapshot = cls(database, bus, function.name, (*function.tables, *INTERNAL_TABLES))
         await snapshot.update()
         return snapshot
@@ -65,9 +68,7 @@ class Snapshot:
 
     async def update(self) -> None:
         """Reads what has changed. Raises BusError."""
-        database = self.rows.database
-        first_count = database.total_changes()
-        with Wait(f"reading the state of {self.name}", lambda: f"{database.total_changes() - first_count:,} rows"):
+        with Wait(f"reading the state of {self.name}", lambda: f"{self.rows.write_count:,} rows"):
             self.offsets, self.log_ids, self.problem = await self._exporter.read(self.rows)
 
     @property
@@ -80,6 +81,31 @@ class Snapshot:
         copies = {self.rows.get_row_nowait(table, n, rows.REVISION_KEY) for table in self._tables for n in self.numbers}
         revisions = [msgspec.json.decode(copy, type=Revision) for copy in copies if copy]
         return max(revisions, key=lambda revision: revision.time_ms, default=Revision())
+
+    def check_has_all_tables(self) -> None:
+        """Raises UsageError if the code that has last run declares a table that this snapshot lacks."""
+        for table, number in itertools.product(self._tables, self.numbers):
+            row = self.rows.get_row_nowait(table, number, rows.SELECTION_KEY)
+            stored = (
+                msgspec.json.decode(row, type=declarations.Selection).tables
+                if row and table not in INTERNAL_TABLES
+                else ()
+            )
+            if missing := sorted(set(stored).difference(self._tables)):
+                raise errors.UsageError(
+                    f"{self.name} has the table {missing[0]!r}, which this code lacks; pass the running code with --app"
+                )
+
+    def check_row_types(self, function: AnyFunction, tables: Iterable[str]) -> None:
+        """Raises UsageError if the code that has last run gives one of `tables` another type than `function`."""
+        declared = declarations.describe(function)
+        for table, number in itertools.product(tables, self.numbers):
+            row = self.rows.get_row_nowait(table, number, rows.DECLARATION_KEY)
+            if row and declarations.decode(self.name, table, row).row_type.digest != declared[table].row_type.digest:
+                raise errors.UsageError(
+                    f"this code gives {table!r} another type than its rows have. Start this code first, or pass the running "
+                    "code with --app. To convert the rows, import a whole export"
+                )
 
     def iterate_timers(self, number: int) -> Iterator[tuple[bytes, bytes]]:
         """Yields the name and the row of each timer of a partition."""
@@ -109,4 +135,7 @@ async def _check_finished(bus: Bus, name: str) -> None:
 
 
 def unfinished_error(name: str, marker: pause.UnfinishedRewind) -> errors.UsageError:
-    return errors.UsageError(f"a command has not finished changing the state of {name}; run it again: {marker.command}")
+    return errors.UsageError(
+        f"a command has not finished changing the state of {name}; run it again: {marker.command}. If that is impossible, "
+        f"`sixfold rewind {name} --to committed --tables keep --force` accepts the partly changed state"
+    )

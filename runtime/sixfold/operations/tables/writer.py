@@ -19,6 +19,7 @@ from sixfold.operations.tables.row_store import Change, RowStore
 from sixfold.operations.tables.snapshot import Revision, Snapshot
 from sixfold.state import rows, timers
 from sixfold.state.timer_store import TimerStore
+from sixfold.topics import build_pause_spec
 from sixfold.worker import pause
 
 PAGE_ROWS = 2_000
@@ -136,6 +137,7 @@ class Interruption:
         self._clock = clock
         self._command = command
         self._has_marker = False
+        self._version = 0
 
     async def __aenter__(self) -> Interruption:
         state = await pause.read(self._bus, self._name)
@@ -143,14 +145,24 @@ class Interruption:
         self.resumes = state is None or bool(state.rewind and state.rewind.resumes)
         if not self._has_marker:
             await pause.pause(self._bus, self._name, self._clock)
+        self._version = await self._read_version()
         return self
 
+    async def _read_version(self) -> int:
+        """Returns a number that changes with each pause and resume."""
+        partition = TopicPartition(build_pause_spec(self._name).name, 0)
+        return (await self._bus.written_offsets([partition]))[partition].end
+
     async def __aexit__(self, *_: object) -> None:
-        if self.resumes and not self._has_marker:
+        if self.resumes and not self._has_marker and await self._read_version() == self._version:
             await pause.resume(self._bus, self._name)
 
     async def write(self, numbers: Collection[int], write: Callable[[], Awaitable[None]]) -> None:
         """Does the same as `run_paused`, for a `write` that changes the partitions `numbers`."""
+        if await self._read_version() != self._version:
+            raise errors.UsageError(
+                f"another command has resumed or changed {self._name} meanwhile; run this one again"
+            )
         self._has_marker = True
         marker = pause.UnfinishedRewind(command=self._command, emptied_partitions=sorted(numbers), resumes=self.resumes)
         await run_paused(self._bus, self._name, self._clock, marker, write)
