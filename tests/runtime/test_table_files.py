@@ -144,6 +144,10 @@ async def test_an_invalid_file_names_its_line_and_changes_nothing(tmp_path: Path
         (row | {"table": "hours"}, "has windows"),
         (row | {"value": {"visits": "9"}}, "of the type Profile"),
         (row | {"value": {"visit": 9}}, "no field Profile.visit,"),
+        (row | {"expires_ms": 1898952266}, "milliseconds"),
+        ({"table": "recent", "key": "ada", "value": 2}, "the stored row expires"),
+        ('{"table": "recent", "key": "bob", "value": 1.123456789012345678}', "would be read as"),
+        ({"timer": "ada/far", "partition": 0, "delete": True}, "named/ada/far"),
         (row | {"delete": True}, "found both"),
         (row | {"partition": 99}, "does not belong"),
         (row | {"key": "a/b/c/d"}, "event_key"),
@@ -229,7 +233,8 @@ async def test_an_interrupted_import_keeps_the_function_paused_until_it_is_repea
     for pages in range(4):  # noqa: B007 (the bus reads it)
         with pytest.raises(errors.SixfoldError, match="stays paused: killed"):
             await import_lines(FailingBus(bus), shop.function, tmp_path, lines)
-        for rejected in (pause.resume(bus, shop.name), export(bus, shop.function, tmp_path)):
+        other_file = import_lines(bus, shop.function, tmp_path, [{"table": "totals", "key": "a", "value": 1}])
+        for rejected in (pause.resume(bus, shop.name), export(bus, shop.function, tmp_path), other_file):
             with pytest.raises(errors.UsageError, match="again: sixfold tables import"):
                 await rejected
     await import_lines(bus, shop.function, tmp_path, lines)
@@ -269,3 +274,18 @@ async def test_other_code_than_the_running_one_neither_omits_a_table_nor_writes_
         retyped = dataclasses.replace(track, table_types={"recent": str})
         with pytest.raises(errors.UsageError, match="another type"):
             await import_lines(harness.bus, retyped, tmp_path, [{"table": "recent", "key": "ada", "value": "x"}])
+
+
+@BOTH_BUSES_LONG
+async def test_a_forced_import_undoes_a_rewind(bus: Bus, names: naming.Names, tmp_path: Path) -> None:
+    shop = Shop(bus, names, tmp_path)
+    async with shop.run():
+        await shop.publish(3)
+        await shop.wait_for(3, 3)
+    await exporting.export(bus, shop.function, tmp_path / "export", CLOCK)
+    await shop.rewind(REBUILD)
+    await importing.import_file(bus, shop.function, tmp_path / "export", CLOCK, on_plan=print, force=True)
+    async with shop.run():
+        await shop.publish(1)
+        await shop.wait_for(4, 4)
+    assert shop.calls == await shop.count_timers() == 8

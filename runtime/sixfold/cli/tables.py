@@ -172,6 +172,9 @@ async def import_state(
     file: Annotated[Path, typer.Argument(help="An export, or a file with single rows.")],
     *,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan, and change nothing.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Return to an outdated export, and handle later events again.")
+    ] = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Write a file into the state of a function: to correct, erase or seed rows, to change their type, or to rename it.
@@ -199,6 +202,7 @@ async def import_state(
         process.clock,
         on_plan=on_plan,
         dry_run=dry_run,
+        force=force,
         kept_paths=kept_paths,
     )
     is_paused = await pause.read(bus, function) is not None

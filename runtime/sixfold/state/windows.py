@@ -186,6 +186,11 @@ def _needs_closing(data: bytes, end_ms: int, *, is_closing: bool) -> bool:
     return ends.has_ended(end_ms) and not (is_closing and ends.closing_ms >= end_ms)
 
 
+def is_value_row(key: bytes) -> bool:
+    """Whether a row has the handler's values. The others are indexes and times."""
+    return key.startswith((_WINDOW_PREFIX, _VALUES.encode()))
+
+
 def format_window_key(key: str, start_ms: int, end_ms: int) -> bytes:
     """Returns the key of the row with the aggregate of a window."""
     return _WINDOW_PREFIX + key.encode() + _SPAN_SUFFIX % (start_ms, end_ms)

@@ -17,7 +17,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.files import private_files
 from sixfold.operations.tables import json_values, lines, row_store
 from sixfold.operations.tables.snapshot import Snapshot
-from sixfold.state import rows, timers
+from sixfold.state import rows, timers, windows
 from sixfold.topics import TICKS
 from sixfold.worker import topic_monitor
 
@@ -92,8 +92,10 @@ def _to_line(row: row_store.Row, function: AnyFunction) -> lines.Line:
         value = lines.TimerValue(**msgspec.structs.asdict(timers.decode(stored)))
         return lines.Timer(timer=key.removeprefix(timers.FAR_PREFIX).decode(), partition=number, value=value)
     is_readable = table in function.tables and key < rows.INDEX_START
+    if any(spec.name == table for spec in function.windows):
+        is_readable = windows.is_value_row(key)
     if is_readable and (text := json_values.to_json(rows.unwrap(stored, 0) or b"")):
-        expires_ms = rows.get_expiry_ms(stored)
+        expires_ms = rows.get_expiry_ms(stored) or None
         return lines.Row(
             table=table, partition=number, key=key.decode(), value=msgspec.Raw(text), expires_ms=expires_ms
         )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import codecs
 import functools
+import hashlib
+import re
 import stat
 from pathlib import Path
 
@@ -21,6 +23,8 @@ from sixfold.state import declarations, ownership, rows, timers, windows
 from sixfold.topics import TICKS
 from sixfold_events.event import NULL_KEY_NAME
 
+_EXPIRY_MS_MIN = 10**11
+"""A lower value is in seconds."""
 LINE_BYTES_MAX = 16 * ROW_BYTES_MAX
 
 
@@ -32,6 +36,7 @@ class FileReader:
     ) -> None:
         self._allows_dropped_fields = allows_dropped_fields
         self.path = path
+        self.checksum = hashlib.blake2s(digest_size=8)
         self.head: lines.Head | None = None
         self.offsets: dict[TopicPartition, OffsetAndMetadata] = {}
         self.rows = RowStore(live.rows.database, "file")
@@ -59,6 +64,7 @@ class FileReader:
             with self.path.open("rb") as file, Wait(f"checking {self.path}", lambda: f"{self._line_number:,} lines"):
                 for text in iter(functools.partial(file.readline, LINE_BYTES_MAX), b""):
                     self._line_number += 1
+                    self.checksum.update(text)
                     if text.strip():
                         self._add(lines.decode(text.removeprefix(codecs.BOM_UTF8)))
         except OSError as error:
@@ -102,7 +108,9 @@ class FileReader:
         if self._previous is not None:
             raise ValueError("expected the head of an export only on the first line")
         if head.partitions != self._partitions:
-            raise ValueError(f"expected an export of {self._partitions} partitions, found one of {head.partitions}")
+            raise ValueError(
+                f"expected an export of {self._partitions} partitions, found one of {head.partitions}; check that the function's topics exist"
+            )
         self.head = head
 
     def _add_offset(self, line: lines.Offset) -> None:
@@ -123,10 +131,19 @@ class FileReader:
         number = self._find_partition(line, key)
         stored = None
         if not line.delete:
+            self._check_expiry(line, number)
             data = json_values.to_msgpack(bytes(line.value))
             stored = rows.add_expiry(data, line.expires_ms) if line.expires_ms else data
             self._check_value(line.table, number, key, stored)
         self._put(line.table, number, key, stored)
+
+    def _check_expiry(self, line: lines.Row, number: int) -> None:
+        if line.expires_ms and line.expires_ms < _EXPIRY_MS_MIN:
+            raise ValueError(f"expected Unix milliseconds in expires_ms, found {line.expires_ms}")
+        if self.head is None and line.expires_ms is None:
+            stored = self._live.rows.get_row_nowait(line.table, number, line.key.encode())
+            if expires_ms := rows.get_expiry_ms(stored):
+                raise ValueError(f'the stored row expires; add "expires_ms": {expires_ms} to keep that, or 0 for never')
 
     def _add_timer(self, line: lines.Timer) -> None:
         _check_action(has_value=line.value is not None, deletes=line.delete)
@@ -143,7 +160,19 @@ class FileReader:
             raise ValueError(
                 f"the timer publishes to {line.value.topic}, which {function.name} does not; let it fire first"
             )
+        if is_new and self.head is None:
+            self._check_timer_name(line)
         self._put(timers.TABLE, line.partition, name, line.value.encode() if line.value else None)
+
+    def _check_timer_name(self, line: lines.Timer) -> None:
+        name = line.timer.removeprefix(timers.NAMED_PREFIX)
+        if name == line.timer:
+            if not re.fullmatch("[0-9a-f]{32}", name):
+                raise ValueError(f"expected a timer's name as in an export, such as {timers.NAMED_PREFIX}{name[:100]}")
+        elif line.partition not in self._list_possible_partitions(None, name.encode()):
+            raise ValueError(
+                f"the timer {name[:100]!r} does not belong to partition {line.partition}; copy its line from an export"
+            )
 
     def _add_internal(self, line: lines.Internal) -> None:
         table = line.internal
@@ -206,7 +235,7 @@ class FileReader:
                     f'each partition has its own copy of {line.table!r}; write a line for each, with "partition"'
                 )
             return line.partition
-        numbers = self._list_possible_partitions(line, key)
+        numbers = self._list_possible_partitions(line.event_key, key)
         if line.partition is not None:
             if line.partition not in numbers:
                 raise ValueError(
@@ -220,12 +249,12 @@ class FileReader:
             )
         return min(numbers)
 
-    def _list_possible_partitions(self, line: lines.Row, key: bytes) -> set[int]:
+    def _list_possible_partitions(self, event_key: str | None, key: bytes) -> set[int]:
         owners = set(ownership.list_possible_keys(key))
-        if line.event_key is not None:
-            if line.event_key.encode() not in owners:
-                raise ValueError(f"expected the key {line.event_key[:100]!r}, or one that begins with it and a slash")
-            owners = {line.event_key.encode()}
+        if event_key is not None:
+            if event_key.encode() not in owners:
+                raise ValueError(f"expected the key {event_key[:100]!r}, or one that begins with it and a slash")
+            owners = {event_key.encode()}
         null_key = NULL_KEY_NAME.encode()
         return {
             NULL_KEY_PARTITION if owner == null_key else select_partition(owner, self._partitions) for owner in owners

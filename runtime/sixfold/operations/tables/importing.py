@@ -20,7 +20,7 @@ from sixfold.bus.base import Bus, OffsetAndMetadata, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import BY_KEY_SUFFIX, INTERNAL_TABLES, AnyFunction
-from sixfold.operations import rewind
+from sixfold.operations import repeated_letters, rewind
 from sixfold.operations.tables import erasure, exporting, lines, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader
 from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
@@ -67,22 +67,24 @@ async def import_file(
     *,
     on_plan: Callable[[Plan], None],
     dry_run: bool = False,
+    force: bool = False,
     kept_paths: Sequence[Path] = (),
 ) -> None:
     """Checks the file, calls `on_plan`, and then writes it. A function that runs is paused meanwhile.
 
-    The plan names the exports among `kept_paths` that hold a deleted row.
+    The plan names the exports among `kept_paths` that hold a deleted row. With `force`, an outdated export of this
+    function replaces its state and its offsets.
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
     check_function(function)
-    command = _format_command(function, path)
     with row_store.open_database() as database:
         live = await Snapshot.take(database, bus, function)
         partitions = await exporting.count_partitions(bus, function)
         file = FileReader(path, function, live, partitions)
         file.read()
-        planner = _Planner(bus, function, file, live, command, clock)
+        command = _format_command(function, file, force=force)
+        planner = _Planner(bus, function, file, live, clock, force=force)
         plan = await planner.plan()
         kept_warnings = erasure.list_warnings(kept_paths, (file.rows, planner.writes.rows))  # slow, so before the pause
         if dry_run:
@@ -103,18 +105,20 @@ async def import_file(
             for table, number in itertools.product(function.tables, numbers):
                 planner.writes.put_row(table, number, rows.IMPORTED_KEY, b"")
             interruption.resumes &= not file.retyped_tables  # the running code may have the old type
-            await interruption.write(numbers, lambda: planner.writes.commit(bus, planner.offsets))
+            await interruption.write(numbers, planner.commit)
 
 
-def _format_command(function: AnyFunction, path: Path) -> str:
-    return shlex.join(["sixfold", "tables", "import", function.name, str(path.resolve())])
+def _format_command(function: AnyFunction, file: FileReader, *, force: bool) -> str:
+    """It ends with the checksum, by which a repeated import is recognized."""
+    words = ["sixfold", "tables", "import", function.name, str(file.path.resolve()), *(["--force"] if force else [])]
+    return f"{shlex.join(words)} # with the same content, {file.checksum.hexdigest()}"
 
 
 class _Planner:
     """Compares a file with the live state."""
 
     def __init__(
-        self, bus: Bus, function: AnyFunction, file: FileReader, live: Snapshot, command: str, clock: clocks.Clock
+        self, bus: Bus, function: AnyFunction, file: FileReader, live: Snapshot, clock: clocks.Clock, *, force: bool
     ) -> None:
         self.writes = writer.Writes(live, clocks.now_ms(clock))
         self.offsets: _Offsets = {}
@@ -124,7 +128,9 @@ class _Planner:
         self._function = function
         self._file = file
         self._live = live
-        self._command = command
+        self._is_restore = force
+        if force and (file.head is None or file.head.export != function.name):
+            raise errors.UsageError(f"expected a whole export of {function.name} for --force, found another file")
         self._clock = clock
 
     async def plan(self) -> Plan:
@@ -133,7 +139,7 @@ class _Planner:
         live = self._live
         state = await pause.read(self._bus, name)
         marker = state.rewind if state else None
-        if marker and marker.command != self._command:
+        if marker and not (self._is_restore or marker.command.endswith(self._file.checksum.hexdigest())):
             raise unfinished_error(name, marker)
         with Wait(f"comparing {self._file.path} with the state of {name}"):
             await self._collect_writes()
@@ -148,10 +154,16 @@ class _Planner:
         new_offsets = [
             lines.Offset(topic=partition.topic, partition=partition.partition, offset=entry.offset)
             for partition, entry in sorted(self.offsets.items())
-            if partition in self._file.offsets and partition not in live.offsets
+            if self._is_restore or (partition in self._file.offsets and partition not in live.offsets)
         ]
         self.has_work = bool(self.changed_tables or new_offsets or marker or live.problem)
         return Plan(function=name, tables=tables, new_offsets=new_offsets, warnings=self._list_warnings(tables))
+
+    async def commit(self) -> None:
+        await self.writes.commit(self._bus, self.offsets)
+        if self._is_restore:
+            ends = {partition: offset_metadata.find_end(*entry) for partition, entry in self.offsets.items()}
+            await repeated_letters.discard(self._bus, self._function, ends)
 
     async def _collect_writes(self) -> None:
         live = self._live
@@ -197,10 +209,11 @@ class _Planner:
         sources = await rewind.read_offsets(self._bus, function, "committed")
         if not sources or set(function.topics) - {partition.topic for partition in sources}:
             raise errors.UsageError(f"a topic of {function.name} does not exist; run `sixfold --app APP topics apply`")
-        for partition in self._file.offsets.keys() - self._live.offsets.keys():
+        unchanged = {} if self._is_restore else self._live.offsets
+        for partition in self._file.offsets.keys() - unchanged.keys():
             await self._check_new_offset(partition, sources)
         offsets = {partition: entry for partition, entry in self._file.offsets.items() if partition in sources}
-        offsets |= self._live.offsets
+        offsets |= unchanged
         for partition in sorted(sources.keys() - offsets.keys()):
             source = sources[partition]
             is_first_seed = not self._live.offsets and self._file.head is None
@@ -272,7 +285,12 @@ class _Planner:
                 raise errors.UsageError(
                     f"{name} has run already, so {path} would replace its state; use an unused name="
                 )
-        elif self.changed_tables or source.problem or self._file.offsets.keys() - source.offsets.keys():
+        elif (
+            self._is_restore
+            or self.changed_tables
+            or source.problem
+            or self._file.offsets.keys() - source.offsets.keys()
+        ):
             self._check_current(head, source, is_repeated=is_repeated)
 
     def _check_current(self, head: lines.Head, source: Snapshot, *, is_repeated: bool = False) -> None:
@@ -294,10 +312,10 @@ class _Planner:
             has_moved |= head.pending_digest != source.compute_pending_digest(self._function)
             is_revision_lost = bool(source.problem) and source.revision == Revision()
             has_moved |= head.revision != source.revision and not is_revision_lost
-        if has_moved:
+        if has_moved and not self._is_restore:
             raise errors.UsageError(
                 f"{head.export} has changed since {path} was exported, and an import would undo that. Run `sixfold pause "
-                f'{head.export}` and export again, or import only the lines with "table" that you have changed'
+                f"{head.export}`, and export again. To return to the export and its offsets, as after a rewind, add --force"
             )
 
     def _check_windows(self, head: lines.Head) -> None:
@@ -320,6 +338,11 @@ class _Planner:
             f"{table} gets the row type of this code, so {name} stays paused: start this code before you resume it."
             for table in sorted(self._file.retyped_tables)
         ]
+        if self._is_restore:
+            warnings.append(
+                "All changes since the export are undone, also those of imports. Later events and redrives are handled and "
+                "emitted again, their dead letters are discarded, and timers and windows fire again."
+            )
         if head is not None and head.export != name:
             warnings.append(f"{head.export} keeps its rows and its dead letters. Do not run it again.")
             if self._function.has_inbox:

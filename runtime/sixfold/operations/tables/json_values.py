@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import decimal
 import math
 from typing import Any
 
@@ -15,6 +16,16 @@ import msgspec
 
 _TAG_START = b'"$'
 ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError)
+
+
+def _parse_float(text: str) -> float:
+    value = float(text)
+    if decimal.Decimal(repr(value)) != decimal.Decimal(text):
+        raise ValueError(f"{text[:100]} would be read as {value}; write that, or put a Decimal in quotes")
+    return value
+
+
+_DECODER = msgspec.json.Decoder(float_hook=_parse_float)
 
 
 def to_json(data: bytes) -> bytes | None:
@@ -28,7 +39,7 @@ def to_json(data: bytes) -> bytes | None:
 
 def to_msgpack(text: bytes) -> bytes:
     """Raises one of `ERRORS`."""
-    value = msgspec.json.decode(text)
+    value = _DECODER.decode(text)
     return msgspec.msgpack.encode(_resolve_tags(value) if _TAG_START in text else value)
 
 

@@ -49,7 +49,8 @@ class Row(_Line, frozen=True, kw_only=True):
     event_key: str | None = None
     """The key of the events that use the row. It decides the partition of a new row whose key has a slash."""
     value: msgspec.Raw = msgspec.Raw()
-    expires_ms: _Natural = 0
+    expires_ms: _Natural | None = None
+    """0 is never."""
     delete: bool = False
 
 

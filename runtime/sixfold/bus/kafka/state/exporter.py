@@ -8,6 +8,7 @@ missed nothing, and ends after all that existed during the earlier ones. It then
 from __future__ import annotations
 
 import collections
+import math
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 
 from sixfold.bus import changelog_topics, reader
@@ -44,19 +45,25 @@ class _Changelog:
         self.progress = changelog.NO_PROGRESS
         self.is_within_commit = False
         self.has_gap = False
+        self.current_s = math.inf
+        """When its first row was read, or when it was last read to its end."""
+        self.gap_delay_s = 0.0
+        """The longest time from `current_s` to the read of a gap."""
         self._next_offset = 0
 
-    def add(self, records: Sequence[Record]) -> None:
+    def add(self, records: Sequence[Record], now_s: float) -> None:
+        self.current_s = min(self.current_s, now_s)
         for record in records:
-            self.advance(record.offset)
+            self.advance(record.offset, now_s)
             has_marker = record.key == changelog.PROGRESS_KEY
             self._next_offset = record.offset + 1 + has_marker
         self.buffer += records
 
-    def advance(self, offset: int) -> None:
+    def advance(self, offset: int, now_s: float) -> None:
         self.position = offset
         if offset > self._next_offset:
             self.has_gap = True
+            self.gap_delay_s = max(self.gap_delay_s, now_s - self.current_s)
             self._next_offset = offset
 
     def pop_commit(self) -> dict[bytes, bytes | None]:
@@ -80,8 +87,6 @@ class KafkaStateExporter:
         self._group = group
         self._tables = {changelog_topics.format_topic_name(group, table): table for table in tables}
         self._logs: dict[TopicPartition, _Changelog] = {}
-        self._current_s = context.clock.monotonic()
-        """When the rows in the sink were last current."""
 
     async def read(self, sink: RowSink) -> GroupOffsets:
         for _ in range(PASSES_MAX):
@@ -89,11 +94,14 @@ class KafkaStateExporter:
             await self._update_logs(sink)
             if self._logs and not await self._read_pass(sink):
                 continue
-            if not await self._update_logs(sink):
-                await self._check_duration()
+            if await self._may_have_missed_tombstone():
+                self._logs.clear()
+                sink.clear()
+            elif not await self._update_logs(sink):
                 return await self._find_offsets(committed)
         raise BusUnavailableError(
-            f"the tables of {self._group} change faster than they can be read; run `sixfold pause {self._group}` first"
+            f"the tables of {self._group} change faster than they can be read; run `sixfold pause {self._group}` first, "
+            f"and check that {_TOMBSTONE_SETTING} of their changelogs is longer than a read"
         )
 
     async def _update_logs(self, sink: RowSink) -> bool:
@@ -134,14 +142,17 @@ class KafkaStateExporter:
 
     async def _fetch(self, consumer: Consumer) -> AsyncIterator[TopicPartition]:
         """Buffers all that is written by now, and yields each partition that has got records."""
+        clock = self._context.clock
+        started_s = clock.monotonic()
         ranges = await self._context.bus.written_offsets(list(self._logs))
         ends = {partition: offsets.end for partition, offsets in ranges.items()}
         async for records in reader.read_to_end(consumer, ends, records_max=2000, stalled_s=_TRANSACTION_WAIT_S):
             partition = TopicPartition(records[0].topic, records[0].partition)
-            self._logs[partition].add(records)
+            self._logs[partition].add(records, clock.monotonic())
             yield partition
         for partition, log in self._logs.items():
-            log.advance(consumer.position(partition))
+            log.advance(consumer.position(partition), clock.monotonic())
+            log.current_s = max(log.current_s, started_s)
 
     def _flush(self, partition: TopicPartition, sink: RowSink) -> None:
         log = self._logs[partition]
@@ -166,18 +177,16 @@ class KafkaStateExporter:
                 incomplete.append(partition)
         return incomplete
 
-    async def _check_duration(self) -> None:
-        """A tombstone must not expire between the read of its row and its own."""
-        topics = sorted({partition.topic for partition in self._logs})
-        now_s = self._context.clock.monotonic()
-        for topic, settings in (await self._context.admin.describe_configs(topics, [_TOMBSTONE_SETTING])).items():
-            lifetime_ms = int(settings.get(_TOMBSTONE_SETTING, self._context.settings.delete_retention_ms))
-            if (now_s - self._current_s) * 1000 >= lifetime_ms:
-                raise BusUnavailableError(
-                    f"reading {topic} took longer than its {_TOMBSTONE_SETTING}={lifetime_ms}, so deletions may be "
-                    "missing; raise that setting"
-                )
-        self._current_s = now_s
+    async def _may_have_missed_tombstone(self) -> bool:
+        """A gap can be a tombstone that has expired since its row was read."""
+        delays_s = {partition: log.gap_delay_s for partition, log in self._logs.items() if log.gap_delay_s}
+        topics = sorted({partition.topic for partition in delays_s})
+        settings = await self._context.admin.describe_configs(topics, [_TOMBSTONE_SETTING])
+        default_ms = self._context.settings.delete_retention_ms
+        return any(
+            delay_s * 1000 >= int(settings.get(topic, {}).get(_TOMBSTONE_SETTING, default_ms))
+            for (topic, _), delay_s in delays_s.items()
+        )
 
     async def _find_offsets(self, committed: Mapping[TopicPartition, CommittedOffset]) -> GroupOffsets:
         """Decides as a new owner of the partitions would."""
