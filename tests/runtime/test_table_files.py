@@ -273,7 +273,7 @@ async def test_other_code_than_the_running_one_neither_omits_a_table_nor_writes_
             await export(harness.bus, dataclasses.replace(track, tables=("profiles", "hours")), tmp_path)
         retyped = dataclasses.replace(track, table_types={"recent": str})
         with pytest.raises(errors.UsageError, match="another type"):
-            await import_lines(harness.bus, retyped, tmp_path, [{"table": "recent", "key": "ada", "value": "x"}])
+            await import_lines(harness.bus, retyped, tmp_path, [{"table": "recent", "key": "bob", "value": "x"}])
 
 
 @BOTH_BUSES_LONG
