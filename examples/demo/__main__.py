@@ -39,7 +39,7 @@ def run_demo(
     host: Annotated[str, typer.Option(help="With --dashboard: the address of the gateway.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="With --dashboard: its port; 0 for any free one.")] = 0,
 ) -> None:
-    """Show a function and the services: releases, deployments, a replicated volume, keys and a MySQL failover.
+    """Show a function and the services: releases, a repair, deployments, a volume, keys and a MySQL failover.
 
     A step that cannot run on this machine is skipped. With CI=true, that is a failure.
 

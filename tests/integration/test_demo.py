@@ -168,6 +168,7 @@ async def test_every_step_passes_and_the_last_line_opens_the_dashboard(machine: 
         missing("; ".join(run.result(step) for step in run.skipped))
     assert '{"product": "cocoa", "revenue_cents": 1600}' in run.output
     assert "no event was lost" in run.result(steps.CANARY)
+    assert "corrected from 101 to 2" in run.result(steps.REPAIR)
     assert "requests during the release, none failed" in run.result(steps.RELEASE)
     assert re.search(r"after [\d.]+ s; it has all [\d,]+ acknowledged rows", run.result(steps.FAILOVER))
     async with machine.open_dashboard(run.last_line) as dashboard:
@@ -186,11 +187,11 @@ async def test_steps_whose_programs_are_missing_are_skipped_and_the_others_run(m
     machine.remove_programs("git", "apt-get", "bwrap", "mariadb")
     run = await machine.run()
     assert run.exit_code == 0, run.output
-    with_git = (steps.FUNCTION_PUSH, steps.CANARY, steps.PUSH, steps.PIPELINE, steps.RELEASE)
+    with_git = (steps.FUNCTION_PUSH, steps.CANARY, steps.REPAIR, steps.PUSH, steps.PIPELINE, steps.RELEASE)
     assert run.skipped == [steps.SANDBOX, *with_git, steps.FAILOVER]
     assert "install the package bubblewrap" in run.result(steps.SANDBOX)
     assert "install git" in run.result(steps.PUSH)
-    assert run.result(steps.PIPELINE) == "skipped: needs step 6, which was skipped"
+    assert run.result(steps.PIPELINE) == "skipped: needs step 7, which was skipped"
     assert "Install MariaDB" in run.result(steps.FAILOVER)
     assert " up --dashboard" in run.last_line
     await machine.assert_no_process_is_left()
@@ -258,6 +259,7 @@ async def test_it_runs_twice_on_one_kafka_cluster(machine: Machine, java: None, 
     for is_second_run in (False, True):
         run = await machine.run("examples/demo.sh", "kafka")
         assert run.exit_code == 0, run.output
+        assert run.result(steps.REPAIR).startswith("ok: ")
         assert run.result(steps.PIPELINE).startswith("ok: ")
         assert ("continues with the data of an earlier run" in run.output) == is_second_run
         await machine.assert_no_process_is_left(deadline_s=10)

@@ -28,6 +28,7 @@ SANDBOX = Step("Set up the sandbox for builds", startup.set_up_sandbox)
 START = Step("Start the services", startup.start_system)
 FUNCTION_PUSH = Step("Release a function with git push", release.push_function, needs=START)
 CANARY = Step("Push a broken version, which its canary rolls back", release.push_broken_version, needs=FUNCTION_PUSH)
+REPAIR = Step("Repair a row that a bug has written", release.repair_wrong_row, needs=FUNCTION_PUSH)
 PUSH = Step("Push a web service with git", deployment.push, needs=START)
 PIPELINE = Step("Build and deploy it", deployment.run_pipeline, needs=PUSH)
 RELEASE = Step("Release a new revision under load", deployment.release, needs=PIPELINE)
@@ -35,4 +36,4 @@ VOLUME = Step("Write while a zone is down", volume.write_without_zone, needs=STA
 DATA_KEY = Step("Issue a data key to a role", data_key.issue_data_key, needs=START)
 FAILOVER = Step("Kill the primary of a MySQL database", failover.kill_primary, needs=START)
 
-STEPS = (FUNCTION, SANDBOX, START, FUNCTION_PUSH, CANARY, PUSH, PIPELINE, RELEASE, VOLUME, DATA_KEY, FAILOVER)
+STEPS = (FUNCTION, SANDBOX, START, FUNCTION_PUSH, CANARY, REPAIR, PUSH, PIPELINE, RELEASE, VOLUME, DATA_KEY, FAILOVER)

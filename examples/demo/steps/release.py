@@ -1,4 +1,4 @@
-"""Releases the function of examples/09 by a push. Then pushes a broken version, which its canary rolls back."""
+"""Releases the function of examples/09 by a push. Then two broken versions: one fails, and one writes wrong rows."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import importlib
 import itertools
 import shutil
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 from examples.demo.context import ROOT, Demo
-from examples.demo.system import CLOCK, StepError, deadline
+from examples.demo.system import CLOCK, StepError, deadline, short_path
 
 from sixfold.bus import open_bus
 from sixfold.publisher import Publisher
@@ -54,6 +55,49 @@ async def push_broken_version(demo: Demo) -> str:
     demo.log(failure)
     await _expect_greetings(demo, arrivals)
     return f"all {arrivals.total():,} arrivals were greeted once and in order; no event was lost"
+
+
+async def repair_wrong_row(demo: Demo) -> str:
+    """Releases a version that miscounts without failing, rolls it back, and repairs its row from the release's export."""
+    guest = f"ada{demo.suffix}"
+    correct_code = ROOT / "examples" / EXAMPLE / "greeter.py"
+    wrong_code = demo.shell.data_dir / f"{APPLICATION}{demo.suffix}" / "greeter.py"
+    wrong_code.write_text(correct_code.read_text().replace("+ 1", "+ 100"))
+    await _visit(demo, guest, expected_visits=[1])
+
+    demo.log("the next version adds 100 for each visit; it never fails, so a canary would not find the bug")
+    await demo.sixfold("release", short_path(wrong_code), "--name", APPLICATION, "--no-canary")
+    (export,) = (await _read_last_release(demo))["exports"]
+    if export["problem"]:
+        raise StepError(f"expected an export before the release, found none: {export['problem']}")
+    await _visit(demo, guest, expected_visits=[1, 101])
+
+    await demo.sixfold("releases", "rollback", APPLICATION)
+    demo.log("the row is still wrong; a repair replays the events since the export that the release has kept")
+    repair = ("tables", "repair", greeter.greet.name, short_path(Path(export["path"])))
+    report = await demo.sixfold("--app", short_path(correct_code), *repair, "--allow-side-effects", "--apply")
+    corrections = [(row["key"], row["stored"], row["corrected"]) for row in report["rows"]]
+    if corrections != [(guest, 101, 2)]:
+        raise StepError(f"expected only a correction of {guest} from 101 to 2, found {corrections}")
+    row = await demo.sixfold("tables", "get", greeter.greet.name, "visits", guest)
+    if row["value"] != 2:
+        raise StepError(f"expected 2 visits of {guest} after the repair, found {row['value']}")
+    return f"the visits of {guest} were corrected from 101 to 2"
+
+
+async def _visit(demo: Demo, guest: str, expected_visits: list[int]) -> None:
+    """Publishes one arrival, and checks the counts in all greetings of `guest` so far."""
+    async with open_bus(demo.shell.bus_url, data_dir=demo.shell.data_dir) as bus:
+        await Publisher(bus, source="/demo").publish(greeter.GuestArrived(name=guest))
+    visits: list[int] = []
+    async with demo.subscribe(greeter.GuestGreeted) as greetings, deadline(f"a greeting for {guest}"):
+        while len(visits) < len(expected_visits):
+            greeting = await anext(greetings)
+            if greeting.name == guest:
+                visits.append(greeting.visit)
+    demo.log(f"{guest} arrives: visit {visits[-1]}")
+    if visits != expected_visits:
+        raise StepError(f"expected the visits {expected_visits} of {guest}, found {visits}")
 
 
 async def _read_last_release(demo: Demo) -> Any:
