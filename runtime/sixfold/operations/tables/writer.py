@@ -6,6 +6,7 @@ repeated. Rows are written with ordinary commits, which all replicas read from t
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 
@@ -142,7 +143,11 @@ class Interruption:
         self._has_marker = bool(state and state.rewind)
         self.resumes = state is None or bool(state.rewind and state.rewind.resumes)
         if not self._has_marker:
-            await pause.pause(self._bus, self._name, self._clock)
+            try:
+                await pause.pause(self._bus, self._name, self._clock)
+            except asyncio.CancelledError:  # a repeated command would take this pause for the user's, and keep it
+                await self.__aexit__()
+                raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -153,4 +158,9 @@ class Interruption:
         """Does the same as `run_paused`, for a `write` that changes the partitions `numbers`."""
         self._has_marker = True
         marker = pause.UnfinishedRewind(command=self._command, emptied_partitions=sorted(numbers), resumes=self.resumes)
-        await run_paused(self._bus, self._name, self._clock, marker, write)
+        try:
+            await run_paused(self._bus, self._name, self._clock, marker, write)
+        except asyncio.CancelledError:  # possibly before the marker was stored
+            state = await pause.read(self._bus, self._name)
+            self._has_marker = bool(state and state.rewind)
+            raise
