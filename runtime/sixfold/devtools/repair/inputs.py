@@ -16,6 +16,7 @@ from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.devtools import recording
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.process import Process
+from sixfold.state import deduplication
 from sixfold.topics import TICKS
 from sixfold.worker import dead_letters, origins, progress, retry
 from sixfold.worker.event_time.partition import NO_CHECKPOINT, build_sort_key
@@ -98,6 +99,22 @@ class Inputs:
         self._reached.update(handled)
 
     def iterate(self, number: int) -> Iterator[Input]:
+        """A batch drops the duplicates among its records, so they share the dead letter of the first."""
+        batch = self._function.batch if self._function.skips_duplicates else None
+        failed: dict[tuple[str, deduplication.Digests], Input] = {}
+        for entry in self._select(number):
+            if batch is None or entry.record.topic == self._function.retry_topic:
+                yield entry
+                continue
+            digests = deduplication.compute_identity_digests(entry.record)
+            identity = entry.record.topic, digests[-1:]
+            if digests and entry.has_dead_letter:
+                failed[identity] = entry
+            first = failed.get(identity, entry)
+            is_same_batch = entry.record.offset - first.record.offset < batch.size
+            yield first._replace(record=entry.record) if is_same_batch else entry
+
+    def _select(self, number: int) -> Iterator[Input]:
         for data, has_dead_letter, is_redriven in self._database.execute(
             "SELECT record, delivery IN letters, redrive IN (SELECT delivery FROM inputs) FROM inputs"
             " WHERE partition = ? ORDER BY sort_key",

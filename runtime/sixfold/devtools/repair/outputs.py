@@ -128,7 +128,10 @@ class Outputs:
         """Notes an output of a replay. A provisional one counts until the next `read_sent`."""
         attributes = cloudevents.parse_attributes(record.headers, 0, record.value)
         row = replay, attributes.causation_id, attributes.id, await self.describe(record), is_provisional
-        self._execute("INSERT OR IGNORE INTO replayed VALUES (?, ?, ?, ?, ?)", row)
+        self._execute(
+            "INSERT INTO replayed VALUES (?, ?, ?, ?, ?5) ON CONFLICT DO UPDATE SET is_provisional = is_provisional AND ?5",
+            row,
+        )
 
     def add_exported_timer(self, record: NewRecord) -> None:
         """Notes a timer whose event counts although its cause is not replayed."""

@@ -47,6 +47,8 @@ class PartitionReplay:
         (result,) = await self._replayer.call([record])
         if result.error is not None:
             raise _code_error(f"{record.topic}:{record.partition}:{record.offset}", result.error)
+        if result.skipped and await self._replayer.has_handled(result.record):
+            return  # the outputs of a duplicate's original may be older than the export
 
         self._outputs.add_event(result.event_id, result.record)
         for output in result.outputs:
