@@ -1,0 +1,37 @@
+"""A share of the seeds of the model of `tables repair`. `make simulate-worker MODEL=repair` runs more."""
+
+from __future__ import annotations
+
+import pytest
+from tests.models import runner
+
+pytestmark = pytest.mark.integrity
+
+REGRESSION_SEEDS = {
+    6: "an event is before the export, and its duplicate after it",
+    25: "the command is cancelled while it pauses the function",
+    28: "a batch has a failing event and its duplicate",
+    29: "the name of a fired timer is used again during the repair",
+    102: "the command is cancelled just before it writes",
+}
+
+
+@pytest.mark.parametrize("seed", [*range(6), *REGRESSION_SEEDS])
+def test_a_repair_gives_the_state_of_correct_code_and_lists_the_wrong_outputs(seed: int) -> None:
+    runner.simulate("repair", seed)
+
+
+@pytest.mark.parametrize("mutation", runner.load_mutations("repair"))
+def test_a_history_fails_without_a_part_of_the_repair(mutation: str) -> None:
+    with pytest.raises(AssertionError, match="Mistakes"):
+        runner.simulate("repair", 0, mutation)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.kafka
+@pytest.mark.timeout(300)
+async def test_a_repair_on_kafka_gives_the_state_of_correct_code(kafka_bootstrap: str) -> None:
+    failures = await runner.run_on_kafka("repair", range(4), kafka_bootstrap)
+    if failures:
+        raise ExceptionGroup(f"the seeds {sorted(failures)} failed", list(failures.values()))
