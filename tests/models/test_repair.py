@@ -24,7 +24,7 @@ def test_a_repair_gives_the_state_of_correct_code_and_lists_the_wrong_outputs(se
 @pytest.mark.parametrize("mutation", runner.load_mutations("repair"))
 def test_a_history_fails_without_a_part_of_the_repair(mutation: str) -> None:
     with pytest.raises(AssertionError, match="Mistakes"):
-        runner.simulate("repair", 0, mutation)
+        runner.simulate("repair", 7, mutation)
 
 
 @pytest.mark.slow
