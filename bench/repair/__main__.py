@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from tests.support import brokers
 
 from bench.broker import create_directory
-from bench.repair import exports, large_table
+from bench.repair import exports, histories, large_table
 from sixfold.bus import open_bus
 
 EXPORTS = 20
@@ -40,7 +40,13 @@ async def _measure_large_table(url: str) -> Result:
     )
 
 
-PARTS = {"exports": _measure_exports, "large-table": _measure_large_table}
+async def _measure_histories(url: str) -> Result:
+    report = await asyncio.to_thread(histories.measure, url, range(20 if url.startswith("kafka:") else 500))
+    has_mistakes = report.wrong_rows or report.sent_again or report.inexact_lists
+    return Result(report._asdict(), report.repaired == report.histories and not has_mistakes)
+
+
+PARTS = {"histories": _measure_histories, "exports": _measure_exports, "large-table": _measure_large_table}
 
 
 def main() -> int:

@@ -29,6 +29,7 @@ SIMULATIONS = (
     Simulation("volume", range(12, 150), new_seeds=60),
     Simulation("careless", range(10, 80), new_seeds=60),
     Simulation("changes", range(0), new_seeds=80),
+    Simulation("repair", range(0), new_seeds=40),
     Simulation("rate", range(0), new_seeds=20),
 )
 

@@ -25,6 +25,7 @@ from sixfold.devtools.repair import session
 from sixfold.operations import rewind
 from sixfold.operations.tables import exporting
 from sixfold.process import Process
+from sixfold.publisher import create_record
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import dead_letters, pause
 from sixfold_events.type_registry import TypeRegistry
@@ -107,6 +108,15 @@ async def test_rows_and_waiting_timers_are_corrected_and_outputs_are_only_listed
         incident.harness.start()
         await incident.harness.advance(datetime.timedelta(days=2))
         assert [fee.cents for fee in await incident.harness.emitted(Fee)] == [1, 2, 10, 10]
+
+
+async def test_outputs_without_a_commit_are_reported() -> None:
+    async with open_incident() as incident:
+        assert not (await incident.repair()).warnings
+        await incident.harness.bus.publish(
+            [create_record(Fee(cents=2), source="/functions/total", clock=incident.clock)]
+        )
+        assert "are not compared: 1." in " ".join((await incident.repair()).warnings)
 
 
 async def store_uuid(pay: Pay, ctx: Context, factor: int) -> None:

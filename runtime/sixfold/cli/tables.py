@@ -236,6 +236,9 @@ async def repair_state(
     catalog = base.get_catalog(ctx)
     declared = base.get_function(ctx, function)
     session.check_function(declared)
+    if file is None:
+        kept = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
+        raise errors.UsageError(f"expected the last export from before the bug as FILE; releases have kept {kept}")
     if not allow_side_effects:
         raise errors.UsageError(
             "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "
@@ -246,9 +249,6 @@ async def repair_state(
             raise errors.UsageError(
                 f"a release of {application.name} is open, so the bug may still run; wait for its end"
             )
-    if file is None:
-        kept = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
-        raise errors.UsageError(f"expected the last export from before the bug as FILE; releases have kept {kept}")
     process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
     reports = []
 

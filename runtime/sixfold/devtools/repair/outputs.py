@@ -128,7 +128,10 @@ class Outputs:
         """Notes an output of a replay. A provisional one counts until the next `read_sent`."""
         attributes = cloudevents.parse_attributes(record.headers, 0, record.value)
         row = replay, attributes.causation_id, attributes.id, await self.describe(record), is_provisional
-        self._execute("INSERT OR IGNORE INTO replayed VALUES (?, ?, ?, ?, ?)", row)
+        self._execute(
+            "INSERT INTO replayed VALUES (?, ?, ?, ?, ?5) ON CONFLICT DO UPDATE SET is_provisional = is_provisional AND ?5",
+            row,
+        )
 
     def add_exported_timer(self, record: NewRecord) -> None:
         """Notes a timer whose event counts although its cause is not replayed."""
@@ -147,6 +150,15 @@ class Outputs:
             (attributes.causation_id, await self.describe(record), attributes.id, attributes.type),
         )
         return bool(matches.get)
+
+    def count_uncommitted(self, since_ms: int) -> int:
+        """Returns how many outputs belong to events and timers that the last snapshot has not finished."""
+        count: int = self._execute(
+            "SELECT count(*) FROM sent WHERE timestamp_ms > ? AND (id IN waiting_timers OR window_end_ms IS NULL"
+            " AND cause NOT IN (SELECT cause FROM causes) AND id NOT IN exported_timers)",
+            (since_ms,),
+        ).get
+        return count
 
     def compare(self, live: RowStore, corrected: RowStore, period_ms: range) -> Iterator[OutputDifference]:
         """`period_ms` lasts from the export to the snapshot `live`. Raises UsageError if a window would close again."""

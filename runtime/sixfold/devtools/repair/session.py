@@ -109,6 +109,7 @@ class _Session:
         self._replays: dict[int, list[PartitionReplay]] = {}
         self._dead_letters = 0
         self.is_repeated = False
+        self._is_paused = False
         self._unstable_calls = determinism.list_time_and_random_calls(function.handler)
         self._writes = writer.Writes(live, 0)
 
@@ -183,6 +184,7 @@ class _Session:
         state = await pause.read(self._bus, live.name)
         if state and state.rewind and state.rewind.command != self.command:
             raise unfinished_error(live.name, state.rewind)
+        self._is_paused = state is not None
         self.is_repeated = bool(state and state.rewind)
         if any(live.log_ids.get(topic) != log_id for topic, log_id in head.log_ids.items()):
             raise errors.UsageError(
@@ -249,6 +251,8 @@ class _Session:
             yield "Encrypted fields of outputs and timers are not compared."
         if self._live.problem and not self.is_repeated:
             yield "A changelog has lost records. The ids of handled events are not restored, so duplicates may count again."
+        if self._is_paused and (count := self._outputs.count_uncommitted(self._head.time_ms)):
+            yield f"Outputs that a worker sent before a crash, and that are not compared: {count:,}. They will be sent again."
         if function.replies:
             yield "Replies are not compared."
 

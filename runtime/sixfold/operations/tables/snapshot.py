@@ -136,6 +136,6 @@ async def _check_finished(bus: Bus, name: str) -> None:
 
 def unfinished_error(name: str, marker: pause.UnfinishedRewind) -> errors.UsageError:
     return errors.UsageError(
-        f"a command has not finished changing the state of {name}; run it again: {marker.command}. If that is impossible, "
+        f"a command has not finished changing the state of {name}; with its --app, run it again: {marker.command}. If that is impossible, "
         f"`sixfold rewind {name} --to committed --tables keep --force` accepts the partly changed state"
     )

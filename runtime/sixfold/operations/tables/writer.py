@@ -6,6 +6,7 @@ repeated. Rows are written with ordinary commits, which all replicas read from t
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 
@@ -143,9 +144,14 @@ class Interruption:
         state = await pause.read(self._bus, self._name)
         self._has_marker = bool(state and state.rewind)
         self.resumes = state is None or bool(state.rewind and state.rewind.resumes)
-        if not self._has_marker:
-            await pause.pause(self._bus, self._name, self._clock)
-        self._version = await self._read_version()
+        try:
+            if not self._has_marker:
+                await pause.pause(self._bus, self._name, self._clock)
+            self._version = await self._read_version()
+        except asyncio.CancelledError:
+            if state is None:  # a repeated command would take this pause for the user's, and keep it
+                await pause.resume(self._bus, self._name)
+            raise
         return self
 
     async def _read_version(self) -> int:
@@ -163,6 +169,5 @@ class Interruption:
             raise errors.UsageError(
                 f"another command has resumed or changed {self._name} meanwhile; run this one again"
             )
-        self._has_marker = True
         marker = pause.UnfinishedRewind(command=self._command, emptied_partitions=sorted(numbers), resumes=self.resumes)
         await run_paused(self._bus, self._name, self._clock, marker, write)
