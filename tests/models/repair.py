@@ -226,7 +226,7 @@ class Incident:
         """If workers repeat uncommitted outputs, only the last copy of an id counts."""
         output_class = self._application.output_class
         events = await self._harness.emitted(output_class)
-        if self.options.repeats_outputs:
+        if self.options.repeats_outputs or self._harness.bus.url.startswith("kafka:"):  # there, any crash can
             ids = map(recording.get_event_id, await self._harness.records(output_class.__event__.topic))
             events = list(dict(zip(ids, events, strict=False)).values())
         return [Output(event.account, event.name, event.cents) for event in events]
