@@ -13,6 +13,7 @@ REGRESSION_SEEDS = {
     28: "a batch has a failing event and its duplicate",
     29: "the name of a fired timer is used again during the repair",
     102: "the command is cancelled just before it writes",
+    208: "the correct code closes an idle window just after the last checkpoint",
 }
 
 

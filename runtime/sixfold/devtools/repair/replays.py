@@ -12,7 +12,7 @@ from sixfold.devtools.repair.outputs import Outputs
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
-from sixfold.state import timers, windows
+from sixfold.state import timers, window_store, windows
 from sixfold.worker import retry
 
 
@@ -59,13 +59,19 @@ class PartitionReplay:
                 await self._outputs.add_replayed(self._replay, timer.record())
         self._replayer.commit([result])
 
-    async def finish(self, frontier: bytes, live: RowStore) -> None:
-        """Closes the windows before the function's `frontier`. Of those exactly at it, `live` may have kept some."""
-        time_ms = origin.get_time_us(frontier) // 1000
-        await self._close_windows(time_ms - 1)
+    async def finish(self, frontier: bytes, live: RowStore, now_ms: int) -> None:
+        """Closes the windows before the function's `frontier`. Of those exactly at it, `live` may have kept some.
+
+        No frontier is stored if only the clock has moved. So an idle window that `live` has closed may be due until now.
+        """
+        frontier_ms = origin.get_time_us(frontier) // 1000
+        await self._close_windows(frontier_ms - 1)
         for spec in self._function.windows:
+            progress = await window_store.open_store(spec, self._number, live).load_progress()
             while first := next(self._rows.scan(spec.name, self._number, *windows.DUE_RANGE, limit=1), None):
                 index_key, _ = first
+                end_ms, _ = window_store.parse_index_key(index_key)
+                time_ms = now_ms if window_store.CLOSING_END_MS < end_ms <= progress.closed_ms else frontier_ms
                 if live.has(spec.name, self._number, index_key) or not await self._close_next(spec, time_ms):
                     break
 

@@ -221,7 +221,7 @@ class _Session:
                 for replay in replays:
                     await replay.handle(entry.record)
         for replay in replays:
-            await replay.finish(read_checkpoint(self._live.rows, number).frontier, self._live.rows)
+            await replay.finish(read_checkpoint(self._live.rows, number).frontier, self._live.rows, now_ms)
 
     def _check_feedback(self, difference: OutputDifference) -> None:
         consumed = {cls.__event__.type for cls in self._function.on}
