@@ -120,6 +120,15 @@ def import_back_end(url: str) -> None:
         importlib.import_module(f"{_PACKAGE}.{module}")
 
 
+def format_client_url(url: str, data_dir: Path) -> str:
+    """Returns a URL of the same bus, with which a process never becomes the owner of the embedded log."""
+    if url != "embedded:":
+        return url
+    from sixfold.bus.embedded import get_socket_path
+
+    return f"embedded:{get_socket_path(data_dir.absolute() / 'bus')}"
+
+
 def open_exporter(bus: Bus, *, without: Sequence[str] = ()) -> changes.Exporter:
     """Starts an export of an open bus, for a backup.
 

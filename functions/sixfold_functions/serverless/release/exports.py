@@ -19,7 +19,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import embedded, open_bus
+from sixfold.bus import format_client_url, open_bus
 from sixfold.files import private_files
 from sixfold.operations.tables import exporting, kept_exports
 from sixfold.process import Process
@@ -65,7 +65,7 @@ async def export_tables(process: Process, live: Version, number: int, started_at
     directory = process.data_dir.absolute() / kept_exports.DIRECTORY / live.application_id
     request = _Request(
         data_dir=str(process.data_dir),
-        bus_url=_get_client_url(process),
+        bus_url=format_client_url(process.bus_url, process.data_dir),  # its limits must not apply to the log
         functions=list(functions.values()),
         paths={name: str(directory / kept_exports.format_name(name, started_at_ms, number)) for name in functions},
         timeout_s=TIMEOUT_S,
@@ -80,13 +80,6 @@ async def export_tables(process: Process, live: Version, number: int, started_at
     except (errors.SixfoldError, OSError) as error:
         problems = dict.fromkeys(functions, str(error))
     return tuple(_describe(name, path, problems[name]) for name, path in request.paths.items())
-
-
-def _get_client_url(process: Process) -> str:
-    """The program must never own the embedded log, because its limits would then apply to the log."""
-    if process.bus_url != "embedded:":
-        return process.bus_url
-    return f"embedded:{embedded.get_socket_path(process.data_dir.absolute() / 'bus')}"
 
 
 def _describe(function: str, path: str, problem: str) -> TableExport:
