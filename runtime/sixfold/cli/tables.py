@@ -237,8 +237,8 @@ async def repair_state(
     declared = base.get_function(ctx, function)
     session.check_function(declared)
     if file is None:
-        kept = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
-        raise errors.UsageError(f"expected the last export from before the bug as FILE; releases have kept {kept}")
+        names = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
+        raise errors.UsageError(f"expected the last export from before the bug as FILE; releases have kept {names}")
     if not allow_side_effects:
         raise errors.UsageError(
             "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "
