@@ -289,3 +289,11 @@ async def test_a_forced_import_undoes_a_rewind(bus: Bus, names: naming.Names, tm
         await shop.publish(1)
         await shop.wait_for(4, 4)
     assert shop.calls == await shop.count_timers() == 8
+
+
+async def test_the_plan_for_a_saved_replica_says_that_its_rows_may_be_outdated(tmp_path: Path) -> None:
+    async with Harness(track) as harness:
+        await harness.stop()
+        line = {"internal": "recent", "partition": 0, "key": "YQ==", "value": "AQ=="}
+        plan = await import_lines(harness.bus, track, tmp_path, [line])
+        assert "may be outdated" in " ".join(plan.warnings)

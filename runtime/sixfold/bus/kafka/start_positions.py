@@ -124,6 +124,7 @@ def check_complete(
         f"{group}: expected the table changes of {times.format_optional_time(expected)} in partition "
         f"{evidence.partition.partition} of {names}, found only older ones or none. The changelog has lost its last "
         f"records or was deleted, while the offsets stayed. {saved}"
+        "If you have an export, and the function has no time order, try `sixfold tables repair` before any rewind. "
         f"{_advise_rebuild(group)}. To continue without the lost changes: `sixfold rewind {group} --to "
         "committed --tables keep`"
     )

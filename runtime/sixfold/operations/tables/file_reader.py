@@ -42,6 +42,8 @@ class FileReader:
         self.rows = RowStore(live.rows.database, "file")
         self.retyped_tables: set[str] = set()
         """The tables to which the function gives another row type than the export."""
+        self.is_saved_replica = False
+        """Whether it has stored rows without the offsets that they reflect."""
         self._function = function
         self._live = live
         self._partitions = partitions
@@ -96,6 +98,7 @@ class FileReader:
             case lines.Head():
                 self._add_head(line)
             case lines.Internal() if self.head is None and line.internal not in (*INTERNAL_TABLES, *self._windows):
+                self.is_saved_replica = True
                 if line.key < rows.INDEX_START:  # the function keeps its own declaration and index
                     self._add_internal(line)
             case _ if self.head is None:

@@ -313,9 +313,11 @@ class _Planner:
             is_revision_lost = bool(source.problem) and source.revision == Revision()
             has_moved |= head.revision != source.revision and not is_revision_lost
         if has_moved and not self._is_restore:
+            advice = f"Run `sixfold pause {head.export}`, and export again"
+            if head.export == self._function.name:
+                advice += ". To return to the export and its offsets, as after a rewind, add --force"
             raise errors.UsageError(
-                f"{head.export} has changed since {path} was exported, and an import would undo that. Run `sixfold pause "
-                f"{head.export}`, and export again. To return to the export and its offsets, as after a rewind, add --force"
+                f"{head.export} has changed since {path} was exported, and an import would undo that. {advice}"
             )
 
     def _check_windows(self, head: lines.Head) -> None:
@@ -338,6 +340,11 @@ class _Planner:
             f"{table} gets the row type of this code, so {name} stays paused: start this code before you resume it."
             for table in sorted(self._file.retyped_tables)
         ]
+        if self._file.is_saved_replica:
+            warnings.append(
+                "A saved local copy has no offsets, so its rows may be outdated. Use that of the worker that last owned "
+                "the partition, and check the rows before you resume."
+            )
         if self._is_restore:
             warnings.append(
                 "All changes since the export are undone, also those of imports. Later events and redrives are handled and "
