@@ -43,7 +43,7 @@ UNCHECKED = re.compile(
     | .*lock | run/.* | pipeline/builds/[^/]+/starts | handling/.*\.journal | deploy/instances/[^/]+/(role|tmp)/.*
     # they are not synced, and are ignored if they are damaged; `floor` has two checked copies
     | bus/log\.committed | volume/[^/]+/[^/]+/(scrub|acknowledged|floor)
-    # exports are text that people may edit
+    # people may edit an export; `tables repair` and `tables import` compare its checksum
     | release-exports/.*
     # the deployed application's own files
     | deploy/instances/[^/]+/(root|home|revisions)/.*

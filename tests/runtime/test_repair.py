@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
+import email.utils
+import logging
 import random
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -17,7 +19,7 @@ from tests.runtime.test_table_files import import_lines
 from tests.support import naming
 from tests.support.waiting import CLOCK, deliver
 
-from sixfold import Context, Event, Field, errors, function
+from sixfold import Batch, BatchContext, Context, Event, Field, PermanentError, errors, function
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.declaration.functions import AnyFunction
@@ -152,6 +154,48 @@ async def test_rows_that_cannot_be_reproduced_are_reported_and_left_alone(extra:
         assert set((await incident.read()).values()) == {2}
 
 
+async def test_a_coarse_clock_in_a_library_is_named() -> None:
+    async def store_day(pay: Pay, ctx: Context, factor: int) -> None:
+        logging.getLogger(__name__).critical("a log entry reads the clock, but changes no row")
+        ctx.table("other").put(pay.account, email.utils.formatdate()[:16])
+
+    async with open_incident(store_day) as incident:
+        (warning,) = (await incident.repair()).warnings
+        assert f"calls time() at {__file__}:{store_day.__code__.co_firstlineno + 2}." in warning
+
+
+async def test_a_duplicate_shares_the_dead_letter_of_its_batch_unless_it_was_published_later() -> None:
+    @function(on=Fee, tables="totals", batch=Batch(size=10), dedupe_s=60)
+    async def total(fees: list[Fee], ctx: BatchContext) -> None:
+        for index, fee in enumerate(fees):
+            totals = ctx[index].table("totals")
+            totals.put(fee.account, await totals.get(fee.account, 0) + fee.cents)
+            if incident.factor == 2 and fee.cents > 1:
+                ctx.fail(index, PermanentError("the bug"))
+
+    clock = ManualClock()
+    async with Harness(total, clock=clock, allow_dead_letters=True) as harness:
+        incident = Incident(harness, dataclasses.replace(total, batch=Batch(size=2)), clock)
+        await deliver(harness, Fee(cents=1))
+        await incident.export("export")
+        await harness.stop()
+        incident.factor = 2
+        for event_id, cents in [("twice", 10), ("again", 100), ("other", 1), ("twice", 10)]:
+            await harness.publish(Fee(cents=cents), event_id=event_id)
+        harness.start()
+        await harness.until_idle()
+        assert len(await harness.dead_letters(total)) == 2
+
+        incident.factor = 1
+        await harness.advance(600)
+        await harness.publish(Fee(cents=100), event_id="again")
+        for _ in range(4):  # until the ids have expired
+            await harness.advance(100)
+            await deliver(harness, Fee(cents=0))
+        await incident.repair()
+        assert await incident.read() == {"ada": 102}, "only the redrive adds the 10"
+
+
 async def test_an_event_that_succeeded_after_its_dead_letter_is_replayed() -> None:
     async with open_incident() as incident:
         _, record = await incident.harness.records("pay")
@@ -169,6 +213,7 @@ async def test_an_event_that_succeeded_after_its_dead_letter_is_replayed() -> No
         ("retention", "starts at offset 2, expected 1"),
         ("key", "this code fails for pay:0:1"),
         ("feedback", "sends itself another fee"),
+        ("damage", "has changed since it was exported"),
     ],
 )
 async def test_a_repair_that_would_be_wrong_is_rejected(tmp_path: Path, case: str, reason: str) -> None:
@@ -193,6 +238,9 @@ async def test_a_repair_that_would_be_wrong_is_rejected(tmp_path: Path, case: st
                 await incident.repair()
             case "retention":
                 await bus.delete_records(TopicPartition("pay", 0), 2)
+            case "damage":
+                path = incident.harness.data_dir / "export"
+                path.write_text(path.read_text().replace('"value":1', '"value":7'))
             case "key":
                 incident.harness.keys.rejected.add("alias/cards")
         before = await incident.read()

@@ -171,7 +171,7 @@ async def test_an_invalid_file_names_its_line_and_changes_nothing(tmp_path: Path
         ]:
             with pytest.raises(errors.UsageError, match=reason):
                 await import_lines(harness.bus, track, tmp_path, lines)
-        assert (await export(harness.bus, track, tmp_path))[1:] == rest
+        assert (await export(harness.bus, track, tmp_path))[1:-1] == rest[:-1]
         assert await pause.read(harness.bus, track.name) is None
 
 

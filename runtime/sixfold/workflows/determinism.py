@@ -84,8 +84,15 @@ class Checker:
 
     def inspect_body(self, body: Callable[..., Any]) -> None:
         """Checks `body`, and the functions of the user's code that it names, except steps."""
-        for target, place in _list_calls(body, self._is_helper):
-            _warn(_describe_call(target), place)
+        functions = [inspect.unwrap(body)]
+        for function in functions:
+            if not inspect.isfunction(function):
+                continue
+            for target, place in _list_references(function.__code__, _read_visible_names(function)):
+                if problem := _describe_call(target):
+                    _warn(problem, place)
+                elif inspect.isfunction(target) and target not in functions and self._is_helper(target.__code__):
+                    functions.append(target)
 
     def watch(self, kind: str, name: str) -> contextlib.AbstractContextManager[None]:
         """Checks the calls during a block, in which the body continues after an entry of this kind and name."""
@@ -123,28 +130,6 @@ class Checker:
                 gc.enable()
         for place, problem in problems.items():
             _warn(problem, place)
-
-
-def _list_calls(body: Callable[..., Any], is_helper: Callable[[types.CodeType], bool]) -> Iterator[tuple[Any, _Place]]:
-    """Yields what `body` and its helpers name, and a body may not call."""
-    functions = [inspect.unwrap(body)]
-    for function in functions:
-        if not inspect.isfunction(function):
-            continue
-        for target, place in _list_references(function.__code__, _read_visible_names(function)):
-            if _describe_call(target):
-                yield target, place
-            elif inspect.isfunction(target) and target not in functions and is_helper(target.__code__):
-                functions.append(target)
-
-
-def list_time_and_random_calls(handler: Callable[..., Any]) -> list[str]:
-    """Describes where the user's code names the system's clock or the module `random`."""
-    return [
-        f"{target.__name__}() at {place.file}:{place.line}"
-        for target, place in _list_calls(handler, lambda code: tracebacks.is_user_file(code.co_filename))
-        if getattr(target, "__self__", None) is _SHARED_GENERATOR or _ADVICE.get(target) == _TIME
-    ]
 
 
 def _describe_call(target: Any) -> str:

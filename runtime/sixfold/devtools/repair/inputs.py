@@ -52,7 +52,8 @@ class Handled:
 
 class Input(NamedTuple):
     record: Record
-    has_dead_letter: bool
+    failed_ms: int | None
+    """The time of its dead letter, if it has one."""
     is_redriven: bool
     """Whether a later input is the redrive of its dead letter."""
 
@@ -86,7 +87,7 @@ class Inputs:
         self._letters_end = 0
         database.execute(
             "CREATE TABLE inputs (partition, sort_key, delivery, redrive, record, PRIMARY KEY (partition, sort_key));"
-            "CREATE INDEX deliveries ON inputs (delivery); CREATE TABLE letters (delivery PRIMARY KEY)"
+            "CREATE INDEX deliveries ON inputs (delivery); CREATE TABLE letters (delivery PRIMARY KEY, timestamp_ms)"
         )
 
     async def advance(self, handled: Mapping[TopicPartition, Handled]) -> None:
@@ -99,28 +100,28 @@ class Inputs:
         self._reached.update(handled)
 
     def iterate(self, number: int) -> Iterator[Input]:
-        """A batch drops the duplicates among its records, so they share the dead letter of the first."""
-        batch = self._function.batch if self._function.skips_duplicates else None
+        """A batch drops the duplicates among its records. So one that is older than the dead letter of the first shares it."""
+        drops_duplicates = self._function.batch is not None and self._function.skips_duplicates
         failed: dict[tuple[str, deduplication.Digests], Input] = {}
         for entry in self._select(number):
-            if batch is None or entry.record.topic == self._function.retry_topic:
+            if not drops_duplicates or entry.record.topic == self._function.retry_topic:
                 yield entry
                 continue
             digests = deduplication.compute_identity_digests(entry.record)
             identity = entry.record.topic, digests[-1:]
-            if digests and entry.has_dead_letter:
+            if digests and entry.failed_ms is not None:
                 failed[identity] = entry
             first = failed.get(identity, entry)
-            is_same_batch = entry.record.offset - first.record.offset < batch.size
-            yield first._replace(record=entry.record) if is_same_batch else entry
+            is_dropped = entry.record.timestamp_ms <= (first.failed_ms or 0) + recording.SKEW_MS
+            yield first._replace(record=entry.record) if is_dropped else entry
 
     def _select(self, number: int) -> Iterator[Input]:
-        for data, has_dead_letter, is_redriven in self._database.execute(
-            "SELECT record, delivery IN letters, redrive IN (SELECT delivery FROM inputs) FROM inputs"
-            " WHERE partition = ? ORDER BY sort_key",
+        for data, failed_ms, is_redriven in self._database.execute(
+            "SELECT record, timestamp_ms, redrive IN (SELECT delivery FROM inputs)"
+            " FROM inputs LEFT JOIN letters USING (delivery) WHERE partition = ? ORDER BY sort_key",
             (number,),
         ):
-            yield Input(msgspec.msgpack.decode(data, type=Record), bool(has_dead_letter), bool(is_redriven))
+            yield Input(msgspec.msgpack.decode(data, type=Record), failed_ms, bool(is_redriven))
 
     async def _read_partition(self, partition: TopicPartition, old: Handled | None, new: Handled) -> None:
         function = self._function
@@ -192,7 +193,7 @@ class Inputs:
             letter = dead_letters.parse_dead_letter(record)
             if letter.function == self._function.name and record.timestamp_ms >= self._letters_since_ms:
                 delivery = _format_delivery(letter.topic, letter.partition, letter.offset, letter.redrives)
-                self._database.execute("INSERT OR IGNORE INTO letters VALUES (?)", (delivery,))
+                self._database.execute("INSERT OR IGNORE INTO letters VALUES (?, ?)", (delivery, record.timestamp_ms))
         self._letters_end = end
 
 

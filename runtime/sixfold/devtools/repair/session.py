@@ -8,6 +8,7 @@ Each event is replayed twice: with the time of its record, and with the current 
 
 from __future__ import annotations
 
+import dataclasses
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -23,6 +24,7 @@ from sixfold.devtools.repair.corrections import LISTED_MAX, Corrections, RowDiff
 from sixfold.devtools.repair.inputs import Handled, Input, Inputs, read_checkpoint
 from sixfold.devtools.repair.outputs import OutputDifference, Outputs
 from sixfold.devtools.repair.replays import PartitionReplay
+from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.devtools.replayer import Replayer
 from sixfold.operations.tables import exporting, importing, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader
@@ -31,7 +33,6 @@ from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows, timers
 from sixfold.worker import pause, retry
-from sixfold.workflows import determinism
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,6 +97,11 @@ class _Session:
         file.read()
         if file.head is None or file.head.export != function.name:
             raise errors.UsageError(f"expected a whole export of {function.name}, found another file at {path}")
+        if file.is_edited:
+            raise errors.UsageError(
+                f"{path} has changed since it was exported, and a repair would take its rows as right. If you have edited it "
+                'on purpose, remove "checksum" from its last line'
+            )
         self.command = shlex.join(
             ["sixfold", "tables", "repair", function.name, str(path.resolve()), "--allow-side-effects", "--apply"]
         )
@@ -110,7 +116,7 @@ class _Session:
         self._dead_letters = 0
         self.is_repeated = False
         self._is_paused = False
-        self._unstable_calls = determinism.list_time_and_random_calls(function.handler)
+        self._unstable_calls = UnstableCalls()
         self._writes = writer.Writes(live, 0)
 
         database = live.rows.database
@@ -142,7 +148,7 @@ class _Session:
         outputs: list[OutputDifference] = []
         output_count = 0
         with Wait("comparing rows and outputs"):
-            corrections.compare_rows(may_agree_by_chance=bool(self._unstable_calls))
+            corrections.compare_rows(may_agree_by_chance=bool(self._unstable_calls.descriptions))
             for number in live.numbers:
                 await corrections.compare_timers(number)
             for difference in self._outputs.compare(live.rows, self._first, range(self._head.time_ms + 1, started_ms)):
@@ -203,9 +209,10 @@ class _Session:
 
     async def _replay(self, number: int, now_ms: int) -> None:
         if number not in self._replays:
+            watched = dataclasses.replace(self._function, around=(self._unstable_calls.watch, *self._function.around))
             self._replays[number] = [
-                PartitionReplay(self._function, self._process, store, self._outputs, replay=index, number=number)
-                for index, store in enumerate((self._first, self._second))
+                PartitionReplay(self._function, self._process, self._first, self._outputs, replay=0, number=number),
+                PartitionReplay(watched, self._process, self._second, self._outputs, replay=1, number=number),
             ]
         replays = self._replays[number]
         for replay, time_ms in zip(replays, (self._head.time_ms, now_ms), strict=True):
@@ -234,7 +241,7 @@ class _Session:
 
     def _list_warnings(self) -> Iterator[str]:
         function = self._function
-        for call in self._unstable_calls:
+        for call in sorted(self._unstable_calls.descriptions):
             yield f"The code calls {call}. A row that depends on it can differ without a bug, so check the rows."
         if self._inputs.has_unordered:
             yield "Redrives and ticks are replayed at their own time. A row that depends on their place can differ without a bug."
@@ -267,4 +274,5 @@ async def _has_failed(entry: Input, live: Replayer) -> bool:
     """On Kafka, a crash can leave the dead letter of an event that then succeeds. Its redrive would be skipped."""
     if entry.is_redriven:
         return True
-    return entry.has_dead_letter and not await live.has_handled(retry.parse_retry_record(entry.record).record)
+    original = retry.parse_retry_record(entry.record).record
+    return entry.failed_ms is not None and not await live.has_handled(original)

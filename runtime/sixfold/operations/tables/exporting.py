@@ -57,8 +57,7 @@ async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Cloc
             pending_digest=snapshot.compute_pending_digest(function),
         )
         with Wait(f"writing {path}", lambda: f"{counts.total():,} rows"):
-            chunks = (msgspec.json.encode(line) + b"\n" for line in _iterate_lines(head, snapshot, function, counts))
-            if not private_files.write_new(path, chunks):
+            if not private_files.write_new(path, _encode(_iterate_lines(head, snapshot, function, counts))):
                 raise exists_error
     return {table: count for table, count in counts.items() if count or table in function.tables}
 
@@ -75,7 +74,16 @@ def _iterate_lines(
             if not isinstance(line, lines.Internal):
                 counts[row.table] += 1
             yield line
-    yield lines.End(end=True)
+
+
+def _encode(content: Iterator[lines.Line]) -> Iterator[bytes]:
+    """Adds the last line."""
+    checksum = lines.create_checksum()
+    for line in content:
+        text = msgspec.json.encode(line) + b"\n"
+        checksum.update(text)
+        yield text
+    yield msgspec.json.encode(lines.End(end=True, checksum=checksum.hexdigest())) + b"\n"
 
 
 def is_derived(function: AnyFunction, table: str, key: bytes) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import functools
-import hashlib
 import re
 import stat
 from pathlib import Path
@@ -36,7 +35,9 @@ class FileReader:
     ) -> None:
         self._allows_dropped_fields = allows_dropped_fields
         self.path = path
-        self.checksum = hashlib.blake2s(digest_size=8)
+        self.checksum = lines.create_checksum()
+        self.is_edited = False
+        """Whether the checksum in its last line is another one."""
         self.head: lines.Head | None = None
         self.offsets: dict[TopicPartition, OffsetAndMetadata] = {}
         self.rows = RowStore(live.rows.database, "file")
@@ -66,9 +67,9 @@ class FileReader:
             with self.path.open("rb") as file, Wait(f"checking {self.path}", lambda: f"{self._line_number:,} lines"):
                 for text in iter(functools.partial(file.readline, LINE_BYTES_MAX), b""):
                     self._line_number += 1
-                    self.checksum.update(text)
                     if text.strip():
                         self._add(lines.decode(text.removeprefix(codecs.BOM_UTF8)))
+                    self.checksum.update(text)
         except OSError as error:
             raise errors.UsageError(f"cannot read {self.path}: {error.strerror}") from error
         except (*json_values.ERRORS, errors.DeclarationError) as error:
@@ -105,6 +106,8 @@ class FileReader:
                 raise ValueError("only a whole export has such a line; restore its first line, or delete this one")
             case lines.Internal():
                 self._add_internal(line)
+            case lines.End():
+                self.is_edited = line.checksum not in ("", self.checksum.hexdigest())
         self._previous = line
 
     def _add_head(self, head: lines.Head) -> None:

@@ -340,6 +340,8 @@ class _Planner:
             f"{table} gets the row type of this code, so {name} stays paused: start this code before you resume it."
             for table in sorted(self._file.retyped_tables)
         ]
+        if self._file.is_edited:
+            warnings.append("The file has changed since it was exported.")
         if self._file.is_saved_replica:
             warnings.append(
                 "A saved local copy has no offsets, so its rows may be outdated. Use that of the worker that last owned "

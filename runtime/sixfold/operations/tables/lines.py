@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -92,6 +93,8 @@ class End(_Line, frozen=True, kw_only=True):
     """The last line of an export."""
 
     end: Literal[True]
+    checksum: str = ""
+    """Of all earlier lines; see `create_checksum`."""
 
 
 Line = Head | Offset | Row | Timer | Internal | End
@@ -99,6 +102,11 @@ _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _DECODERS: dict[str, msgspec.json.Decoder[Any]] = {
     cls.__struct_fields__[0]: msgspec.json.Decoder(cls) for cls in (Row, Timer, Offset, Internal, Head, End)
 }
+
+
+def create_checksum() -> hashlib.blake2s:
+    """Returns an empty checksum for the bytes of a file."""
+    return hashlib.blake2s(digest_size=8)
 
 
 def decode(text: bytes) -> Line:
