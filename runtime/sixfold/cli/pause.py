@@ -10,6 +10,7 @@ import typer
 
 from sixfold import errors, released, times
 from sixfold.bus import reader
+from sixfold.bus.base import Bus
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, View, command, table
@@ -139,11 +140,9 @@ async def rewind_function(
     catalog = base.get_catalog(ctx)
     application = {} if function in catalog.functions else await released.load_functions(process, catalog, function)
     declared = application.get(function) or await _find_function(process, catalog, function, dry_run=dry_run)
-    if request.tables == "empty" and not force:
-        await grow.check_rebuild(bus, declared)
+    if not force:
+        await _check_unforced(bus, catalog, declared, request, dry_run=dry_run)
     if not dry_run:
-        if not force:
-            _check_not_service(catalog, function)
         await rewind.check_stopped(bus, function, process.clock)
         if state := await pause.read(bus, function):
             await bus.restore_offsets(function, state.saved_offsets)
@@ -153,8 +152,10 @@ async def rewind_function(
     plan = await rewind.add_imports(bus, rewind.build_plan(declared, request, offsets, topology))
     if plan.losses and not (force or dry_run):
         raise errors.UsageError(rewind.describe_losses(plan))
+    if not dry_run:
+        plan = await rewind.save_state(bus, declared, plan, process.data_dir, process.clock)
     if not as_json:
-        Result(plan, _render_plan(plan)).print(as_json=False)
+        Result(plan, _render_plan(plan, is_dry_run=dry_run)).print(as_json=False)
     if dry_run:
         outcome = "dry run: nothing was changed"
     elif await rewind.apply(bus, plan, process.clock):
@@ -220,6 +221,16 @@ async def _find_function(process: Process, catalog: Catalog, name: str, *, dry_r
     return dead_letters.create_placeholder(name, (mapping.topic,), get_destination(mapping))
 
 
+async def _check_unforced(
+    bus: Bus, catalog: Catalog, function: AnyFunction, request: rewind.Request, *, dry_run: bool
+) -> None:
+    if request.tables == "empty":
+        await grow.check_rebuild(bus, function)
+    if not dry_run:
+        _check_not_service(catalog, function.name)
+    await rewind.check_workflow_state(bus, function)
+
+
 def _check_not_service(catalog: Catalog, name: str) -> None:
     if name in catalog.functions and name not in {function.name for function in key_by.expand(catalog.user_functions)}:
         raise errors.UsageError(
@@ -228,7 +239,7 @@ def _check_not_service(catalog: Catalog, name: str) -> None:
         )
 
 
-def _render_plan(plan: rewind.Plan) -> list[View]:
+def _render_plan(plan: rewind.Plan, *, is_dry_run: bool) -> list[View]:
     columns = {"Topic": "topic", "Partition": "partition", "Old offset": "old_offset", "New offset": "new_offset"}
     views: list[View] = [table(plan.moves, {**columns, "End": "end_offset"})]
     numbers = {move.partition for move in plan.moves}
@@ -238,6 +249,12 @@ def _render_plan(plan: rewind.Plan) -> list[View]:
         views.append(table(effects, {"State": lambda effect: effect[0], "Effect": lambda effect: effect[1]}))
     if plan.losses:
         views.append(f"{rewind.describe_losses(plan)}.")
+    if plan.export:
+        views.append(
+            f"The old state is kept for a week: `sixfold tables import {plan.function} {plan.export} --force` restores it."
+        )
+    elif plan.emptied_partitions and is_dry_run:
+        views.append("The old state is first saved in the data directory.")
     return [*views, *plan.warnings]
 
 

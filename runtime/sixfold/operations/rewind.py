@@ -12,6 +12,7 @@ from __future__ import annotations
 import datetime
 import shlex
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -24,8 +25,9 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.declaration.topology import Topology
+from sixfold.files import private_files
 from sixfold.operations import repeated_letters
-from sixfold.operations.tables import row_store, writer
+from sixfold.operations.tables import exporting, kept_exports, row_store, writer
 from sixfold.operations.tables.snapshot import Revision, Snapshot
 from sixfold.state.rows import IMPORTED_KEY
 from sixfold.topics import TICKS, list_uses
@@ -107,6 +109,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The partition numbers whose events are handled again."""
     dead_letter_topic: str | None = None
     is_forced: bool = False
+    export: str | None = None
+    """The file that has the state from before the rewind."""
 
     @property
     def replayed_offsets(self) -> dict[TopicPartition, int]:
@@ -253,6 +257,44 @@ async def add_imports(bus: Bus, plan: Plan) -> Plan:
         if not any(live.rows.has(table, number, IMPORTED_KEY) for table in emptied for number in emptied[table]):
             return plan
     return msgspec.structs.replace(plan, losses=[*plan.losses, "an import has changed its rows"])
+
+
+async def save_state(bus: Bus, function: AnyFunction, plan: Plan, data_dir: Path, clock: clocks.Clock) -> Plan:
+    """Exports the state that `plan` empties. Returns `plan` with that file, or with the reason why there is none.
+
+    No check finds every loss, such as an input that was created again. Raises UsageError if the file cannot be written,
+    unless the plan is forced.
+    """
+    if not plan.emptied_partitions:
+        return plan
+    directory = data_dir / kept_exports.DIRECTORY / kept_exports.REWINDS_DIRECTORY
+    path = directory / kept_exports.format_name(function.name, clocks.now_ms(clock), None)
+    try:
+        kept_exports.delete_old(data_dir, clock.now())
+        private_files.make_directory(directory)
+        await exporting.export(bus, function, path, clock)
+    except exporting.NoStateError:
+        return plan
+    except (errors.UsageError, OSError) as error:
+        if isinstance(error, OSError | private_files.PrivateFileError) and not plan.is_forced:
+            raise errors.UsageError(
+                f"the state of {function.name} cannot be saved before it is emptied: {error}. Fix that, or add --force"
+            ) from error
+        return msgspec.structs.replace(plan, warnings=[*plan.warnings, f"The state was not saved: {error}."])
+    return msgspec.structs.replace(plan, export=str(path))
+
+
+async def check_workflow_state(bus: Bus, function: AnyFunction) -> None:
+    """Raises UsageError if `function` has the runs of a workflow, and they do not match its offsets, as on a mirror."""
+    if not (isinstance(function, WorkflowFunction) and function.is_owner):
+        return
+    with row_store.open_database() as database:
+        has_problem = bool((await Snapshot.take(database, bus, function)).problem)
+    if has_problem:
+        raise errors.UsageError(
+            f"the runs of {function.name} come from another cluster, or have lost changes. They would repeat finished "
+            "steps, or wait for skipped messages. Restore a backup instead; --force accepts that damage"
+        )
 
 
 def describe_losses(plan: Plan) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 import pytest
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, running
 from tests.support.waiting import eventually_sync
@@ -11,6 +12,7 @@ from tests.support.waiting import eventually_sync
 from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.bus import NewRecord, TopicPartition, TopicSpec, open_bus
 from sixfold.clock import SystemClock
+from sixfold.operations.tables import kept_exports
 from sixfold.publisher import create_record
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 
@@ -68,6 +70,32 @@ def test_emptying_state_needs_force_if_the_input_has_lost_events(sixfold: Sixfol
     plan = sixfold.json(*rewind, "--force")
     assert {move["old_offset"] for move in plan["moves"]} == {None}
     assert plan["command"].endswith("--force"), "an interrupted rewind names a command that works"
+
+
+@pytest.mark.integrity
+def test_emptied_state_is_saved_so_that_an_import_undoes_the_rewind(sixfold: Sixfold, app: list[str]) -> None:
+    async def store_row() -> None:
+        async with open_bus("embedded:", data_dir=sixfold.data_dir) as bus:
+            offsets = {TopicPartition("order.placed", 0): 1}
+            await bus.create_tables("accept", ["totals"], 1)
+            await bus.reset_offsets("accept", offsets, state=[{("totals", 0): {b"ada": msgspec.msgpack.encode(105)}}])
+
+    sixfold.rewrite(ORDERS.replace("on=OrderPlaced,", 'on=OrderPlaced, tables="totals",'))
+    sixfold.create_topics(TopicSpec(name="order.placed", partitions=1), records=[NewRecord("order.placed", b"")])
+    sixfold.run_ok(*app, "topics", "apply")
+    asyncio.run(store_row())
+    rewind = [*app, "rewind", "accept", "--to", "earliest", "--tables", "empty"]
+    get = [*app, "tables", "get", "accept", "totals", "ada"]
+    obstacle = sixfold.data_dir / kept_exports.DIRECTORY
+    obstacle.touch()
+    assert "--force" in sixfold.run_failing(*rewind, code=2)
+    obstacle.unlink()
+
+    path = sixfold.json(*rewind)["export"]
+    assert "has no row" in sixfold.run_failing(*get, code=1)
+    assert list(map(str, kept_exports.list_paths(sixfold.data_dir, "accept"))) == [path]
+    sixfold.run_ok(*app, "tables", "import", "accept", path, "--force")
+    assert sixfold.json(*get)["value"] == 105
 
 
 def test_services_need_force_and_mappings_have_their_own_switch(sixfold: Sixfold) -> None:

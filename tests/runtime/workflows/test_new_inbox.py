@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from typing import Any
 from unittest import mock
 
 import pytest
+from tests.support import naming
 
-from sixfold import Event, Run, RunEndedError, workflow
+from sixfold import Event, Run, RunEndedError, errors, workflow
+from sixfold.bus import Bus, changelog_topics
+from sixfold.operations import rewind
 from sixfold.state.table import Table
 from sixfold.testing import Harness
 from sixfold.workflows import store, stored_values
@@ -112,3 +116,25 @@ async def test_a_client_of_the_first_release_finds_its_reply() -> None:
         _, owner = build_functions(echo)
         rows = await harness.table(owner, store.TABLE)
         assert stored_values.get_codec(str).decode(rows["reply/0"], "the reply") == "one"
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.parametrize("bus_location", ["kafka"], indirect=True)
+async def test_runs_that_do_not_match_their_offsets_are_not_rewound(bus: Bus, names: naming.Names) -> None:
+    class Started(Event, key="id", topic=names("started"), partitions=1):
+        id: str = "a"
+
+    @workflow(name=names("waiting"), on=Started)
+    async def waiting(started: Any, run: Run) -> None:
+        await asyncio.sleep(3600)
+
+    _, owner = build_functions(waiting)
+    async with Harness(waiting, bus=bus.url) as harness:
+        await harness.publish(Started())
+        await harness.until_idle()
+        await harness.stop()
+        await rewind.check_workflow_state(bus, owner)
+        await bus.delete_topic(changelog_topics.format_topic_name(owner.name, store.TABLE))
+        with pytest.raises(errors.UsageError, match="would repeat finished steps"):
+            await rewind.check_workflow_state(bus, owner)

@@ -1,4 +1,4 @@
-"""The exports that releases keep in the data directory, in one directory for each application."""
+"""The exports that releases and rewinds keep in the data directory. Each application has a directory of its own."""
 
 from __future__ import annotations
 
@@ -8,15 +8,17 @@ import re
 from pathlib import Path
 
 DIRECTORY = "release-exports"
+REWINDS_DIRECTORY = "rewinds"
 AGE_S_MAX = 7 * 24 * 3600
 TOTAL_BYTES_MAX = 4 * 1024**3
-_NAME = re.compile(r"(?P<function>.+)\.\d{8}T\d{6}Z\.before-version-\d+\.jsonl")
+_NAME = re.compile(r"(?P<function>.+)\.\d{8}T\d{6}Z\.before-(version-\d+|rewind)\.jsonl")
 
 
-def format_name(function_name: str, started_at_ms: int, number: int) -> str:
-    """Returns the name of the file for the release of version `number`, which has started at `started_at_ms`."""
+def format_name(function_name: str, started_at_ms: int, number: int | None) -> str:
+    """Returns the name of the file for the release of version `number`, or with None for a rewind."""
     started_at = datetime.datetime.fromtimestamp(started_at_ms // 1000, datetime.UTC)
-    return f"{function_name}.{started_at:%Y%m%dT%H%M%SZ}.before-version-{number}.jsonl"
+    change = "rewind" if number is None else f"version-{number}"
+    return f"{function_name}.{started_at:%Y%m%dT%H%M%SZ}.before-{change}.jsonl"
 
 
 def list_paths(data_dir: Path, function_name: str) -> list[Path]:
