@@ -43,6 +43,7 @@ async def test_repeated_move_keeps_offsets_metadata_rows_and_pauses(
     source = tmp_path / "old"
     target = tmp_path / "new"
     group = names("billing")
+    running_group = names("shipping")
     orders = TopicPartition(names("orders"), 0)
     latest = TopicPartition(names("latest"), 0)
     rows = {b"%02d" % number: b"row" for number in range(30)}
@@ -55,6 +56,7 @@ async def test_repeated_move_keeps_offsets_metadata_rows_and_pauses(
         await bus.delete_records(orders, 3)
         await bus.create_tables(group, ["empty"], 2)
         await bus.reset_offsets(group, {orders: 4}, metadata=metadata, state=[{("totals", 0): rows}])
+        await bus.reset_offsets(running_group, {orders: 3})
         await pause.pause(bus, group, CLOCK)
         expected = await records(bus, orders.topic)
     with contextlib.closing(storage.Store(source / "bus", Settings(), CLOCK)) as store, store.transaction():
@@ -65,7 +67,15 @@ async def test_repeated_move_keeps_offsets_metadata_rows_and_pauses(
 
     with pytest.raises(errors.SixfoldError, match="interrupted"):
         await run_move(source, target, kafka.url, fails_at=f"the offsets of {group}")
+    with pytest.raises(errors.UsageError, match="backup restore"):
+        await pause.resume(kafka, group)
+    assert await pause.read(kafka, running_group), "no worker starts on a half-moved cluster"
+    await kafka.publish([NewRecord(orders.topic, b"too early", partition=1)])
+    with pytest.raises(errors.SixfoldError, match=f"{orders.topic}:1:0.*would delete"):
+        await run_move(source, target, kafka.url)
+    await kafka.delete_topic(orders.topic)
     assert (await run_move(source, target, kafka.url)).paused == [group]
+    assert not await pause.read(kafka, running_group)
     with pytest.raises(errors.SixfoldError, match="nothing was changed there"):
         await run_move(source, tmp_path / "third", kafka.url)
 

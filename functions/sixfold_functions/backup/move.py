@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shlex
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -13,7 +15,7 @@ import msgspec
 from sixfold import bus as buses
 from sixfold import clock as clocks
 from sixfold import errors, platform, topics
-from sixfold.bus import changes
+from sixfold.bus import NewRecord, Record, TopicPartition, TopicSpec, changes, reader
 from sixfold.bus.migration import Migration, open_migration
 from sixfold.files import system_file
 from sixfold.sql.database import BINDING_TABLE
@@ -23,6 +25,8 @@ from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.backup.restore import Progress
 
 _NOT_COPIED = {"bus", "backup", "run", "tables", "lost+found", system_file.FILE, system_file.GATEWAY_FILE}
+_TAIL_OFFSETS = 100
+"""The last record of a partition is among these, also behind the markers of transactions."""
 _LINK_DEPTH_MAX = 2
 """Symbolic links down to this level are followed, as in a backup. Otherwise both systems would share their targets."""
 
@@ -41,7 +45,8 @@ class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
 def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progress: Progress) -> MoveResult:
     """Copies the system in `source` to `data_dir` and the cluster at `bus_url`. Blocks. Raises SixfoldError.
 
-    After an interruption, the next call deletes what this one has written, and starts again.
+    All functions are paused on the cluster until the end. After an interruption, the next call deletes what this one has
+    written, and starts again.
     """
 
     def on_verified(read_bytes: int, size_bytes: int) -> None:
@@ -54,17 +59,31 @@ def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progre
             for name in sorted(set(os.listdir(source)) - _NOT_COPIED):
                 _copy(source / name, data_dir / name, 1, progress)
 
-            progress("checking that no function runs on the cluster")
-            asyncio.run(_check_no_members(migration, buses.open_bus(bus_url, data_dir=data_dir, clock=clock)))
+            progress("checking that nothing uses the cluster")
+            bus = buses.open_bus(bus_url, data_dir=data_dir, clock=clock)
+            asyncio.run(_check_cluster(migration, bus, is_repeated=bool(mark.stat().st_size)))
 
+            now_ms = clocks.now_ms(clock)
+            command = [
+                "sixfold",
+                "--bus",
+                bus_url,
+                "--data-dir",
+                str(data_dir),
+                "backup",
+                "restore",
+                str(source.absolute()),
+            ]
+            markers = _build_markers(migration, shlex.join(command), now_ms)
             importer = buses.open_importer(bus_url, data_dir=data_dir, clock=clock, journal=mark)
             with contextlib.closing(importer):
-                for page in migration.read_pages(clocks.now_ms(clock), progress):
+                for page in migration.read_pages(markers, now_ms, progress):
                     importer.apply(page)
                 importer.finish(progress)
 
             bus = buses.open_bus(bus_url, data_dir=data_dir, clock=clock)
-            result = asyncio.run(_finish_groups(migration, bus, clock, progress))
+            pauses = {group: _read_pause(source, group) for group in migration.offsets}
+            result = asyncio.run(_finish_groups(migration, pauses, bus, progress))
             restore.remove_mark(mark)
     except changes.NotEmptyError as error:
         raise BackupError(f"{error}. Use another cluster, or delete that topic if nothing needs it") from error
@@ -116,24 +135,67 @@ def _copy(source: Path, target: Path, depth: int, progress: Progress) -> None:
     platform.sync_path(target)
 
 
-async def _check_no_members(migration: Migration, bus: buses.Bus) -> None:
+async def _check_cluster(migration: Migration, bus: buses.Bus, *, is_repeated: bool) -> None:
     async with bus:
         if running := [group for group in migration.offsets if await bus.list_members(group)]:
             raise BackupError(
                 f"expected no workers on {bus.url}, found those of {', '.join(running)}; stop them, then try again"
             )
+        if is_repeated and (record := await _find_new_record(migration, bus)):
+            raise BackupError(
+                f"{record.topic}:{record.partition}:{record.offset} was published to {bus.url} after the move began, and "
+                "its repetition would delete it. Stop the producers, save the records that you need, and delete that topic"
+            )
 
 
-async def _finish_groups(migration: Migration, bus: buses.Bus, clock: clocks.Clock, progress: Progress) -> MoveResult:
-    paused = []
+async def _find_new_record(migration: Migration, bus: buses.Bus) -> Record | None:
+    names = [name for name in migration.topics if not name.endswith(topics.PAUSE_SUFFIX)]
+    counts = await bus.count_partitions(names)
+    partitions = [
+        TopicPartition(name, number)
+        for name, count in counts.items()
+        for number in range(min(count, migration.topics[name].partitions))
+    ]
+    ends = await reader.end_offsets(bus, partitions)
+    records = await reader.read_last_records(
+        bus, {partition: end for partition, end in ends.items() if end}, _TAIL_OFFSETS
+    )
+    last_records = {TopicPartition(record.topic, record.partition): record for record in records}
+    for partition, record in last_records.items():
+        original = migration.find_record(partition, record.offset)
+        if original is None or (original.key, original.value) != (record.key, record.value):
+            return record
+    return None
+
+
+def _build_markers(migration: Migration, command: str, now_ms: int) -> dict[TopicSpec, NewRecord]:
+    """Returns the records that pause all groups, so that `sixfold resume` refuses and names `command`."""
+    unfinished = pause.UnfinishedRewind(command=command, emptied_partitions=[], resumes=False)
+    state = pause.Pause(since_ms=now_ms, rewind=unfinished)
+    return {topics.build_pause_spec(group): pause.create_record(group, state) for group in migration.offsets}
+
+
+def _read_pause(source: Path, group: str) -> pause.Pause | None:
+    value = None
+    for record in buses.read_stored_records(source, topics.build_pause_spec(group).name):
+        value = record.value
+    return None if value is None else msgspec.json.decode(value, type=pause.Pause)
+
+
+async def _finish_groups(
+    migration: Migration, pauses: Mapping[str, pause.Pause | None], bus: buses.Bus, progress: Progress
+) -> MoveResult:
     statement = ""
     async with bus:
         for group in migration.offsets:
             progress(f"the offsets of {group}")
             await migration.commit_offsets(bus, group)
-            if topics.build_pause_spec(group).name in migration.topics and await pause.read(bus, group) is not None:
-                await pause.pause(bus, group, clock)  # saves the offsets, which expire on Kafka
-                paused.append(group)
+        records = []
+        for group, state in pauses.items():
+            # Offsets expire on Kafka.
+            saved = state and msgspec.structs.replace(state, saved_offsets=await bus.save_offsets(group))
+            records.append(pause.create_record(group, saved))
+        await bus.publish(records)
         if topics.TICKS.name in migration.topics:
             bus_id = await bus.read_id(topics.TICKS.name)
             statement = f"UPDATE {BINDING_TABLE} SET bus_id = '{bus_id}'"  # noqa: S608 (it is only printed)
@@ -141,6 +203,6 @@ async def _finish_groups(migration: Migration, bus: buses.Bus, clock: clocks.Clo
         topics=len(migration.topics),
         tables=len(migration.tables),
         groups=len(migration.offsets),
-        paused=paused,
+        paused=[group for group, state in pauses.items() if state is not None],
         outbox_statement=statement,
     )

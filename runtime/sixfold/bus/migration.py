@@ -5,12 +5,12 @@ from __future__ import annotations
 import collections
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from sixfold import errors
 from sixfold.bus import changelog_topics, changes
-from sixfold.bus.base import Bus, Cleanup, TopicPartition
+from sixfold.bus.base import Bus, Cleanup, NewRecord, Record, TopicPartition, TopicSpec
 from sixfold.bus.embedded import record_batch, stopped_log
 
 BATCH_BYTES = 64 * 1024
@@ -57,9 +57,31 @@ class Migration:
         collisions = [" and ".join(names) for names in similar_names.values() if len(names) > 1]
         return problems + [f"the topics {names}, which differ only in . and _" for names in collisions]
 
-    def read_pages(self, now_ms: int, progress: Callable[[str], None]) -> Iterator[changes.Page]:
-        """Yields the topics, the tables, and the offsets without their metadata."""
+    def find_record(self, partition: TopicPartition, offset: int) -> Record | None:
+        """Returns the record at `offset` in one of `topics`."""
+        for batch in self._log.read_batches(partition, ""):
+            if batch.base_offset <= offset <= batch.last_offset:
+                records = record_batch.decode_records(batch.payload, batch.base_offset, partition)
+                return next((record for record in records if record.offset == offset), None)
+        return None
+
+    def read_pages(
+        self, replacements: Mapping[TopicSpec, NewRecord], now_ms: int, progress: Callable[[str], None]
+    ) -> Iterator[changes.Page]:
+        """Yields the topics, the tables, and the offsets without their metadata.
+
+        Each topic of `replacements` has one partition. It comes first, and gets only the given record.
+        """
+        for spec, record in replacements.items():
+            topic_id = _derive_id(spec.name)
+            payload = record_batch.encode_compacted([0], [(record.key, record.value, now_ms, [])])
+            batch = changes.Batch(topic_id, 0, 0, 0, payload)
+            yield changes.Page(topics=[changes.Topic(topic_id, spec, (0,))], batches=[batch])
+
+        replaced_names = {spec.name for spec in replacements}
         for name, spec in self.topics.items():
+            if name in replaced_names:
+                continue
             partitions = [TopicPartition(name, number) for number in range(spec.partitions)]
             starts = tuple(map(self._log.get_start, partitions))
             if spec.cleanup is Cleanup.COMPACT:  # on Kafka, a later start means that rows were lost

@@ -126,6 +126,17 @@ async def read_to_end(
             yield records
 
 
+async def read_last_records(bus: Bus, ends: Mapping[TopicPartition, int], count: int) -> list[Record]:
+    """Reads the `count` offsets before each of `ends`."""
+    if not ends:
+        return []
+    async with bus.assign(list(ends)) as consumer:
+        for partition, end in ends.items():
+            await consumer.seek(partition, max((await bus.offsets(partition)).start, end - count))
+        records = [record async for page in read_to_end(consumer, ends) for record in page]
+    return [record for record in records if record.offset < ends[TopicPartition(record.topic, record.partition)]]
+
+
 async def record_at(bus: Bus, partition: TopicPartition, offset: int) -> Record | None:
     """Reads the record at `offset`, without the earlier ones. None if there is none."""
     offsets = await bus.offsets(partition)

@@ -20,7 +20,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus import binding, offset_metadata, reader
-from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Record, Start, TopicPartition
+from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Start, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
@@ -211,7 +211,9 @@ async def check_backlog(process: Process, function: AnyFunction, copartitioning:
             continue
         read_topics.add(item.topic)
         ends = await reader.end_offsets(bus, await list_partitions(bus, item.topic))
-        for record in await _read_last_records(bus, {partition: end for partition, end in ends.items() if end}):
+        for record in await reader.read_last_records(
+            bus, {partition: end for partition, end in ends.items() if end}, SAMPLE_RECORDS
+        ):
             if copartitioning.may_be_misplaced(record):
                 with contextlib.suppress(DecodeError, errors.TemporaryError):  # its attempt reports these
                     await resolver.decode_with_lookup(process, functools.partial(decode, binding.verify(record)))
@@ -376,7 +378,7 @@ async def _has_declared_keys(
         return False
     field = function.key_by.get(cls)
     is_confirmed = False
-    for record in map(binding.verify, await _read_last_records(process.require_bus(), ends)):
+    for record in map(binding.verify, await reader.read_last_records(process.require_bus(), ends, SAMPLE_RECORDS)):
         if record.value is None or dict(record.headers).get("ce_type", item.type.encode()) != item.type.encode():
             continue
         with contextlib.suppress(DecodeError):
@@ -387,16 +389,6 @@ async def _has_declared_keys(
                 return False
             is_confirmed = True
     return is_confirmed
-
-
-async def _read_last_records(bus: Bus, ends: Mapping[TopicPartition, int]) -> list[Record]:
-    if not ends:
-        return []
-    async with bus.assign(list(ends)) as consumer:
-        for partition, end in ends.items():
-            await consumer.seek(partition, max((await bus.offsets(partition)).start, end - SAMPLE_RECORDS))
-        records = [record async for page in reader.read_to_end(consumer, ends) for record in page]
-    return [record for record in records if record.offset < ends[TopicPartition(record.topic, record.partition)]]
 
 
 class TableCheck:

@@ -36,7 +36,7 @@ class PausedError(errors.SixfoldError):
 
 
 class UnfinishedRewind(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A rewind or an import that has started to change offsets and tables."""
+    """A rewind, an import or a move that has started to change offsets and tables."""
 
     command: str
     emptied_partitions: list[int]
@@ -81,10 +81,14 @@ async def _read_value(bus: Bus, partition: TopicPartition, offsets: Offsets) -> 
 
 async def write(bus: Bus, name: str, state: Pause | None) -> None:
     """Stores the pause of the function `name`; None ends it. Creates the topic if necessary."""
-    spec = build_pause_spec(name)
-    await create_compacted_topic(bus, spec)
+    await create_compacted_topic(bus, build_pause_spec(name))
+    await bus.publish([create_record(name, state)])
+
+
+def create_record(name: str, state: Pause | None) -> NewRecord:
+    """Returns the record that `write` publishes."""
     value = None if state is None else msgspec.json.encode(state)
-    await bus.publish([NewRecord(spec.name, value, _KEY, partition=0)])
+    return NewRecord(build_pause_spec(name).name, value, _KEY, partition=0)
 
 
 async def create_compacted_topic(bus: Bus, spec: TopicSpec) -> None:
@@ -144,7 +148,7 @@ async def resume(bus: Bus, name: str) -> Pause | None:
         return None
     if state.rewind is not None:
         raise errors.UsageError(
-            f"{name} stays paused, because a rewind or an import has not finished, and its offsets and tables may not match; "
+            f"{name} stays paused, because a command has not finished, and its offsets and tables may not match; "
             f"run it again: {state.rewind.command}"
         )
     await bus.restore_offsets(name, state.saved_offsets)
