@@ -253,10 +253,14 @@ async def test_a_running_system_is_neither_replaced_nor_stopped(machine: Machine
 @pytest.mark.slow
 @pytest.mark.kafka
 @pytest.mark.long
-async def test_it_runs_twice_on_one_kafka_cluster(machine: Machine, java: None, git: None) -> None:
+async def test_it_runs_again_on_one_kafka_cluster_also_after_an_interruption(
+    machine: Machine, java: None, git: None
+) -> None:
     machine.remove_programs("apt-get", "mariadb")  # the tests of MySQL cover a failover on Kafka
     machine.environment["SIXFOLD_DATA_DIR"] = str(machine.directory / "data")
     for is_second_run in (False, True):
+        if is_second_run:  # the version with the bug stays live
+            await machine.run("examples/demo.sh", "kafka", ctrl_c_at=["arrives: visit 101"])
         run = await machine.run("examples/demo.sh", "kafka")
         assert run.exit_code == 0, run.output
         assert run.result(steps.REPAIR).startswith("ok: ")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib
 import itertools
 import shutil
@@ -26,6 +27,7 @@ greeter = importlib.import_module(f"examples.{EXAMPLE}.greeter")
 
 async def push_function(demo: Demo) -> str:
     """Creates a repository with the function and its pipeline.yaml, and pushes it."""
+    await _delete_earlier_application(demo)
     repository = demo.shell.data_dir / f"{APPLICATION}{demo.suffix}"
     shutil.copytree(ROOT / "examples" / EXAMPLE, repository, ignore=shutil.ignore_patterns("__pycache__"))
     await demo.create_repository(repository)
@@ -34,6 +36,20 @@ async def push_function(demo: Demo) -> str:
         raise StepError(f"the pipeline failed: {failure}")
     release = await _read_last_release(demo)
     return f"the system runs version {release['number']} of {APPLICATION}"
+
+
+async def _delete_earlier_application(demo: Demo) -> None:
+    """An interrupted run on Kafka can leave a broken version, or an open release."""
+    applications = await demo.shell.call("releases", "list")
+    if all(entry["application"]["name"] != APPLICATION for entry in applications):
+        return
+    if (await _read_last_release(demo))["finished_at_ms"] is None:
+        with contextlib.suppress(StepError):  # it may have ended, or be a rollback
+            await demo.sixfold("releases", "rollback", APPLICATION)
+    async with deadline("the release of the earlier run to end"):
+        while (await _read_last_release(demo))["finished_at_ms"] is None:
+            await demo.pause()
+    await demo.sixfold("releases", "delete", APPLICATION, "--yes")
 
 
 async def push_broken_version(demo: Demo) -> str:
