@@ -58,12 +58,17 @@ class Incident:
         await exporting.export(self.harness.bus, self.function, self.harness.data_dir / name, self.clock)
         self.clock.advance(1)
 
-    async def repair(self, name: str = "export") -> session.Report:
+    async def repair(self, name: str = "export", *, force: bool = False) -> session.Report:
         self.factor = 1
         await self.harness.stop()
         reports: list[session.Report] = []
         await session.repair(
-            self.harness.process, self.function, self.harness.data_dir / name, apply=True, on_report=reports.append
+            self.harness.process,
+            self.function,
+            self.harness.data_dir / name,
+            apply=True,
+            on_report=reports.append,
+            force=force,
         )
         return reports[-1]
 
@@ -112,6 +117,19 @@ async def test_rows_and_waiting_timers_are_corrected_and_outputs_are_only_listed
         assert [fee.cents for fee in await incident.harness.emitted(Fee)] == [1, 2, 10, 10]
 
 
+async def test_a_timer_that_has_fired_too_early_and_a_wrong_expiry_are_named() -> None:
+    async def charge(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.schedule(datetime.timedelta(hours=9 if factor == 1 else 1), Fee(cents=1))
+        ctx.table("other").put(pay.account, 1, ttl_s=factor * 86_400)
+
+    async with open_incident(charge) as incident:
+        await incident.harness.advance(datetime.timedelta(hours=2))
+        report = await incident.repair()
+        assert "Timers that have fired too early: 1." in report.warnings[0]
+        (row,) = (row for row in report.rows if row.table == "other")
+        assert row.stored["expires_ms"] - row.corrected["expires_ms"] == 86_400_000
+
+
 async def test_outputs_without_a_commit_are_reported() -> None:
     async with open_incident() as incident:
         assert not (await incident.repair()).warnings
@@ -149,18 +167,21 @@ async def test_rows_that_cannot_be_reproduced_are_reported_and_left_alone(extra:
         incident.harness.start()
         await incident.harness.until_idle()
         before = await incident.read("other")
-        assert (await incident.repair()).unreproducible_rows
+        assert (await incident.repair(force=extra is store_coin)).unreproducible_rows
         assert await incident.read("other") == before
         assert set((await incident.read()).values()) == {2}
 
 
-async def test_a_coarse_clock_in_a_library_is_named() -> None:
+async def test_code_with_a_coarse_clock_in_a_library_needs_force() -> None:
     async def store_day(pay: Pay, ctx: Context, factor: int) -> None:
         logging.getLogger(__name__).critical("a log entry reads the clock, but changes no row")
         ctx.table("other").put(pay.account, email.utils.formatdate()[:16])
 
     async with open_incident(store_day) as incident:
-        (warning,) = (await incident.repair()).warnings
+        with pytest.raises(errors.UsageError, match="add --force"):
+            await incident.repair()
+        assert await incident.read() == {"ada": 3}
+        (warning,) = (await incident.repair(force=True)).warnings
         assert f"calls time() at {__file__}:{store_day.__code__.co_firstlineno + 2}." in warning
 
 

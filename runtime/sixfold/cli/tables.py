@@ -224,6 +224,9 @@ async def repair_state(
     allow_side_effects: Annotated[
         bool, typer.Option("--allow-side-effects", help="Accept that the handler's own calls happen again. Required.")
     ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Write rows although the code reads the system's clock or random values.")
+    ] = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Replay the events since an export with the corrected code in --app, and show the rows and outputs that differ.
@@ -257,10 +260,15 @@ async def repair_state(
         if not as_json:
             Result(report, _render_report(report)).print(as_json=False)
 
-    await session.repair(process, declared, file, apply=apply, on_report=on_report)
+    await session.repair(process, declared, file, apply=apply, on_report=on_report, force=force)
     is_paused = await pause.read(process.require_bus(), function) is not None
     advice = f"; continue with `sixfold resume {function}`" if is_paused else ""
-    outcome = f"{function} was repaired{advice}" if apply else "nothing was changed; --apply writes the rows"
+    if not apply:
+        outcome = "nothing was changed; --apply writes the rows"
+    elif reports[-1].corrected_rows:
+        outcome = f"{function} was repaired, and stays right only if its workers run this code{advice}"
+    else:
+        outcome = f"no row of {function} was changed{advice}"
     return Result({**msgspec.structs.asdict(reports[-1]), "applied": apply, "paused": is_paused}, outcome)
 
 
@@ -275,6 +283,7 @@ def _render_report(report: session.Report) -> list[View]:
                 report.rows[:SHOWN_DIFFERENCES_MAX],
                 {
                     "Table": "table",
+                    "Partition": "partition",
                     "Key": "key",
                     "Stored": lambda row: _format_value(row.stored),
                     "Corrected": format_corrected,

@@ -58,6 +58,7 @@ class Corrections:
         """The first `LISTED_MAX`."""
         self.corrected_count = 0
         self.unreproducible_count = 0
+        self.early_timer_count = 0
         self._function = function
         self._writes = writes
         self._live = writes.live
@@ -106,12 +107,12 @@ class Corrections:
         if self._is_same(table, stored, first, time_ms) and (data is None or has_valid_expiry):
             return
         is_reproducible = is_stable and self._is_same(table, first, second, time_ms)
-        self._report(
-            change,
-            dry_run.decode_row(rows.unwrap(stored, time_ms)),
-            dry_run.decode_row(data),
-            is_reproducible=is_reproducible,
-        )
+        old = dry_run.decode_row(rows.unwrap(stored, time_ms))
+        new = dry_run.decode_row(data)
+        if old == new and not has_valid_expiry:
+            old = {"value": old, "expires_ms": expires_ms}
+            new = {"value": new, "expires_ms": rows.get_expiry_ms(first)}
+        self._report(change, old, new, is_reproducible=is_reproducible)
         if not is_reproducible:
             return
         if data is not None and has_valid_expiry and expires_ms > time_ms:
@@ -167,7 +168,9 @@ class Corrections:
         if stored is not None and get_id(stored.record()) == get_id(first.record()):
             return False
         if first.due_ms > self._times_ms[number]:
-            return await self._outputs.has_fired(first.record())
+            has_fired = await self._outputs.has_fired(first.record())
+            self.early_timer_count += has_fired
+            return has_fired
         for replay, timer in enumerate((first, second)):
             if timer is not None:
                 await self._outputs.add_replayed(replay, timer.record(), is_provisional=True)

@@ -63,9 +63,17 @@ def check_function(function: AnyFunction) -> None:
 
 
 async def repair(
-    process: Process, function: AnyFunction, path: Path, *, apply: bool, on_report: Callable[[Report], None]
+    process: Process,
+    function: AnyFunction,
+    path: Path,
+    *,
+    apply: bool,
+    on_report: Callable[[Report], None],
+    force: bool = False,
 ) -> None:
     """Calls `on_report`, and with `apply` then writes the rows. The handler is called twice for each event.
+
+    Code that reads the system's clock or the module `random` needs `force` to write rows.
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
@@ -86,8 +94,13 @@ async def repair(
                 f"{report.unreproducible_rows:,} rows cannot be reproduced, and may be lost. Import the rows that you need "
                 f"after this is resolved: {live.problem}"
             )
+        if not force:
+            session.check_stable(report)
         async with writer.Interruption(bus, function.name, process.clock, session.command) as interruption:
-            on_report(await session.advance())
+            report = await session.advance()
+            if not force:
+                session.check_stable(report)
+            on_report(report)
             await session.write(interruption)
 
 
@@ -165,8 +178,17 @@ class _Session:
             differing_outputs=output_count,
             rows=sorted(corrections.differences, key=lambda row: (row.table, row.key, row.partition)),
             outputs=outputs,
-            warnings=list(self._list_warnings()),
+            warnings=list(self._list_warnings(corrections)),
         )
+
+    def check_stable(self, report: Report) -> None:
+        """Raises UsageError if a row of `report` may differ only because the clock or a random value does."""
+        if report.corrected_rows and self._unstable_calls.descriptions:
+            raise errors.UsageError(
+                f"the code calls {min(self._unstable_calls.descriptions)}, so a right row may be among the "
+                f"{report.corrected_rows:,} that differ. Check them without --apply. Then add --force, or correct them with "
+                "`sixfold tables import`"
+            )
 
     async def write(self, interruption: writer.Interruption) -> None:
         live = self._live
@@ -239,10 +261,12 @@ class _Session:
                 "replay would read the wrong one; correct the rows with `sixfold tables import`"
             )
 
-    def _list_warnings(self) -> Iterator[str]:
+    def _list_warnings(self, corrections: Corrections) -> Iterator[str]:
         function = self._function
+        if count := corrections.early_timer_count:
+            yield f"Timers that have fired too early: {count:,}. They are not set again, because they would fire twice."
         for call in sorted(self._unstable_calls.descriptions):
-            yield f"The code calls {call}. A row that depends on it can differ without a bug, so check the rows."
+            yield f"The code calls {call}. A row that depends on it can differ without a bug, so --apply needs --force."
         if self._inputs.has_unordered:
             yield "Redrives and ticks are replayed at their own time. A row that depends on their place can differ without a bug."
         indexes = (

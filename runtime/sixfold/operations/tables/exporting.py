@@ -45,7 +45,9 @@ async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Cloc
     with row_store.open_database() as database:
         snapshot = await Snapshot.take_intact(database, bus, function)
         if not snapshot.offsets:
-            raise NoStateError(f"{function.name} has no offsets or state on this bus; check --bus and --data-dir")
+            raise NoStateError(
+                f"{function.name} has no offsets or state on this bus; wait for its first commit, or check --bus and --data-dir"
+            )
         snapshot.check_has_all_tables()
         head = lines.Head(
             export=function.name,
