@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
+import subprocess
 import sys
 from typing import Any, NamedTuple
 
@@ -17,6 +19,7 @@ from sixfold.bus import open_bus
 EXPORTS = 20
 PAUSE_S_MAX = 15
 PEAK_MB_MAX = 300
+MOVE_TEST = "tests/integration/test_order_service.py::test_move_to_kafka_loses_nothing_and_repeats_no_step"
 
 
 class Result(NamedTuple):
@@ -46,23 +49,32 @@ async def _measure_histories(url: str) -> Result:
     return Result(report._asdict(), report.repaired == report.histories and not has_mistakes)
 
 
+def _check_move() -> Result:
+    """Runs the test that moves example 11. With CI=true, a skip is a failure."""
+    command = [sys.executable, "-m", "pytest", "--quiet", MOVE_TEST]
+    has_passed = subprocess.run(command, env=os.environ | {"CI": "true"}, check=False).returncode == 0
+    return Result({"nothing_lost_or_repeated": has_passed}, has_passed)
+
+
 PARTS = {"histories": _measure_histories, "exports": _measure_exports, "large-table": _measure_large_table}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", default="", choices=["", *PARTS])
+    parser.add_argument("--only", default="", choices=["", *PARTS, "move"])
     only = parser.parse_args().only
     results: dict[str, Result] = {}
     with create_directory() as directory:
         try:
             bootstrap = brokers.start_local(directory / "kafka", settings="log.cleaner.backoff.ms=100")
-            for name in [only] if only else PARTS:
+            for name in (name for name in PARTS if only in ("", name)):
                 for bus, url in {"kafka": f"kafka://{bootstrap}", "embedded": "embedded:"}.items():
                     result = results[f"{name}.{bus}"] = asyncio.run(PARTS[name](url))
                     print(name, bus, result.values, flush=True)
         finally:
             brokers.destroy(directory / "kafka")
+    if only in ("", "move"):
+        results["move"] = _check_move()
     missed = [name for name, result in results.items() if not result.has_passed]
     print(json.dumps({**{name: result.values for name, result in results.items()}, "missed": missed}))
     return int(bool(missed))
