@@ -17,6 +17,7 @@ from sixfold import clock as clocks
 from sixfold import errors, platform, topics
 from sixfold.bus import NewRecord, Record, TopicPartition, TopicSpec, changes, reader
 from sixfold.bus.migration import Migration, open_migration
+from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
 from sixfold.sql.database import BINDING_TABLE
 from sixfold.worker import pause
@@ -149,7 +150,7 @@ async def _check_cluster(migration: Migration, bus: buses.Bus, *, is_repeated: b
 
 
 async def _find_new_record(migration: Migration, bus: buses.Bus) -> Record | None:
-    names = [name for name in migration.topics if not name.endswith(topics.PAUSE_SUFFIX)]
+    names = [name for name in migration.topics if not name.endswith(PAUSE_SUFFIX)]
     counts = await bus.count_partitions(names)
     partitions = [
         TopicPartition(name, number)
