@@ -200,13 +200,19 @@ class Outputs:
             row = table, int(number), windows.format_window_key(key, int(start_ms), output.window_end_ms)
             if live.has(*row):
                 continue
-            if corrected.has(*row) and output.timestamp_ms >= period_ms.start:
+            if _has_window_with_same_start(corrected, *row) and output.timestamp_ms >= period_ms.start:
                 raise errors.UsageError(
                     f"the window {cause} has closed, but is still open with this code, so its result would be sent again; "
                     "repeat the repair when later events would have closed it"
                 )
             if source_keys or output.timestamp_ms in period_ms:
                 yield output.content
+
+
+def _has_window_with_same_start(rows: RowStore, table: str, number: int, window_key: bytes) -> bool:
+    """The id of a result does not depend on the window's end, which a bug can change for a session."""
+    prefix = window_key.rstrip(b"0123456789")
+    return any(key.removeprefix(prefix).isdigit() for key, _ in rows.scan(table, number, prefix, prefix + b"\xff"))
 
 
 def get_id(record: NewRecord) -> str:
