@@ -8,13 +8,15 @@ from tests.models import runner
 pytestmark = pytest.mark.integrity
 
 REGRESSION_SEEDS = {
-    6: "an event is before the export, and its duplicate after it",
-    25: "the command is cancelled while it pauses the function",
-    28: "a batch has a failing event and its duplicate",
-    29: "the name of a fired timer is used again during the repair",
-    102: "the command is cancelled just before it writes",
-    208: "the correct code closes an idle window just after the last checkpoint",
+    11: "the name of a fired timer is used again during the repair",
+    23: "the command is cancelled while it pauses the function",
+    31: "the command is cancelled just before it writes",
+    65: "the bug closes a session that the correct code continues",
+    78: "an event is before the export, and its duplicate after it",
+    89: "a batch has a failing event and its duplicate",
 }
+MUTATION_SEED = 17
+"""It has windows, random values, and workers that repeat outputs after a crash."""
 
 
 @pytest.mark.parametrize("seed", [*range(6), *REGRESSION_SEEDS])
@@ -25,7 +27,13 @@ def test_a_repair_gives_the_state_of_correct_code_and_lists_the_wrong_outputs(se
 @pytest.mark.parametrize("mutation", runner.load_mutations("repair"))
 def test_a_history_fails_without_a_part_of_the_repair(mutation: str) -> None:
     with pytest.raises(AssertionError, match="Mistakes"):
-        runner.simulate("repair", 7, mutation)
+        runner.simulate("repair", MUTATION_SEED, mutation)
+
+
+@pytest.mark.parametrize("mutation", ["sends-copy", "fires-again"])
+def test_the_copies_of_crashed_workers_do_not_hide_one_that_a_repair_causes(mutation: str) -> None:
+    with pytest.raises(AssertionError, match=r"(?s)sent_again=[1-9].*repeats_outputs=True"):
+        runner.simulate("repair", MUTATION_SEED, mutation)
 
 
 @pytest.mark.slow
