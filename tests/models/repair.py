@@ -11,6 +11,7 @@ import collections
 import dataclasses
 import functools
 import itertools
+import os
 import random
 from collections.abc import Sequence
 from typing import Any, NamedTuple, cast
@@ -187,6 +188,7 @@ class Incident:
             self.kills.update(filter(None, [killer.killed_in]))
         if not self._path.exists():
             await exporting.export(bus, self._function, self._path, self._clock)
+            assert os.listdir(self._path.parent) == [self._path.name], "a killed export has left a copy of the state"
 
     def _create_killer(self, phases: Sequence[Phase]) -> Killer:
         return Killer(self._rng.choice(phases), self._rng, self._path.parent, cancels=self._rng.random() < 0.2)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -195,16 +196,11 @@ async def import_state(
             Result(plan, _render_plan(plan)).print(as_json=False)
 
     kept_paths = kept_exports.list_paths(process.data_dir, function)
-    await importing.import_file(
-        bus,
-        base.get_function(ctx, function),
-        file,
-        process.clock,
-        on_plan=on_plan,
-        dry_run=dry_run,
-        force=force,
-        kept_paths=kept_paths,
-    )
+    declared = base.get_function(ctx, function)
+    async with _mention_pause(process, function):
+        await importing.import_file(
+            bus, declared, file, process.clock, on_plan=on_plan, dry_run=dry_run, force=force, kept_paths=kept_paths
+        )
     is_paused = await pause.read(bus, function) is not None
     advice = f"; {function} is paused, continue with `sixfold resume {function}`" if is_paused else ""
     outcome = "dry run: nothing was changed" if dry_run else f"{file} was imported{advice}"
@@ -260,7 +256,8 @@ async def repair_state(
         if not as_json:
             Result(report, _render_report(report)).print(as_json=False)
 
-    await session.repair(process, declared, file, apply=apply, on_report=on_report, force=force)
+    async with _mention_pause(process, function):
+        await session.repair(process, declared, file, apply=apply, on_report=on_report, force=force)
     is_paused = await pause.read(process.require_bus(), function) is not None
     advice = f"; continue with `sixfold resume {function}`" if is_paused else ""
     if not apply:
@@ -270,6 +267,18 @@ async def repair_state(
     else:
         outcome = f"no row of {function} was changed{advice}"
     return Result({**msgspec.structs.asdict(reports[-1]), "applied": apply, "paused": is_paused}, outcome)
+
+
+@contextlib.asynccontextmanager
+async def _mention_pause(process: Process, function: str) -> AsyncIterator[None]:
+    """A killed command can leave a pause that the user does not expect."""
+    try:
+        yield
+    except errors.UsageError as error:
+        state = await pause.read(process.require_bus(), function)
+        if state is None or state.rewind is not None:
+            raise
+        raise errors.UsageError(f"{error}. {function} is paused until `sixfold resume {function}`") from error
 
 
 def _render_report(report: session.Report) -> list[View]:

@@ -6,6 +6,7 @@ Writes are atomic, also if the process dies or the power fails.
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import secrets
 import stat
@@ -60,6 +61,13 @@ def replace(path: Path, content: bytes, *, wipe: bool = False) -> None:
             old.write(bytes(os.fstat(old.fileno()).st_size))
             old.flush()
             platform.sync_file(old.fileno())
+
+
+def delete_drafts(path: Path) -> None:
+    """Deletes the temporary files that killed writers of `path` have left. No other writer may run."""
+    with contextlib.suppress(OSError):  # a write then names the cause
+        for draft in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 16}"):
+            draft.unlink()
 
 
 def check(path: Path) -> None:

@@ -97,6 +97,9 @@ def test_emptied_state_is_saved_so_that_an_import_undoes_the_rewind(sixfold: Six
     sixfold.run_ok(*app, "tables", "import", "accept", path, "--force")
     assert sixfold.json(*get)["value"] == 105
 
+    sixfold.run_ok(*app, "pause", "accept")
+    assert "resume accept" in sixfold.run_failing(*app, "tables", "import", "accept", "missing.jsonl", code=2)
+
 
 def test_services_need_force_and_mappings_have_their_own_switch(sixfold: Sixfold) -> None:
     mapping = EventSourceMappingChanged(

@@ -41,6 +41,7 @@ async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Cloc
     exists_error = errors.UsageError(f"{path} exists, and may be the only copy of older state; choose another name")
     if await asyncio.to_thread(path.exists):
         raise exists_error
+    await asyncio.to_thread(private_files.delete_drafts, path)  # of a killed export
     counts = collections.Counter(dict.fromkeys((*function.tables, timers.TABLE), 0))
     with row_store.open_database() as database:
         snapshot = await Snapshot.take_intact(database, bus, function)
