@@ -213,7 +213,7 @@ async def test_a_reset_of_one_input_keeps_what_the_tables_reflect_of_another(kaf
 
 @pytest.mark.slow
 @pytest.mark.long
-@pytest.mark.parametrize("repair", ["keep", "empty"])
+@pytest.mark.parametrize("repair", ["keep", "force"])
 @pytest.mark.integrity
 async def test_tables_do_not_count_a_partition_again_because_an_offset_is_beyond_its_end(
     cluster: buses.BusLocation, repair: str

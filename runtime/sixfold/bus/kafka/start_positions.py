@@ -135,7 +135,8 @@ def beyond_end_error(group: str, partition: TopicPartition, offset: int) -> Posi
     return PositionError(
         f"{group}: expected offset {offset} in {partition.topic}:{partition.partition}, found that the partition ends "
         f"before it. To keep the tables, name the first event that they lack: `sixfold rewind {group} --to TIME "
-        f"--tables keep`. {_advise_rebuild(group)}"
+        f"--tables keep`. If only the offset is wrong, and the input has never lost an event, compute all tables again: "
+        f"`sixfold rewind {group} --to earliest --tables empty --force`"
     )
 
 
