@@ -2,28 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import datetime
 import email.utils
 import logging
+import operator
 import random
+import secrets
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
+import pydantic
 import pytest
 from tests.runtime.test_pause import Shop
 from tests.runtime.test_table_files import import_lines
 from tests.support import naming
 from tests.support.waiting import CLOCK, deliver
 
-from sixfold import Batch, BatchContext, Context, Event, Field, PermanentError, errors, function
+from sixfold import Batch, BatchContext, Context, Event, Field, PermanentError, Tumbling, errors, function, times
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import Bus, TopicPartition
+from sixfold.clock import now_ms
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools.repair import session
+from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.operations import rewind
 from sixfold.operations.tables import exporting
 from sixfold.process import Process
@@ -127,7 +134,8 @@ async def test_a_timer_that_has_fired_too_early_and_a_wrong_expiry_are_named() -
         report = await incident.repair()
         assert "Timers that have fired too early: 1." in report.warnings[0]
         (row,) = (row for row in report.rows if row.table == "other")
-        assert row.stored["expires_ms"] - row.corrected["expires_ms"] == 86_400_000
+        stored, corrected = (times.parse_time(entry["expires"]) for entry in (row.stored, row.corrected))
+        assert stored - corrected == 86_400_000
 
 
 async def test_outputs_without_a_commit_are_reported() -> None:
@@ -183,6 +191,83 @@ async def test_code_with_a_coarse_clock_in_a_library_needs_force() -> None:
         assert await incident.read() == {"ada": 3}
         (warning,) = (await incident.repair(force=True)).warnings
         assert f"calls time() at {__file__}:{store_day.__code__.co_firstlineno + 2}." in warning
+
+
+class Visit(pydantic.BaseModel):
+    day: datetime.date = pydantic.Field(default_factory=datetime.date.today)
+
+
+class Guest(msgspec.Struct):
+    visits: list[Visit] = []
+
+
+def read_day() -> str:
+    return str(datetime.date.today())  # noqa: DTZ011 (the mistake under test)
+
+
+async def do_nothing(pay: Pay, ctx: Context) -> None:
+    pass
+
+
+async def create_model(pay: Pay, ctx: Context) -> None:
+    ctx.table("rows").put(pay.account, Visit().day)
+
+
+async def use_thread(pay: Pay, ctx: Context) -> None:
+    ctx.table("rows").put(pay.account, await asyncio.to_thread(read_day))
+
+
+@pytest.mark.parametrize(("handler", "row_type"), [(do_nothing, Guest), (create_model, Any), (use_thread, Any)])
+def test_a_clock_that_no_profile_sees_is_found_in_the_code_and_the_types(handler: Any, row_type: Any) -> None:
+    (description,) = UnstableCalls(function(on=Pay, tables={"rows": row_type})(handler)).descriptions
+    assert description.startswith("today() ")
+
+
+async def test_a_choice_of_the_module_secrets_needs_force() -> None:
+    async def choose(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.table("other").put(pay.account, secrets.choice("ab"))
+
+    async with open_incident(choose) as incident:
+        with pytest.raises(errors.UsageError, match="calls a random generator"):
+            await incident.repair()
+
+
+@pytest.mark.parametrize("row_type", [Guest, Visit, list[int]])
+async def test_a_changed_row_type_is_rejected_with_the_order_that_works(row_type: Any) -> None:
+    async with open_incident() as incident:
+        incident.function = dataclasses.replace(incident.function, table_types={"totals": row_type})
+        with pytest.raises(errors.UsageError, match="Repair with the old row type"):
+            await incident.repair()
+
+
+async def test_an_idle_window_that_is_due_after_the_last_checkpoint_is_closed() -> None:
+    windows = Tumbling(
+        name="sums",
+        size_s=10,
+        grace_s=0,
+        idle_s=600,
+        initial=0,
+        add=operator.add,
+        result=lambda window: Fee(cents=window.value),
+    )
+
+    @function(on=Pay, emits=Fee, windows=windows)
+    async def total(pay: Pay, ctx: Context) -> None:
+        if incident.factor == 1:
+            await ctx.window(windows).add(pay.account, start_ms, 1)
+
+    clock = ManualClock()
+    start_ms = now_ms(clock)
+    async with Harness(total, clock=clock) as harness:
+        incident = Incident(harness, total, clock)
+        await deliver(harness, Pay())
+        await incident.export("export")
+        incident.factor = 2
+        await harness.advance(60)
+        await deliver(harness, Pay())
+        await harness.advance(3600)
+        (output,) = (await incident.repair()).outputs
+        assert [event["data"]["cents"] for event in (*output.sent, *output.corrected)] == [1, 2]
 
 
 async def test_a_duplicate_shares_the_dead_letter_of_its_batch_unless_it_was_published_later() -> None:

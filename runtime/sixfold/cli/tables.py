@@ -232,12 +232,12 @@ async def repair_state(
     Example:  sixfold --app app.py tables repair bill bill.jsonl --allow-side-effects --apply
     """
     _check_not_service(ctx, function)
-    catalog = base.get_catalog(ctx)
-    declared = base.get_function(ctx, function)
-    session.check_function(declared)
     if file is None:
         names = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
         raise errors.UsageError(f"expected the last export from before the bug as FILE; releases have kept {names}")
+    catalog = base.get_catalog(ctx)
+    declared = base.get_function(ctx, function)
+    session.check_function(declared)
     if not allow_side_effects:
         raise errors.UsageError(
             "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "

@@ -88,7 +88,7 @@ class Checker:
         for function in functions:
             if not inspect.isfunction(function):
                 continue
-            for target, place in _list_references(function.__code__, _read_visible_names(function)):
+            for target, place in list_references(function):
                 if problem := _describe_call(target):
                     _warn(problem, place)
                 elif inspect.isfunction(target) and target not in functions and self._is_helper(target.__code__):
@@ -166,6 +166,11 @@ def _find_caller(frame: types.FrameType | None) -> _Place | None:
     if frame is None or not places:
         return None
     return next((place for place in places if tracebacks.is_user_file(place.file)), places[-1])
+
+
+def list_references(function: types.FunctionType) -> Iterator[tuple[Any, _Place]]:
+    """Yields the global and enclosed objects that `function` names, with their places."""
+    return _list_references(function.__code__, _read_visible_names(function))
 
 
 def _read_visible_names(function: types.FunctionType) -> collections.ChainMap[str, Any]:

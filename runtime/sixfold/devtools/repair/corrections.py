@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold import row_codec
+from sixfold import row_codec, times
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
 from sixfold.devtools.repair.outputs import Outputs, get_id
@@ -110,8 +110,8 @@ class Corrections:
         old = dry_run.decode_row(rows.unwrap(stored, time_ms))
         new = dry_run.decode_row(data)
         if old == new and not has_valid_expiry:
-            old = {"value": old, "expires_ms": expires_ms}
-            new = {"value": new, "expires_ms": rows.get_expiry_ms(first)}
+            old = {"value": old, "expires": _format_expiry(expires_ms)}
+            new = {"value": new, "expires": _format_expiry(rows.get_expiry_ms(first))}
         self._report(change, old, new, is_reproducible=is_reproducible)
         if not is_reproducible:
             return
@@ -202,3 +202,7 @@ class Corrections:
                     is_reproducible=is_reproducible,
                 )
             )
+
+
+def _format_expiry(expires_ms: int) -> str:
+    return times.format_time(expires_ms) if expires_ms else "never"

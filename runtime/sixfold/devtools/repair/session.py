@@ -106,10 +106,11 @@ async def repair(
 
 class _Session:
     def __init__(self, process: Process, function: AnyFunction, live: Snapshot, path: Path, partitions: int) -> None:
-        file = FileReader(path, function, live, partitions, allows_dropped_fields=True)
+        file = FileReader(path, function, live, partitions, is_for_repair=True)
         file.read()
         if file.head is None or file.head.export != function.name:
-            raise errors.UsageError(f"expected a whole export of {function.name}, found another file at {path}")
+            content = f"one of {file.head.export}" if file.head else "single rows"
+            raise errors.UsageError(f"expected a whole export of {function.name}, found {content} in {path}")
         if file.is_edited:
             raise errors.UsageError(
                 f"{path} has changed since it was exported, and a repair would take its rows as right. If you have edited it "
@@ -129,7 +130,7 @@ class _Session:
         self._dead_letters = 0
         self.is_repeated = False
         self._is_paused = False
-        self._unstable_calls = UnstableCalls()
+        self._unstable_calls = UnstableCalls(function)
         self._writes = writer.Writes(live, 0)
 
         database = live.rows.database

@@ -24,6 +24,7 @@ from sixfold_events.event import NULL_KEY_NAME
 
 _EXPIRY_MS_MIN = 10**11
 """A lower value is in seconds."""
+_REPAIR_ADVICE = ". Repair with the old row type, and change it afterwards, because an import rules out earlier exports"
 LINE_BYTES_MAX = 16 * ROW_BYTES_MAX
 
 
@@ -31,9 +32,9 @@ class FileReader:
     """The content of a file, after `read`. Its timers are stored by name, and its deletions as tombstones."""
 
     def __init__(
-        self, path: Path, function: AnyFunction, live: Snapshot, partitions: int, *, allows_dropped_fields: bool = False
+        self, path: Path, function: AnyFunction, live: Snapshot, partitions: int, *, is_for_repair: bool = False
     ) -> None:
-        self._allows_dropped_fields = allows_dropped_fields
+        self._is_for_repair = is_for_repair
         self.path = path
         self.checksum = lines.create_checksum()
         self.is_edited = False
@@ -213,21 +214,22 @@ class FileReader:
                 return
         codec = self._codecs[table]
         data = rows.unwrap(stored, 0) or b""
+        advice = _REPAIR_ADVICE if self._is_for_repair else ""
         try:
             value = codec.decode(data)
         except row_codec.RowTypeError as error:
             raise ValueError(
-                f"expected a value of the type {row_codec.format_type(codec.value_type)}: {error.__cause__}"
+                f"expected a value of the type {row_codec.format_type(codec.value_type)}: {error.__cause__}{advice}"
             ) from error
         if codec.encode_unchecked(value) != data:
             unknown = row_codec.list_unknown_fields(value, msgspec.msgpack.decode(data))
-            if (
-                unknown
-                and not self._allows_dropped_fields
-                and self._live.rows.get_row_nowait(table, number, key) != stored
-            ):
+            if unknown and not self._is_for_repair and self._live.rows.get_row_nowait(table, number, key) != stored:
                 raise ValueError(f"the type has no field {unknown[0]}, so its value would be lost; rename or delete it")
-            codec.decode_checked(data)
+            try:
+                codec.decode_checked(data)
+            except row_codec.RowTypeError as error:
+                problem, _, _ = str(error).partition(". ")
+                raise ValueError(problem + advice if advice else str(error)) from error
 
     def _find_partition(self, line: lines.Row, key: bytes) -> int:
         """A row in another partition than that of its events would never be read."""
