@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import datetime
 import email.utils
+import json
 import logging
 import operator
 import random
@@ -32,7 +33,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools.repair import session
 from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.operations import rewind
-from sixfold.operations.tables import exporting
+from sixfold.operations.tables import exporting, kept_exports
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.testing import Harness, ManualClock
@@ -136,6 +137,22 @@ async def test_a_timer_that_has_fired_too_early_and_a_wrong_expiry_are_named() -
         (row,) = (row for row in report.rows if row.table == "other")
         stored, corrected = (times.parse_time(entry["expires"]) for entry in (row.stored, row.corrected))
         assert stored - corrected == 86_400_000
+
+
+async def test_the_replaced_rows_are_saved_and_can_be_imported_again(tmp_path: Path) -> None:
+    async with open_incident() as incident:
+        obstacle = incident.harness.data_dir / kept_exports.DIRECTORY
+        obstacle.touch()
+        with pytest.raises(errors.UsageError, match="cannot be saved"):
+            await incident.repair()
+        obstacle.unlink()
+
+        report = await incident.repair()
+        (path,) = kept_exports.list_paths(incident.harness.data_dir, "total")
+        assert report.export == str(path)
+        rows = [line for line in map(json.loads, path.read_text().splitlines()) if "table" in line]
+        await import_lines(incident.harness.bus, incident.function, tmp_path, rows)
+        assert await incident.read() == {"ada": 3}
 
 
 async def test_outputs_without_a_commit_are_reported() -> None:

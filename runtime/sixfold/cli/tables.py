@@ -213,7 +213,7 @@ async def repair_state(
     process: Process,
     function: FunctionArgument,
     file: Annotated[
-        Path | None, typer.Argument(help="An export from before the bug. Omit it to list those of releases.")
+        Path | None, typer.Argument(help="An export from before the bug. Omit it to list the kept ones.")
     ] = None,
     *,
     apply: Annotated[bool, typer.Option("--apply", help="Write the corrected rows.")] = False,
@@ -221,7 +221,8 @@ async def repair_state(
         bool, typer.Option("--allow-side-effects", help="Accept that the handler's own calls happen again. Required.")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Write rows although the code reads the system's clock or random values.")
+        bool,
+        typer.Option("--force", help="Write rows although the code reads the clock, or the old rows cannot be saved."),
     ] = False,
     as_json: output.JsonOption = False,
 ) -> Result:
@@ -234,7 +235,7 @@ async def repair_state(
     _check_not_service(ctx, function)
     if file is None:
         names = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
-        raise errors.UsageError(f"expected the last export from before the bug as FILE; releases have kept {names}")
+        raise errors.UsageError(f"expected the last export from before the bug as FILE; the data directory has {names}")
     catalog = base.get_catalog(ctx)
     declared = base.get_function(ctx, function)
     session.check_function(declared)
@@ -313,6 +314,8 @@ def _render_report(report: session.Report) -> list[View]:
     ]
     if max(len(report.rows), len(report.outputs)) > SHOWN_DIFFERENCES_MAX:
         views.append(f"The tables show the first {SHOWN_DIFFERENCES_MAX}; --json lists up to {LISTED_MAX:,}.")
+    if report.export:
+        views.append(f"The old rows are kept for a week in {report.export}.")
     return [*views, *report.warnings]
 
 

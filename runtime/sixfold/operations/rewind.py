@@ -267,11 +267,8 @@ async def save_state(bus: Bus, function: AnyFunction, plan: Plan, data_dir: Path
     """
     if not plan.emptied_partitions:
         return plan
-    directory = data_dir / kept_exports.DIRECTORY / kept_exports.REWINDS_DIRECTORY
-    path = directory / kept_exports.format_name(function.name, clocks.now_ms(clock), None)
     try:
-        kept_exports.delete_old(data_dir, clock.now())
-        private_files.make_directory(directory)
+        path = kept_exports.prepare_path(data_dir, function.name, "rewind", clock.now())
         await exporting.export(bus, function, path, clock)
     except exporting.NoStateError:
         return plan

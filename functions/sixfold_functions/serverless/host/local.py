@@ -98,7 +98,7 @@ class LocalPlatform:
         directories = list((self._process.data_dir / launch.DATA).glob("*"))
         directories += (self._process.data_dir / kept_exports.DIRECTORY).glob("*/")
         used = {application.id for application in (await STORE.read(self._process))[APPLICATIONS].values()}
-        used.add(kept_exports.REWINDS_DIRECTORY)
+        used.add(kept_exports.COMMANDS_DIRECTORY)
         for function in self._functions.values():
             used.update(worker.spec.version.application_id for worker in function.workers)
         for directory in directories:

@@ -26,7 +26,8 @@ from sixfold.devtools.repair.outputs import OutputDifference, Outputs
 from sixfold.devtools.repair.replays import PartitionReplay
 from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.devtools.replayer import Replayer
-from sixfold.operations.tables import exporting, importing, row_store, writer
+from sixfold.files import private_files
+from sixfold.operations.tables import exporting, importing, kept_exports, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader
 from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
 from sixfold.process import Process
@@ -48,6 +49,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     rows: list[RowDifference]
     outputs: list[OutputDifference]
     warnings: list[str]
+    export: str | None = None
+    """The file that has the state from before the repair."""
 
 
 def check_function(function: AnyFunction) -> None:
@@ -73,7 +76,8 @@ async def repair(
 ) -> None:
     """Calls `on_report`, and with `apply` then writes the rows. The handler is called twice for each event.
 
-    Code that reads the system's clock or the module `random` needs `force` to write rows.
+    Code that reads the system's clock or the module `random` needs `force` to write rows. So does a data directory in
+    which the old state cannot be saved.
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
@@ -96,11 +100,12 @@ async def repair(
             )
         if not force:
             session.check_stable(report)
+        export = session.save_state(force=force) if report.corrected_rows else None
         async with writer.Interruption(bus, function.name, process.clock, session.command) as interruption:
             report = await session.advance()
             if not force:
                 session.check_stable(report)
-            on_report(report)
+            on_report(msgspec.structs.replace(report, export=export))
             await session.write(interruption)
 
 
@@ -130,6 +135,7 @@ class _Session:
         self._dead_letters = 0
         self.is_repeated = False
         self._is_paused = False
+        self._snapshot_ms = 0
         self._unstable_calls = UnstableCalls(function)
         self._writes = writer.Writes(live, 0)
 
@@ -147,7 +153,7 @@ class _Session:
         live = self._live
         started_ms = clocks.now_ms(self._process.clock)
         await live.update()
-        now_ms = clocks.now_ms(self._process.clock)
+        now_ms = self._snapshot_ms = clocks.now_ms(self._process.clock)
         await self._check_history()
         await self._inputs.advance(_list_handled(live.offsets, live.rows))
         for number in live.numbers:
@@ -190,6 +196,24 @@ class _Session:
                 f"{report.corrected_rows:,} that differ. Check them without --apply. Then add --force, or correct them with "
                 "`sixfold tables import`"
             )
+
+    def save_state(self, *, force: bool) -> str | None:
+        """Exports the last snapshot, because a row may differ for another reason than the bug. Raises UsageError."""
+        if self.is_repeated or self._live.problem:
+            return None
+        name = self._function.name
+        clock = self._process.clock
+        try:
+            path = kept_exports.prepare_path(self._process.data_dir, name, "repair", clock.now())
+            if not path.exists():
+                exporting.write(self._live, self._function, path, self._head.partitions, self._snapshot_ms)
+        except (OSError, private_files.PrivateFileError) as error:
+            if force:
+                return None
+            raise errors.UsageError(
+                f"the state of {name} cannot be saved before it is changed: {error}. Fix that, or add --force"
+            ) from error
+        return str(path)
 
     async def write(self, interruption: writer.Interruption) -> None:
         live = self._live

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import functools
 import inspect
 import os
 import random
@@ -29,6 +30,8 @@ _CLOCKS = (
     *(time.time, time.time_ns, time.monotonic, time.monotonic_ns, time.perf_counter, time.perf_counter_ns),
     *(datetime.datetime.now, datetime.datetime.utcnow, datetime.datetime.today, datetime.date.today),
 )
+_DEFAULT_CLOCKS = (time.strftime, time.localtime, time.gmtime, time.ctime)
+"""They read the clock unless they get a time. Libraries usually pass one."""
 _SHARED_GENERATOR = random.random.__self__  # type: ignore[attr-defined]
 _EXEMPT_PACKAGES = ("sixfold", "asyncio", "logging", "structlog", "importlib", "_frozen_importlib", "opentelemetry")
 """What these call does not reach a row."""
@@ -52,7 +55,7 @@ class UnstableCalls:
         if not tracebacks.is_user_file(target.__code__.co_filename):
             return
         for reference, place in determinism.list_references(target):
-            if inspect.isbuiltin(reference) and _is_unstable(reference):
+            if inspect.isbuiltin(reference) and (_is_unstable(reference) or reference in _DEFAULT_CLOCKS):
                 self.descriptions.add(f"{_format_call(reference)} at {place.file}:{place.line}")
             elif inspect.isfunction(reference):
                 self._inspect_code(reference)
@@ -62,9 +65,10 @@ class UnstableCalls:
     def _inspect_type(self, hint: object) -> None:
         with contextlib.suppress(models.UnresolvedTypeError):
             for field in models.list_fields_with_factories(hint):
-                if inspect.isbuiltin(field.factory) and _is_unstable(field.factory):
-                    self.descriptions.add(f"{_format_call(field.factory)} for the default of the field {field.name}")
-                self._inspect_code(field.factory)
+                factory = field.factory.func if isinstance(field.factory, functools.partial) else field.factory
+                if inspect.isbuiltin(factory) and _is_unstable(factory):
+                    self.descriptions.add(f"{_format_call(factory)} for the default of the field {field.name}")
+                self._inspect_code(factory)
 
     def watch(self, event: object, ctx: object) -> Iterator[None]:
         """Profiles the handler's thread."""
@@ -88,7 +92,7 @@ def _is_unstable(target: types.BuiltinFunctionType) -> bool:
 
 
 def _format_call(target: types.BuiltinFunctionType) -> str:
-    return f"{target.__name__}()" if target in _CLOCKS else "a random generator"
+    return f"{target.__name__}()" if target in (*_CLOCKS, *_DEFAULT_CLOCKS) else "a random generator"
 
 
 def _is_called_by_handler(innermost: types.FrameType) -> bool:

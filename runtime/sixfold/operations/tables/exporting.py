@@ -38,11 +38,8 @@ async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Cloc
 
     Raises UsageError if the file exists, or if the state is missing or damaged. Raises BusError.
     """
-    exists_error = errors.UsageError(f"{path} exists, and may be the only copy of older state; choose another name")
     if await asyncio.to_thread(path.exists):
-        raise exists_error
-    await asyncio.to_thread(private_files.delete_drafts, path)  # of a killed export
-    counts = collections.Counter(dict.fromkeys((*function.tables, timers.TABLE), 0))
+        raise _exists_error(path)
     with row_store.open_database() as database:
         snapshot = await Snapshot.take_intact(database, bus, function)
         if not snapshot.offsets:
@@ -50,19 +47,30 @@ async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Cloc
                 f"{function.name} has no offsets or state on this bus; wait for its first commit, or check --bus and --data-dir"
             )
         snapshot.check_has_all_tables()
-        head = lines.Head(
-            export=function.name,
-            version=1,
-            time_ms=clocks.now_ms(clock),
-            partitions=await count_partitions(bus, function),
-            log_ids=dict(snapshot.log_ids),
-            revision=snapshot.revision,
-            pending_digest=snapshot.compute_pending_digest(function),
-        )
-        with Wait(f"writing {path}", lambda: f"{counts.total():,} rows"):
-            if not private_files.write_new(path, _encode(_iterate_lines(head, snapshot, function, counts))):
-                raise exists_error
+        return write(snapshot, function, path, await count_partitions(bus, function), clocks.now_ms(clock))
+
+
+def write(snapshot: Snapshot, function: AnyFunction, path: Path, partitions: int, time_ms: int) -> dict[str, int]:
+    """Does the same as `export`, for an intact snapshot of the time `time_ms`."""
+    private_files.delete_drafts(path)  # of a killed export
+    counts = collections.Counter(dict.fromkeys((*function.tables, timers.TABLE), 0))
+    head = lines.Head(
+        export=function.name,
+        version=1,
+        time_ms=time_ms,
+        partitions=partitions,
+        log_ids=dict(snapshot.log_ids),
+        revision=snapshot.revision,
+        pending_digest=snapshot.compute_pending_digest(function),
+    )
+    with Wait(f"writing {path}", lambda: f"{counts.total():,} rows"):
+        if not private_files.write_new(path, _encode(_iterate_lines(head, snapshot, function, counts))):
+            raise _exists_error(path)
     return {table: count for table, count in counts.items() if count or table in function.tables}
+
+
+def _exists_error(path: Path) -> errors.UsageError:
+    return errors.UsageError(f"{path} exists, and may be the only copy of older state; choose another name")
 
 
 def _iterate_lines(

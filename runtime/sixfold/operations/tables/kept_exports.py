@@ -1,4 +1,4 @@
-"""The exports that releases and rewinds keep in the data directory. Each application has a directory of its own."""
+"""The exports that releases, rewinds and repairs keep in the data directory. Each application has a directory of its own."""
 
 from __future__ import annotations
 
@@ -6,19 +6,31 @@ import contextlib
 import datetime
 import re
 from pathlib import Path
+from typing import Literal
+
+from sixfold.files import private_files
 
 DIRECTORY = "release-exports"
-REWINDS_DIRECTORY = "rewinds"
+COMMANDS_DIRECTORY = "commands"
+"""It has the exports of rewinds and repairs."""
 AGE_S_MAX = 7 * 24 * 3600
 TOTAL_BYTES_MAX = 4 * 1024**3
-_NAME = re.compile(r"(?P<function>.+)\.\d{8}T\d{6}Z\.before-(version-\d+|rewind)\.jsonl")
+_NAME = re.compile(r"(?P<function>.+)\.\d{8}T\d{6}Z\.before-(version-\d+|rewind|repair)\.jsonl")
 
 
-def format_name(function_name: str, started_at_ms: int, number: int | None) -> str:
-    """Returns the name of the file for the release of version `number`, or with None for a rewind."""
+def format_name(function_name: str, started_at_ms: int, change: int | Literal["rewind", "repair"]) -> str:
+    """Returns the name of the file from before a command, or from before the release of the version number `change`."""
     started_at = datetime.datetime.fromtimestamp(started_at_ms // 1000, datetime.UTC)
-    change = "rewind" if number is None else f"version-{number}"
-    return f"{function_name}.{started_at:%Y%m%dT%H%M%SZ}.before-{change}.jsonl"
+    label = f"version-{change}" if isinstance(change, int) else change
+    return f"{function_name}.{started_at:%Y%m%dT%H%M%SZ}.before-{label}.jsonl"
+
+
+def prepare_path(data_dir: Path, function_name: str, command: Literal["rewind", "repair"], now_s: float) -> Path:
+    """Deletes old files, and returns the path for a command's export. Raises OSError and PrivateFileError."""
+    delete_old(data_dir, now_s)
+    directory = data_dir / DIRECTORY / COMMANDS_DIRECTORY
+    private_files.make_directory(directory)
+    return directory / format_name(function_name, int(now_s * 1000), command)
 
 
 def list_paths(data_dir: Path, function_name: str) -> list[Path]:
