@@ -261,6 +261,7 @@ async def test_it_runs_again_on_one_kafka_cluster_also_after_an_interruption(
     for is_second_run in (False, True):
         if is_second_run:  # the version with the bug stays live
             await machine.run("examples/demo.sh", "kafka", ctrl_c_at=["arrives: visit 101"])
+            await machine.assert_no_process_is_left(deadline_s=10)
         run = await machine.run("examples/demo.sh", "kafka")
         assert run.exit_code == 0, run.output
         assert run.result(steps.REPAIR).startswith("ok: ")
