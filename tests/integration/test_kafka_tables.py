@@ -88,6 +88,21 @@ async def test_a_table_can_be_larger_than_memory(cluster: buses.BusLocation, kaf
         assert [int(value[:6]) for value in row_values] == keys
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("atomic", [False, True])
+async def test_two_inputs_take_turns_at_one_table_without_a_rebalance(
+    kafka: Bus, names: naming.Names, *, atomic: bool
+) -> None:
+    """Each input has its own producer, and a broker writes a transaction's marker after its response to the commit."""
+    topics = [await create_topic(kafka, names(name)) for name in ("t", "u")]
+    async with kafka.subscribe(names("g"), topics) as consumer:
+        await waiting.wait_for_assignment(consumer, 2)
+        for number in range(60):
+            rows = {(table, 0): {b"k": b"%d" % number} for table in "abcdef"}
+            await consumer.commit(state=rows, offsets={TopicPartition(topics[number % 2], 0): number}, atomic=atomic)
+        assert await consumer.scan_rows("a", 0) == [(b"k", b"59")]
+
+
 async def test_a_new_partition_is_independent(kafka: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy broker may not show the end of the others' changelog yet."""
     topic = await create_topic(kafka, names("t"), 2)

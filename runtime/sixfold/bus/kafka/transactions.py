@@ -67,6 +67,9 @@ _PROBE = b"\xffsixfold-probe"
 """Key of a tombstone that deletes no row. It is always aborted, but a mirror may copy aborted records."""
 _FRAME_BYTES = 100
 
+MARKER_WAIT_S = 5.0
+"""A marker usually takes milliseconds. In a truncated changelog, it never comes."""
+MARKER_POLL_S = 0.002
 TOPIC_DELETED_CHECK_S = 1.0
 """If committing offsets takes longer, their topic may have been deleted. aiokafka would retry forever, but there is
 nothing to commit."""
@@ -416,6 +419,8 @@ class CommitCoordinator:
         """Partitions whose producer may be open, although `_fence` has not compared their state with Kafka's yet."""
         self._generation = 0
         """Increases whenever partitions are taken over or released."""
+        self._last_writers: dict[TopicPartition, TopicPartition] = {}
+        """By changelog partition: the input partition whose producer has last committed rows to it."""
         self._outbox = Outbox(context.publisher)
         self._unfinished: _UnfinishedCommit | None = None
         self.sending_count = 0
@@ -812,6 +817,8 @@ class CommitCoordinator:
         `committing` has the input offsets to commit in that transaction, and their metadata.
         """
         writes = [self.tables.locate(write) for write in writes]
+        writer = min(partitions)
+        await self._wait_for_markers([write for write in writes if self._last_writers.get(write.log, writer) != writer])
         try:
             last_offsets = await self._transactions.run(
                 partitions, outputs, writes, *committing, self._context, before_commit
@@ -822,11 +829,26 @@ class CommitCoordinator:
         except ChangelogTruncatedError:
             self._mark_outdated(offsets)
             raise
+        self._last_writers.update({write.log: writer for write in writes})
         try:
             self.tables.apply_committed(writes, last_offsets)
         except BusUnavailableError:
             self._mark_outdated(offsets)
             raise
+
+    async def _wait_for_markers(self, writes: Sequence[changelog.ChangelogWrite]) -> None:
+        """Waits until the last transaction in the changelogs of `writes` has its marker, for at most `MARKER_WAIT_S`.
+
+        The broker writes it after its response to the commit, and only the same producer waits for it. Rows of another
+        producer could take its offset, which looks like a truncation to `_check_appended`.
+        """
+        ends = {write.log: write.first_offset_min for write in writes}
+        deadline_s = _now_s() + MARKER_WAIT_S
+        with contextlib.suppress(BusError):  # the transaction reports it
+            while ends and _now_s() < deadline_s:
+                ranges = await self._context.reader.fetch_written_ranges(list(ends))
+                if ends := {log: end for log, end in ends.items() if ranges[log].end < end}:
+                    await asyncio.sleep(MARKER_POLL_S)
 
     async def _commit(
         self, client: Any, offsets: Mapping[TopicPartition, int], metadata: Mapping[TopicPartition, str]
