@@ -34,6 +34,7 @@ class ProtobufCodec:
         Raises EventDefinitionError if the class has a field that its Protobuf message does not have.
         """
         from google.protobuf.message import DecodeError
+        from google.protobuf.unknown_fields import UnknownFieldSet
         from msgspec import inspect
 
         get_encrypted_fields(cls)
@@ -43,6 +44,7 @@ class ProtobufCodec:
         self.cls = cls
         self._message = cls.__event__.message
         self._error = DecodeError
+        self._list_unknown_fields = UnknownFieldSet
         descriptor = self._message.DESCRIPTOR
         self.name: str = descriptor.full_name
         """Name of the message with its package."""
@@ -86,6 +88,11 @@ class ProtobufCodec:
             message = self._message.FromString(body)
         except self._error as error:
             raise EventDataError(f"not a valid Protobuf message {self.name}") from error
+        # Without a schema id, a value does not say which message it is.
+        if body is value and not message.ListFields() and len(self._list_unknown_fields(message)):
+            raise EventDataError(
+                f"expected the message {self.name}, found only unknown fields; it is another message, or a newer version"
+            )
         try:
             return msgspec.convert(self._read(message), self.cls)
         except msgspec.ValidationError as error:

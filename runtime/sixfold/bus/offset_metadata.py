@@ -38,6 +38,8 @@ _ANY_PREFIX = re.compile(r"[a-z]+:")
 TEXT_CHARS_MAX = 3_500
 """Maximum length of the part ``gaps:``. The rest is for attempts and for additions of the back end."""
 _BYTES_MAX = (TEXT_CHARS_MAX - len(PREFIX)) // 4 * 3
+_FULL_CHARS = TEXT_CHARS_MAX - 40
+"""A longer list may lack the room for two more numbers."""
 _ATTEMPTS_BYTES_MAX = 300
 _TIME_DIGITS_MAX = 17
 _RUN_MAX = 10_000
@@ -62,6 +64,11 @@ def encode(position: int, finished: Iterable[Range]) -> str:
         data += pair
         last = end
     return _encode_part(PREFIX, data)
+
+
+def is_full(text: str) -> bool:
+    """Whether `encode` may have omitted ranges from the part ``gaps:`` of `text`."""
+    return len(text) > _FULL_CHARS and len(get_part(PREFIX, text)) > _FULL_CHARS
 
 
 def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:

@@ -104,6 +104,13 @@ def list_other_outboxes(cursor: Cursor) -> set[str]:
     return {name for (name,) in cursor.execute(statement, {}).rows}
 
 
+def has_several_writers(cursor: Cursor) -> bool:
+    """Whether the server leaves ids to others, as those of Galera and of a multi-primary group do."""
+    if cursor.dialect != "mysql":
+        return False
+    return bool(cursor.execute("SELECT 1 FROM DUAL WHERE @@auto_increment_increment > 1", {}).rows)
+
+
 def measure(cursor: Cursor) -> Backlog:
     oldest = cursor.execute(f"SELECT created_at_ms FROM {OUTBOX_TABLE} ORDER BY id LIMIT 1", {}).rows
     if not oldest:

@@ -207,6 +207,14 @@ class Relay:
             )
         self._other_outboxes = tables
 
+    async def _report_several_writers(self, begin: Begin) -> None:
+        if await _run(begin, outbox_table.has_several_writers) and self._is_log_due("outbox.unordered", 24 * 3600):
+            self._log.warning(
+                "auto_increment_increment is above 1, so several servers may give out ids; the events of a key keep their "
+                "order only if all requests write to one server",
+                action="outbox.unordered",
+            )
+
     def _check_binding(self, cursor: Cursor) -> None:
         """Raises DeclarationError if the outbox belongs to another bus. The bus of a test is gone after it, so it binds none."""
         self._has_binding_table = self._has_binding_table or outbox_table.has_binding_table(cursor)
@@ -247,6 +255,7 @@ class Relay:
         now_s = self._process.clock.monotonic()
         if self._retried_id is None and now_s >= self._retry_due_s:
             await self._report_other_outboxes(begin)
+            await self._report_several_writers(begin)
             self._retry_due_s = now_s + RETRY_INTERVAL.total_seconds()
             self._retried_id = 0 if backlog.failed_rows else None
             self._checked_backlog = None

@@ -105,3 +105,17 @@ def test_only_the_clauses_that_need_it_are_changed(sql: str, expected: str | Non
     plan = rewrite.plan(Statement(1, sql.encode()), Quoting())
     assert " ".join(plan.sql.decode().split()) == (sql if expected is None else expected)
     assert bool(plan.changes) == (expected is not None)
+
+
+@pytest.mark.parametrize(
+    ("dump", "has_end_mark"),
+    [
+        (b"DO 1;", False),
+        (b"-- MySQL dump 10\nDO 1;\n-- Dump completed", True),
+        (b"/*!40103 SET @OLD_TIME_ZONE=@@TIME_ZONE */;\n/*!40103 SET TIME_ZONE=@OLD_TIME_ZONE */;", True),
+    ],
+)
+def test_a_dump_that_may_be_cut_off_is_recognized(dump: bytes, has_end_mark: bool) -> None:
+    dump_reader = DumpReader(io.BytesIO(dump), 10_000)
+    assert list(dump_reader)
+    assert dump_reader.has_end_mark == has_end_mark

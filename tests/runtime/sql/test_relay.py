@@ -287,6 +287,17 @@ async def test_an_open_transaction_stops_no_other_key_at_any_isolation_level(ban
             assert await harness.emitted(Deposited) == [deposit(2)]
 
 
+@pytest.mark.parametrize("url", SERVERS[1:], indirect=True)
+@pytest.mark.parametrize("increment", [1, 3])
+async def test_a_server_that_shares_its_ids_with_other_writers_is_reported(bank: Bank, increment: int) -> None:
+    options = {"init_command": f"SET auto_increment_increment = {increment}"}
+    engine = sa.create_engine(bank.engine.url, connect_args=options, poolclass=sa.NullPool)
+    with structlog.testing.capture_logs() as lines:
+        async with Harness(bank.relay, resources={bank.opener: engine}) as harness:
+            await harness.until_idle()
+    assert any(line.get("action") == "outbox.unordered" for line in lines) == (increment > 1)
+
+
 @only_postgresql
 async def test_each_outbox_in_another_schema_is_reported_once(bank: Bank) -> None:
     with structlog.testing.capture_logs() as lines:

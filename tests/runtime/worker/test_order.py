@@ -9,6 +9,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 from tests.runtime.sample_events import (
     ONE,
     Bill,
@@ -22,7 +23,7 @@ from tests.runtime.sample_events import (
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Retry, TemporaryError, function
+from sixfold import Batch, BatchContext, Context, Retry, TemporaryError, function
 from sixfold.bus import NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.testing import LIMITS, Harness, ManualClock
@@ -190,3 +191,20 @@ async def test_functions_take_turns_in_fetching(monkeypatch: pytest.MonkeyPatch)
     assert len(fetches) > 3
     for index, next_index in itertools.pairwise(fetches):
         assert ("handled", steps[index][1]) in steps[index:next_index]
+
+
+@pytest.mark.parametrize("count", [400, 3_000])
+async def test_an_exactly_once_batch_warns_if_its_offset_cannot_list_all_finished_events(count: int) -> None:
+    @function(on=Order, batch=Batch(size=count), ordering="none", delivery="exactly-once", retry=Retry(backoff_s=10))
+    async def store(batch: list[Order], ctx: BatchContext) -> None:
+        for index, order in enumerate(batch):
+            if order.number % 2 == 0 and ctx[index].attempt == 1:
+                ctx.fail(index, TemporaryError())
+
+    with capture_logs() as logs:
+        async with Harness(store, topics=ONE, clock=ManualClock()) as harness:
+            await harness.stop()
+            await harness.publish(*orders(count))
+            harness.start()
+            await harness.until_idle()
+    assert [log.get("action") for log in logs].count("offset.list_full") == (count == 3_000)

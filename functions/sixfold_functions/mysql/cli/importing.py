@@ -88,4 +88,6 @@ async def import_dump(
     ]
     if report.changes:
         views.append(table(report.changes, {"change": str, "count": report.changes.get}))
+    if not report.has_end_mark:
+        views.append("warning: the dump has no mark at its end, so it may be cut off; compare the numbers of rows")
     return Result(report, views)

@@ -39,6 +39,8 @@ class ImportReport(msgspec.Struct, frozen=True, kw_only=True):
     schemas: list[str]
     changes: dict[str, int]
     """How often each kind of change was made."""
+    has_end_mark: bool
+    """Otherwise the dump may have been cut off between two statements."""
 
 
 class Loader:
@@ -93,6 +95,7 @@ class Loader:
             size_bytes=reader.read_bytes,
             schemas=self._schemas,
             changes=dict(sorted(self._changes.items())),
+            has_end_mark=reader.has_end_mark,
         )
 
     async def _run_all(self, reader: DumpReader) -> None:

@@ -98,6 +98,8 @@ class DumpReader:
         self.quoting = Quoting()
         """Set it when a statement has changed `sql_mode`."""
         self.read_bytes = 0
+        self.has_end_mark = False
+        """Whether the dump has a last line or statement, by which a cut is noticed."""
         self.line = 1
         """The line at which the next statement is looked for."""
         self._file = file
@@ -123,6 +125,7 @@ class DumpReader:
                 needs_last_statements = True
             elif _RESTORE_TIME_ZONE.match(statement.sql):
                 needs_last_statements = False
+                self.has_end_mark = True
             yield statement
         self._check_footer("the end")
         if needs_last_statements:
@@ -163,6 +166,7 @@ class DumpReader:
                     self._needs_footer = True
                 elif match[0].startswith(_FOOTER):
                     self._needs_footer = False
+                    self.has_end_mark = True
             elif match := _DELIMITER_COMMAND.match(self._buffer, self._start):
                 self._delimiter = match[1]
             elif self._is_in_open_comment() and self._read_more():
