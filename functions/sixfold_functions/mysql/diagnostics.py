@@ -106,6 +106,8 @@ class ProblemTables(NamedTuple):
     with_versioned_cascade: list[str]
     """A foreign key changes their rows, and they have system versioning. The binlog has neither those rows nor the
     microseconds of their time, so each server writes other history."""
+    with_other_engine: list[str]
+    """`enforce_storage_engine` does not apply to the engines of partitions."""
 
 
 async def watch_tables(
@@ -116,7 +118,12 @@ async def watch_tables(
     while True:
         started_s = clock.monotonic()
         if (state := await _read_ddl_state(admin)) != checked_state:
-            on_change(ProblemTables(await _find_tables_without_key(admin), await _find_versioned_cascades(admin)))
+            tables = ProblemTables(
+                without_key=await _find_tables_without_key(admin),
+                with_versioned_cascade=await _find_versioned_cascades(admin),
+                with_other_engine=await _find_other_engines(admin),
+            )
+            on_change(tables)
             checked_state = state
         await clock.sleep(KEYS_CHECK_S + min(100 * (clock.monotonic() - started_s), 600))  # 1 % of the time
 
@@ -131,6 +138,14 @@ async def _read_ddl_state(admin: protocol.Connection) -> tuple[int, int]:
         "WHERE id<>CONNECTION_ID() AND LEFT(info, 200) RLIKE '(create|alter|drop|rename).+(table|index)'"
     )
     return sum(int(counter["Value"]) for counter in counters), len(running)
+
+
+async def _find_other_engines(admin: protocol.Connection) -> list[str]:
+    tables = await admin.query(
+        "SELECT CONCAT(table_schema, '.', table_name) AS name FROM information_schema.tables "
+        f"WHERE {_USER_TABLES} AND engine <> 'InnoDB' AND create_options LIKE '%partitioned%'"
+    )
+    return sorted(row["name"] for row in tables)
 
 
 async def _find_versioned_cascades(admin: protocol.Connection) -> list[str]:

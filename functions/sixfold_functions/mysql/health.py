@@ -75,7 +75,8 @@ async def watch_disk(member: Member, engine: Engine) -> None:
 
 
 async def watch_keys(member: Member, engine: Engine) -> None:
-    """Reports the tables whose primary or foreign keys harm replication, until cancelled."""
+    """Reports the tables whose keys or engines harm replication, until cancelled."""
+    reported_engines: set[str] = set()
 
     def report(tables: ProblemTables) -> None:
         without_key = tables.without_key[:TABLES_REPORTED_MAX]
@@ -90,6 +91,14 @@ async def watch_keys(member: Member, engine: Engine) -> None:
             member.logger.error(
                 "cascades into tables with system versioning give each server other history; use RESTRICT",
                 action="mysql.server.versioned_cascade",
+                tables=sorted(new_tables),
+            )
+        if new_tables := set(tables.with_other_engine[:TABLES_REPORTED_MAX]) - reported_engines:
+            reported_engines.update(new_tables)
+            member.logger.error(
+                "tables whose partitions are not InnoDB show changes before they are durable, and are not encrypted; "
+                "create them again without ENGINE",
+                action="mysql.server.other_engine",
                 tables=sorted(new_tables),
             )
         member.update(tables_without_key=without_key, tables_with_versioned_cascade=with_cascade)

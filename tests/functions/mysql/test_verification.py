@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from typing import Any
 
@@ -158,6 +159,13 @@ def test_without_a_replica_a_clone_and_the_check_find_other_values(sixfold: Sixf
     assert (len(status["restorable"]), status["open_gap"], status["check"]["error"]) == (3, None, "")
     for name in ("copy", "solo"):
         sixfold.run_ok("mysql", "delete", name, "--yes")
+
+
+def test_a_table_whose_partitions_have_another_engine_is_logged(shop: Database) -> None:
+    log = shop.sixfold.data_dir / f"logs/mysql.server.shop.{shop.primary()['server']}.log"
+    shop.run("CREATE TABLE volatile (id INT PRIMARY KEY) PARTITION BY KEY (id) (PARTITION p ENGINE = MyISAM)")
+    eventually_sync(lambda: re.search(r"other_engine.*shop\.volatile", log.read_text()), "the log names it")
+    shop.run("DROP TABLE volatile")
 
 
 def test_doctor_names_the_versioned_tables_that_a_cascade_changes(shop: Database) -> None:
