@@ -33,7 +33,7 @@ TIMES :=
 SIDES :=
 CHECKOUT :=
 IMAGE := yes
-PYTHONS ?= 3.11 3.12 3.13 3.14
+PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 # Each file records that the packages of one lock file are installed.
 DEMO_STAMP := $(VENV)/.installed-demo
 TEST_STAMP := $(VENV)/.installed-test

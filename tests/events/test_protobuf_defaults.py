@@ -27,5 +27,5 @@ def test_another_message_is_no_event_with_empty_fields() -> None:
     other = descriptor_pb2.EnumValueDescriptorProto(number=7).SerializeToString()
     with pytest.raises(EventDataError, match="found only unknown fields"):
         codec.decode(other)
-    known = Options(optimize_for="CODE_SIZE")
-    assert codec.decode(other + codec.encode(known)) == known
+    options = Options(optimize_for="CODE_SIZE")
+    assert codec.decode(other + codec.encode(options)) == options

@@ -10,6 +10,7 @@ import pwd
 import stat
 import subprocess
 import sys
+import warnings
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -28,7 +29,9 @@ def run_as(user: str, work: Callable[[], str]) -> str:
     """
     receiver, sender = multiprocessing.Pipe()
     child = multiprocessing.get_context("fork").Process(target=_run, args=(user, work, sender))
-    child.start()
+    # `work` may be a closure, so it needs a fork. From Python 3.12 on, that warns of the threads of other tests.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        child.start()
     sender.close()
     try:
         return str(receiver.recv())

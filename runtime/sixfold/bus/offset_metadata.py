@@ -18,6 +18,8 @@ import itertools
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
+from sixfold import base64url
+
 PREFIX = "gaps:"
 ATTEMPTS_PREFIX = "tries:"
 FLOOR_PREFIX = "floor:"
@@ -193,7 +195,7 @@ def _decode_part(prefix: str, text: str, *, group: int) -> Sequence[int]:
     if len(body) > TEXT_CHARS_MAX:
         return ()
     try:
-        data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
+        data = base64url.decode(body)
     except ValueError:  # also for text that is not ASCII
         return ()
     numbers = _decode_leb128(data)

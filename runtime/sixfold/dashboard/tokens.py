@@ -14,6 +14,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from sixfold import base64url
+
 Purpose = Literal["ticket", "session"]
 LIFETIME_S: dict[Purpose, int] = {"ticket": 120, "session": 12 * 3600}
 AHEAD_S = 300
@@ -45,7 +47,7 @@ def sign(claims: Claims, secret: str) -> str:
 def parse(token: str) -> Claims | None:
     """Returns what a token claims, without verifying it; None if it is malformed."""
     try:
-        return msgspec.json.decode(base64.urlsafe_b64decode(token.partition(".")[0]), type=Claims)
+        return msgspec.json.decode(base64url.decode(token.partition(".")[0]), type=Claims)
     except (ValueError, msgspec.DecodeError, RecursionError):
         return None
 

@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from sixfold import base64url
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.shared.policy import condition_keys
 
@@ -237,7 +238,7 @@ def parse_jws(token: str) -> Jws:
 def _decode(segment: str) -> bytes:
     if not _SEGMENT.match(segment) or len(segment) % 4 == 1:
         raise _invalid_token_error("The token is not base64url without padding")
-    data = base64.urlsafe_b64decode(segment + "=" * (-len(segment) % 4))
+    data = base64url.decode(segment)
     if base64.urlsafe_b64encode(data).rstrip(b"=").decode() != segment:
         raise _invalid_token_error("The token is not canonical base64url")
     return data

@@ -18,6 +18,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from sixfold import base64url
 from sixfold.gateway.aws.errors import AwsError
 
 Entropy = Callable[[int], bytes]
@@ -158,7 +159,7 @@ def _unseal(keys: SessionKeys, token: str) -> Session | None:
     if len(token) > TOKEN_CHARS_MAX or not token.isascii() or "=" in token:
         return None
     try:
-        sealed = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
+        sealed = base64url.decode(token)
         header = sealed[:29]
         salt = sealed[1:17]
         iv = sealed[17:29]

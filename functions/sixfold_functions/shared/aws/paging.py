@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from sixfold import base64url
 from sixfold.gateway.aws.errors import AwsError
 
 T = TypeVar("T")
@@ -56,6 +57,6 @@ def _encode(position: str) -> str:
 def _decode(token: str) -> str:
     """Returns the position in a token; empty if the token is malformed."""
     try:
-        return base64.urlsafe_b64decode(token).decode()
+        return base64url.decode(token).decode()
     except ValueError:
         return ""
