@@ -92,9 +92,13 @@ class Internal(_Line, frozen=True, kw_only=True):
 class End(_Line, frozen=True, kw_only=True):
     """The last line of an export."""
 
-    end: Literal[True]
+    end: bool
     checksum: str = ""
     """Of all earlier lines; see `create_checksum`."""
+
+    def __post_init__(self) -> None:
+        if not self.end:  # the oldest supported msgspec has no `Literal[True]`
+            raise ValueError('expected "end": true, found false')
 
 
 Line = Head | Offset | Row | Timer | Internal | End
