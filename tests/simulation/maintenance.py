@@ -29,6 +29,7 @@ def scrub(world: World, name: str, reachable: Collection[str]) -> None:
     try:
         if _scrub(world, name, reachable):
             world.flipped.discard(name)
+            world.repaired.add(name)
     except disk.LogError as error:
         world.broken(name, error)
 

@@ -81,6 +81,8 @@ class World:
         """Nodes that have stored something of their partition."""
         self.flipped: set[str] = set()
         """Nodes of which a flipped bit was not found yet."""
+        self.repaired: set[str] = set()
+        """Nodes whose segments a scrub has repaired. No peer has their entries other than batches."""
         self.nodes: dict[str, StorageNode] = {}
         self.acks: list[VolumeNodeAcknowledged] = []
         self.has_links = has_links

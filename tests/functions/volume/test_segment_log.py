@@ -291,17 +291,22 @@ def test_a_start_reads_the_newest_segment_only_even_after_a_loss_of_power(seed: 
     assert len(payloads(world)) == record_count
 
 
-@pytest.mark.parametrize("seed", [*seeds(5), 290282886])
+@pytest.mark.parametrize("seed", [*seeds(5), 290282886, 453810309])
 def test_a_node_from_its_checkpoint_is_the_same_as_one_from_its_whole_log(seed: int) -> None:
-    """Whatever happened to it."""
+    """Whatever happened to it. Only after a repair may it refuse to start without its index."""
     simulation = Simulation(Plan(seed, steps=400))
     simulation.run()
     world = simulation.world
     for node in sorted(world.nodes.keys() - world.flipped):
         restart(world, node)
         from_checkpoint = node_snapshot(world, node)
-        restart(world, node, lost="index")
-        assert node_snapshot(world, node) == from_checkpoint
+        try:
+            restart(world, node, lost="index")
+        except LogDamagedError as error:
+            if node not in world.repaired or "cannot be rebuilt" not in str(error):
+                raise
+        else:
+            assert node_snapshot(world, node) == from_checkpoint
 
 
 def test_a_checkpoint_of_another_version_is_skipped_unless_the_log_begins_with_it() -> None:
