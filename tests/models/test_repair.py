@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
+from sixfold.devtools.repair import session
+
 pytestmark = pytest.mark.integrity
 
 REGRESSION_SEEDS = {
@@ -21,6 +23,12 @@ MUTATION_SEED = 17
 
 @pytest.mark.parametrize("seed", [*range(6), *REGRESSION_SEEDS])
 def test_a_repair_gives_the_state_of_correct_code_and_lists_the_wrong_outputs(seed: int) -> None:
+    runner.simulate("repair", seed)
+
+
+@pytest.mark.parametrize("seed", range(6, 10))
+def test_further_passes_before_the_pause_change_no_result(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "CATCH_UP_S", -1)
     runner.simulate("repair", seed)
 
 

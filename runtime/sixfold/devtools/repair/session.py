@@ -1,7 +1,8 @@
 """The steps of a repair. It changes rows, open windows and waiting timers. It moves no offset, and sends nothing.
 
 1. Replay the events between the export and a new snapshot, while the function runs.
-2. Pause the function, replay what it has handled meanwhile, and write the differences.
+2. Replay what it has handled meanwhile, until little is left.
+3. Pause the function, replay the rest, and write the differences.
 
 Each event is replayed twice: with the time of its record, and with the current time. The worker's time was between them.
 """
@@ -34,6 +35,10 @@ from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows, timers
 from sixfold.worker import pause, retry
+
+CATCH_UP_S = 2.0
+"""The function is paused when the last snapshot is at most this old, or after `CATCH_UP_PASSES_MAX`."""
+CATCH_UP_PASSES_MAX = 5
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,6 +106,7 @@ async def repair(
         if not force:
             session.check_stable(report)
         export = session.save_state(force=force) if report.corrected_rows else None
+        await session.catch_up()
         async with writer.Interruption(bus, function.name, process.clock, session.command) as interruption:
             report = await session.advance()
             if not force:
@@ -148,10 +154,15 @@ class _Session:
             for _, row in file.rows.scan(timers.TABLE, number):
                 self._outputs.add_exported_timer(timers.decode(row).record())
 
-    async def advance(self) -> Report:
-        """Replays up to a new snapshot, and compares the result with it."""
+    async def catch_up(self) -> None:
+        """Shortens the pause, in which the events since the last snapshot are replayed."""
+        for _ in range(CATCH_UP_PASSES_MAX):
+            if self._is_paused or clocks.now_ms(self._process.clock) - self._snapshot_ms <= CATCH_UP_S * 1000:
+                return
+            await self._replay_to_new_snapshot()
+
+    async def _replay_to_new_snapshot(self) -> None:
         live = self._live
-        started_ms = clocks.now_ms(self._process.clock)
         await live.update()
         now_ms = self._snapshot_ms = clocks.now_ms(self._process.clock)
         await self._check_history()
@@ -159,6 +170,13 @@ class _Session:
         for number in live.numbers:
             await self._replay(number, now_ms)
         await self._outputs.read_sent(min(self._head.time_ms, self._inputs.first_timestamp_ms or now_ms))
+
+    async def advance(self) -> Report:
+        """Replays up to a new snapshot, and compares the result with it."""
+        live = self._live
+        started_ms = clocks.now_ms(self._process.clock)
+        await self._replay_to_new_snapshot()
+        now_ms = self._snapshot_ms
 
         times_ms = dict.fromkeys(live.numbers, now_ms)
         if self._function.ordering == "time":
