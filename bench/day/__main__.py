@@ -1,4 +1,4 @@
-"""`make bench NAME=day MINUTES=120`: example 11 with all services on three brokers, through releases and kills.
+"""`make bench NAME=day MINUTES=120`: example 11 with all services on three brokers, through releases, repairs and kills.
 
 Prints what grew, and then all figures as JSON. Exits with 1 if a check fails. The data and the logs stay in build/.
 """
@@ -22,7 +22,7 @@ from bench.day.system import report_progress, run_system
 from bench.runtime.sides import ROOT
 
 MINUTES_MIN = 4
-DIFFERENCES = ("lost", "twice", "wrong_at_carrier", "wrong_revenues")
+DIFFERENCES = ("lost", "twice", "wrong_at_carrier", "wrong_revenues", "wrong_invoices")
 
 
 async def run_day(directory: Path, duration_s: float, seed: int) -> dict[str, int]:
@@ -38,10 +38,11 @@ async def run_day(directory: Path, duration_s: float, seed: int) -> dict[str, in
 
         report_progress(f"placing orders for {duration_s / 60:g} minutes")
         sampling = group.create_task(monitor.sample_resources(system))
+        counting = group.create_task(customers.sample_backlog())
         operating = group.create_task(Operator(system, random.Random(seed)).run(duration_s))
-        await customers.place_orders(duration_s)
+        await customers.place_orders(duration_s, operating)
         sampling.cancel()
-        await operating
+        counting.cancel()
 
         report_progress("checking the orders")
         counts = await customers.check()

@@ -26,6 +26,13 @@ class Sample(msgspec.Struct, tag=True):
     values: dict[str, dict[str, float]]
 
 
+class Backlog(msgspec.Struct, tag=True):
+    """The number of orders that customers have placed, and that have not ended."""
+
+    time_s: float
+    orders: int
+
+
 class LoggedError(msgspec.Struct, tag=True):
     """A line of a log that reports an error. Its time is when it was read, at most some seconds after it was written."""
 
@@ -34,7 +41,7 @@ class LoggedError(msgspec.Struct, tag=True):
     line: str
 
 
-Entry = Operation | Sample | LoggedError
+Entry = Operation | Sample | Backlog | LoggedError
 
 
 def append(directory: Path, entry: Entry) -> None:

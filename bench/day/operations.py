@@ -1,4 +1,4 @@
-"""What happens to the system during the day: releases, key rotations, backups and kills."""
+"""What happens to the system during the day: releases, key rotations, backups, repairs and kills."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ from sixfold.files import system_file
 RELEASE_INTERVAL_S = 600.0
 ROTATION_INTERVAL_S = 900.0
 BACKUP_INTERVAL_S = 1200.0
+REPAIR_INTERVAL_S = 1800.0
+BUG_S = 60.0
 KILL_INTERVAL_S = 240.0
 APPEND_INTERVAL_S = 120.0
 VICTIMS = (
@@ -36,7 +38,6 @@ VICTIMS = (
     "*shop.relay*",
     "*shop.accept*",
     "*shop.ship*",
-    "*shop.revenue*",
     "*shop.record*",
     "mysql.*storage*",
     "mysql.*server*",
@@ -60,6 +61,7 @@ class Operator:
             self._repeat(self.release, RELEASE_INTERVAL_S, duration_s),
             self._repeat(self.rotate_keys, ROTATION_INTERVAL_S, duration_s),
             self._repeat(self.back_up, BACKUP_INTERVAL_S, duration_s),
+            self._repeat(self.repair, REPAIR_INTERVAL_S, duration_s),
             self._repeat(self.append, APPEND_INTERVAL_S, duration_s),
             self._repeat(self.kill, KILL_INTERVAL_S, duration_s),
         )
@@ -120,6 +122,17 @@ class Operator:
         await self._system.call("backup", "verify")
         return "verified"
 
+    async def repair(self) -> str:
+        """Exports the invoices, lets a bug write wrong ones for a minute, and repairs them."""
+        export = await self._system.export_invoices()
+        self._system.bug_flag.touch()
+        await asyncio.sleep(BUG_S)
+        self._system.bug_flag.unlink()
+        arguments = ("shop.invoice", str(export), "--allow-side-effects", "--apply")
+        report = await self._system.call_with_app("tables", "repair", *arguments)
+        assert report["corrected_rows"], "the bug has written no row"
+        return f"corrected {report['corrected_rows']} rows after {report['events']} events"
+
     async def append(self) -> str:
         """Writes to the default volume, which the shop does not use."""
         printed = await self._system.call("volume", "append", "--count=100", f"--timeout={COMMAND_TIMEOUT_S}", "--json")
@@ -129,10 +142,7 @@ class Operator:
         """Sends SIGKILL to the next victim, and returns its name."""
         victim = next(self._victims)
         if victim == "broker":
-            node = self._rng.choice(BROKERS)
-            await asyncio.to_thread(brokers.kill_local, self._system.directory / "kafka", node)
-            await start_brokers(self._system.directory)
-            return f"broker {node}"
+            return await self._kill_broker()
         if victim == "primary":
             status = json.loads(await self._system.call("mysql", "status", "shop", "--json"))
             [primary] = [server for server in status["servers"] if server["role"] == "primary"]
@@ -144,3 +154,17 @@ class Operator:
         name = self._rng.choice(fnmatch.filter(names, victim))
         kill_processes([processes[name]])
         return name
+
+    async def _kill_broker(self) -> str:
+        """Starts commands immediately after the kill. The broker returns when they have ended."""
+        node = self._rng.choice(BROKERS)
+        await asyncio.to_thread(brokers.kill_local, self._system.directory / "kafka", node)
+        try:
+            await asyncio.gather(
+                self._system.call("kms", "data-key", "--key", "alias/mysql"),
+                self._system.call("volume", "append", "--count=100"),
+                self._system.export_invoices(),
+            )
+        finally:
+            await start_brokers(self._system.directory)
+        return f"broker {node}"

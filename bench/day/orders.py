@@ -15,10 +15,11 @@ from typing import Any, NamedTuple
 import httpx
 import sqlalchemy as sa
 
+from bench.day import journal
+from bench.day.monitor import SAMPLE_INTERVAL_S
 from bench.day.system import System
 
-ORDERS_PER_S = 0.2
-"""Leaves CPU time for a release on two cores, of which the brokers and the idle services need one."""
+ORDERS_PER_S = 2.0
 CUSTOMERS = 30
 COUNTRIES = ("DE", "FR", "GB", "US", "AQ")
 UNSERVED_COUNTRY = "AQ"
@@ -29,6 +30,7 @@ LARGE_QUANTITY = 150
 LARGE_SHARE = 0.05
 RETRY_S = 2.0
 DRAIN_S = 300.0
+_COUNT_ENDED_ORDERS = "SELECT COUNT(*) FROM history WHERE status != 'accepted'"
 
 
 class Order(NamedTuple):
@@ -64,6 +66,7 @@ class Customers:
         self._http = http
         self._rng = rng
         self._countries = {f"customer-{number}": rng.choice(COUNTRIES) for number in range(CUSTOMERS)}
+        self._started_orders = 0
         self._repeated_requests = 0
 
     async def register(self) -> None:
@@ -72,13 +75,27 @@ class Customers:
         for customer_id in self._countries:
             await self._request("GET", f"/customers/{customer_id}")
 
-    async def place_orders(self, duration_s: float) -> None:
-        """Starts each request at its time, whether or not earlier ones have ended."""
+    async def place_orders(self, duration_s: float, operating: asyncio.Task[None]) -> None:
+        """Starts each request at its time, whether or not earlier ones have ended.
+
+        Continues after `duration_s` until `operating` is done, because a canary waits for events.
+        """
         started_s = time.monotonic()
         async with asyncio.TaskGroup() as group:
-            for number in range(int(duration_s * ORDERS_PER_S)):
+            while self._started_orders < duration_s * ORDERS_PER_S or not operating.done():
+                number = self._started_orders
                 await asyncio.sleep(started_s + number / ORDERS_PER_S - time.monotonic())
                 group.create_task(self._place_order(number))
+                self._started_orders += 1
+
+    async def sample_backlog(self) -> None:
+        """Writes to the journal how many orders were started, and are neither shipped nor rejected in the database."""
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            with contextlib.suppress(sa.exc.OperationalError):
+                [(ended_orders,)] = await asyncio.to_thread(self._system.query, _COUNT_ENDED_ORDERS)
+                backlog = journal.Backlog(time.time(), self._started_orders - ended_orders)
+                journal.append(self._system.directory, backlog)
 
     async def _place_order(self, number: int) -> None:
         customer_id = self._rng.choice(list(self._countries))
@@ -102,7 +119,7 @@ class Customers:
             await asyncio.sleep(RETRY_S)
 
     async def check(self) -> dict[str, int]:
-        """Waits for the last orders. Then compares the database, the carrier's books and the revenue with all orders."""
+        """Waits for the last orders. Then compares the database, the carrier's books and the tables with all orders."""
         deadline_s = time.monotonic() + DRAIN_S
         while time.monotonic() < deadline_s:
             with contextlib.suppress(sa.exc.OperationalError):
@@ -123,15 +140,21 @@ class Customers:
             **compare_histories(self.orders, histories),
             "wrong_at_carrier": sum(abs(books[name] - shipped) for name in ("shipments", "reservations", "payments")),
             "wrong_revenues": sum(difference != 0 for difference in revenue.values()),
+            "wrong_invoices": await self._count_wrong_invoices(),
         }
 
     def _read_histories(self) -> dict[str, list[str]]:
-        engine = sa.create_engine(self._system.database_url.set(drivername="mysql+pymysql"), poolclass=sa.NullPool)
         histories = collections.defaultdict(list)
-        with engine.connect() as connection:
-            for order_id, status in connection.exec_driver_sql("SELECT order_id, status FROM history"):
-                histories[order_id].append(status)
+        for order_id, status in self._system.query("SELECT order_id, status FROM history"):
+            histories[order_id].append(status)
         return histories
+
+    async def _count_wrong_invoices(self) -> int:
+        export = await self._system.export_invoices()
+        lines = map(json.loads, export.read_text().splitlines())
+        invoices = {line["key"]: line["value"] for line in lines if line.get("table") == "invoices"}
+        expected = {order.order_id: int(order.total * 100) for order in self.orders}
+        return sum(invoices.get(order_id) != expected.get(order_id) for order_id in invoices | expected)
 
     async def _read_revenue(self) -> dict[str, Decimal]:
         """Returns the sum of the closed and the open hours, by country."""

@@ -13,8 +13,9 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import sqlalchemy as sa
 from examples.demo.system import Shell, environment, kill_processes, stop_deployed_services
@@ -42,14 +43,34 @@ log.cleaner.backoff.ms=15000
 """
 """Few threads, because the brokers share one machine, and Kafka's default intervals instead of those of the tests."""
 _JAVA_OPTIONS = "-XX:-UseG1GC -XX:+UseSerialGC -Xms512m"
-"""On two cores, the threads of G1 and of the optimizing compiler take about 40 % of a new broker's CPU time."""
+"""On two cores, the threads of G1 would compete with the brokers' own."""
 _RELEASED = """\
 from order_service import functions
 from sixfold import App
 
-app = App("shop", functions=(functions.relay, functions.accept, functions.ship, functions.add_revenue, functions.record))
+app = App("shop", functions=(functions.relay, functions.accept, functions.ship, functions.record))
 """
-"""A release replaces its workers. The workflow runs outside it, so that one worker lives all day."""
+_SHARED = """\
+from pathlib import Path
+
+from order_service import functions
+from order_service.models import OrderAccepted
+from sixfold import App, Context, function
+
+BUG_FLAG = Path(__file__).with_name("bug")
+
+
+@function(name="shop.invoice", tables={"invoices": int})
+async def invoice(order: OrderAccepted, ctx: Context) -> None:
+    invoices = ctx.table("invoices", int)
+    cents = int(order.total) if BUG_FLAG.exists() else int(order.total * 100)
+    invoices.put(order.order_id, await invoices.get(order.order_id, 0) + cents)
+
+
+app = App("office", functions=(functions.fulfil, functions.add_revenue, invoice))
+"""
+"""These functions share a process, outside the releases, so that one worker lives all day. A file turns a bug on."""
+_SHARED_APP = "order_service.shared"
 
 
 def report_progress(message: str) -> None:
@@ -63,6 +84,7 @@ class System:
         self.directory = directory
         self.shell = Shell(directory / "data", f"kafka://{bootstrap}", directory / "shop")
         self.passphrase_file = directory / "passphrase"
+        self.bug_flag = self.shell.repository / "order_service/bug"
         self.database_url = sa.URL.create("mysql+aiomysql")
         self.shop_url = ""
         self.carrier_url = ""
@@ -72,6 +94,24 @@ class System:
     async def call(self, *arguments: str) -> str:
         """Runs `sixfold ARGUMENTS`, and returns its output. Raises StepError."""
         return await self.shell.run(*self.shell.sixfold, *arguments, timeout_s=COMMAND_TIMEOUT_S)
+
+    async def call_with_app(self, *arguments: str) -> Any:
+        """Runs `sixfold ARGUMENTS --json` with the functions that share a process, and parses its output."""
+        command = ("env", "-C", str(self.shell.repository), *self.shell.sixfold, "--app", _SHARED_APP, *arguments)
+        return json.loads(await self.shell.run(*command, "--json", timeout_s=COMMAND_TIMEOUT_S))
+
+    async def export_invoices(self) -> Path:
+        """Exports the function with the bug to a new file."""
+        path = self.directory / f"invoices-{time.time_ns()}.jsonl"
+        await self.call_with_app("tables", "export", "shop.invoice", str(path))
+        return path
+
+    def query(self, statement: str) -> Sequence[sa.Row[Any]]:
+        """Reads from the shop's database. It blocks. Raises OperationalError during a failover."""
+        url = self.database_url.set(drivername="mysql+pymysql")
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        with engine.connect() as connection:
+            return connection.exec_driver_sql(statement).all()
 
     def list_processes(self) -> dict[str, int]:
         """Returns the pids of the application's servers, the services and the released workers, by name."""
@@ -119,8 +159,9 @@ class System:
         shutil.copytree(ROOT / "examples/11-order-service", project, ignore=ignore)
         shutil.copytree(ROOT / "examples/05-web-service", project / "storefront", ignore=ignore)
         shutil.copy(Path(__file__).with_name("pipeline.yaml"), project)
-        (project / ".gitignore").write_text("__pycache__\n")
+        (project / ".gitignore").write_text("__pycache__\nbug\n")
         (project / "order_service/released.py").write_text(_RELEASED)
+        (project / "order_service/shared.py").write_text(_SHARED)
         _replace(project / "requirements.txt", "aiosqlite", "aiomysql")
         _replace(project / "order_service/web.py", "app.running()", "app.client()")
         _replace(project / "carrier.py", "STOCK_PIECES = 1000", "STOCK_PIECES = 10**9")
@@ -139,7 +180,7 @@ class System:
         settings = ("--name", "shop", "--secret", "SHOP_DATABASE_URL", "--env", "SHOP_CARRIER_URL")
         await self.call("release", str(project / "order_service/released.py"), *settings)
         for name in ("worker.1", "worker.2"):
-            self._supervise(name, "sixfold", "run", "order_service.functions:fulfil")
+            self._supervise(name, "sixfold", "run", "--shared-process", _SHARED_APP)
         self.shop_url = await self._serve("web", "order_service.web:api")
 
     async def _serve(self, name: str, application: str) -> str:
@@ -185,7 +226,9 @@ def _replace(path: Path, old: str, new: str) -> None:
 async def start_brokers(directory: Path) -> str:
     """Starts the brokers that do not run, and returns the bootstrap servers."""
     os.environ["_JAVA_OPTIONS"] = _JAVA_OPTIONS
-    return await asyncio.to_thread(brokers.start_local, directory / "kafka", len(BROKERS), settings=_KAFKA_SETTINGS)
+    return await asyncio.to_thread(
+        brokers.start_local, directory / "kafka", len(BROKERS), settings=_KAFKA_SETTINGS, is_quick=False
+    )
 
 
 @contextlib.asynccontextmanager

@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 from bench.day import orders, report
-from bench.day.journal import Entry, LoggedError, Operation, Sample
+from bench.day.journal import Backlog, Entry, LoggedError, Operation, Sample
 
 
 @pytest.mark.parametrize(
@@ -25,8 +25,9 @@ def test_missing_and_repeated_effects_are_counted(histories: dict[str, list[str]
     assert orders.compare_histories(placed, histories) == {"lost": lost, "twice": twice}
 
 
-def create_samples(*memories_mb: float, last_pid: int = 1) -> list[Entry]:
-    return [
+def create_samples(*memories_mb: float, last_pid: int = 1, backlogs: tuple[int, ...] = (5, 5, 5, 5)) -> list[Entry]:
+    entries: list[Entry] = [Backlog(100.0 * quarter, count) for quarter, count in enumerate(backlogs)]
+    return entries + [
         Sample(100.0 * quarter, {"pid": {"gateway": pid}, "memory_mb": {"gateway": memory_mb}})
         for quarter, (memory_mb, pid) in enumerate(zip(memories_mb, (1, 1, 1, last_pid), strict=True))
     ]
@@ -37,6 +38,11 @@ def test_memory_is_compared_between_the_second_and_the_fourth_quarter() -> None:
     leaking = report.build(create_samples(100, 100, 100, 116))
     assert not leaking.has_passed
     assert leaking.growth == {"memory_mb of gateway": [100, 100, 100, 116]}
+
+
+def test_a_backlog_must_be_gone_in_the_fourth_quarter() -> None:
+    assert report.build(create_samples(100, 100, 100, 100, backlogs=(5, 300, 100, 5))).has_passed
+    assert not report.build(create_samples(100, 100, 100, 100, backlogs=(5, 30, 60, 90))).has_passed
 
 
 def test_a_restart_hides_no_leak() -> None:
