@@ -27,7 +27,8 @@ from sixfold.declaration.functions import Batch
 from sixfold.errors import DeclarationError
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold.testing.harness import LocalKeys
+from sixfold.testing import simulation
+from sixfold.testing.harness import Harness, LocalKeys
 from sixfold.worker import runner
 from sixfold_events import DecodeError, EncryptedValue
 from sixfold_events.type_registry import TypeRegistry
@@ -173,6 +174,23 @@ async def test_unavailable_key_service_causes_no_dead_letters(system: System, tm
         await eventually(lambda: len(received) == 1, "the order is charged")
     assert await read_all(system.bus, "charge.dlq") == []
     await cashier.resources.close()
+
+
+def test_a_slow_key_service_does_not_use_up_the_time_limit_of_the_handler() -> None:
+    get_encryption_key = LocalKeys.get_encryption_key
+
+    async def get_key_slowly(keys: LocalKeys, key_id: str, context: dict[str, str], size_bytes: int) -> Any:
+        await asyncio.sleep(20)  # on virtual time
+        return await get_encryption_key(keys, key_id, context, size_bytes)
+
+    async def scenario() -> None:
+        async with Harness(dataclasses.replace(charge, timeout_s=5)) as harness:
+            await harness.publish(OrderPlaced(order_id="1", card=CARD))
+            await harness.advance(600)
+            assert len(await harness.emitted(OrderCharged)) == 1
+
+    with mock.patch.object(LocalKeys, "get_encryption_key", get_key_slowly):
+        simulation.run(scenario(), seed=0)
 
 
 async def test_a_wrong_value_is_not_encrypted_and_a_missing_one_is_not_read() -> None:
