@@ -97,7 +97,8 @@ class KeyRequestClient:
         reply arrives.
         """
         unsigned_error: asyncio.Future[KeyReplied] = asyncio.get_running_loop().create_future()
-        deadline_s = self._clock.monotonic() + self._timeout_s
+        timeout_s = self._timeout_s + self._bus.failover_s
+        deadline_s = self._clock.monotonic() + timeout_s
 
         def accept(reply: KeyReplied) -> bool:
             try:
@@ -122,7 +123,7 @@ class KeyRequestClient:
             if future.done():
                 return _raise_for_error(future.result())
         raise ReplyTimeoutError(
-            f"{request.operation}: no reply within {self._timeout_s:g} s; check with `sixfold status` that `kms.serve` is running"
+            f"{request.operation}: no reply within {timeout_s:g} s; check with `sixfold status` that `kms.serve` is running"
         )
 
     async def _open(self, partitions: list[TopicPartition]) -> Consumer:
@@ -191,7 +192,10 @@ class KmsClient:
         clock: clocks.Clock | None = None,
         timeout_s: float = 30.0,
     ) -> None:
-        """Creates a client. Key ids and aliases that are not full ARNs are looked up in `region`."""
+        """Creates a client. Key ids and aliases that are not full ARNs are looked up in `region`.
+
+        A request waits for `timeout_s`, plus the time that the bus needs to replace a lost broker.
+        """
         self._credentials = credentials
         self._region = region
         self._clock = clock or clocks.SystemClock()

@@ -147,7 +147,7 @@ class RoleKeys:
                 role=self._settings.role,
                 token_file=self._settings.token_file,
                 duration_s=SESSION_S,
-                timeout_s=RESPONSE_TIMEOUT_S,
+                timeout_s=RESPONSE_TIMEOUT_S + process.require_bus().failover_s,
                 clock=process.clock,
             )
         except system_file.NoGatewayError as error:

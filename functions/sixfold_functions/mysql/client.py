@@ -189,9 +189,10 @@ async def wait_for_primary(
 ) -> DatabaseServerReported:
     """Waits until the database has a primary. If `server` is given, waits until that server is the primary.
 
-    Status reports that the servers sent before the time `since_ms` are ignored. Raises DatabaseError after `timeout_s`,
-    or as soon as all servers that could become the primary fail again and again.
+    Status reports that the servers sent before the time `since_ms` are ignored. Raises DatabaseError after `timeout_s`
+    and the bus's `failover_s`, or as soon as all servers that could become the primary fail again and again.
     """
+    timeout_s += process.require_bus().failover_s
     deadline_s = process.clock.monotonic() + timeout_s
     needs = f"mysql.server.{database.name}.{server}".removesuffix(".")
     with Wait(f"waiting for the primary of {database.name}", needs=needs) as wait:

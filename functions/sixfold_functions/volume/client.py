@@ -425,7 +425,7 @@ class VolumeClient:
 
     async def fetch_durable_point(self) -> tuple[int, int]:
         """Returns an epoch, and the highest LSN that is known to be durable in it. Raises NodeUnavailableError."""
-        replies = await poll(self._node_client.request_all, timeout_s=SLOW_NODE_TIMEOUT_S)
+        replies = await poll(self._node_client.request_all, timeout_s=SLOW_NODE_TIMEOUT_S + self._bus.failover_s)
         if not replies:
             raise NodeUnavailableError(
                 f"volume {self.volume}: no node responds; start them: {placement.start_command(self.volume)}"

@@ -29,8 +29,9 @@ from sixfold_functions.volume import locations, settings, topics
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 
-COMMAND_TIMEOUT_S = 15.0
-"""How long a command waits for the responses that it needs. On a busy machine, all nodes can miss a short timeout."""
+COMMAND_TIMEOUT_S = 30.0
+"""How long a command waits for the responses that it needs. On a busy machine, or after the loss of a broker, all nodes
+can miss a short timeout."""
 SLOW_NODE_TIMEOUT_S = 7.0
 """How long a reader waits for the nodes that it needs. Users also wait this long during an outage."""
 _FIRST_TIMEOUT_S = 1.0

@@ -204,7 +204,7 @@ class Snapshots:
         async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
             client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
             source = node_client.BatchSource(client, registry)
-            deadline = clock.monotonic() + DURABLE_WAIT_S
+            deadline = clock.monotonic() + DURABLE_WAIT_S + bus.failover_s
             while True:
                 statuses = await source.fetch_statuses()
                 if 0 < max((status.epoch for status in statuses), default=0) < backup.first_epoch:
@@ -355,12 +355,13 @@ class Backup(Snapshots):
     async def complete(self, timeout_s: float) -> None:
         """Waits until the backup has every append that was acknowledged before this call.
 
-        Raises RestoreError if that takes longer than `timeout_s`.
+        Raises RestoreError if that takes longer than `timeout_s` and the bus's `failover_s`.
         """
         process = self._process
         bus = process.require_bus()
         registry = process.registry
         clock = process.clock
+        timeout_s += bus.failover_s
         deadline = clock.monotonic() + timeout_s
         needed_lsn = None
         async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:

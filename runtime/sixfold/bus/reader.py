@@ -45,9 +45,8 @@ SchemaLookup = Callable[[str, UnknownSchemaError], Awaitable[None]]
 FETCH_WAIT_S = 0.1
 """Timeout of a fetch, and so the maximum cost of advancing over offsets without records."""
 FOLLOW_WAIT_S = 5.0
-STALL_TIMEOUT_S = 15.0
-"""How long reading may make no progress: the maximum duration of one request to a Kafka broker
-(`KafkaSettings.request_timeout_s`)."""
+STALL_TIMEOUT_S = 30.0
+"""How long reading may make no progress: enough for another broker to take over (`KafkaSettings.failover_s`)."""
 OUTAGE_TIMEOUT_S = 300.0
 OUTAGE_RETRY_S = 1.0
 _REPAIR_HEADER = ("sixfold_repair", b"1")

@@ -374,7 +374,7 @@ async def _update_backup_until(process: Process, source: DatabaseDefined, at_ms:
     every 3 s that it has no new records.
     """
     backup = volumes.Backup(process, source.volume)
-    deadline_s = process.clock.monotonic() + COMPLETE_TIMEOUT_S
+    deadline_s = process.clock.monotonic() + COMPLETE_TIMEOUT_S + process.require_bus().failover_s
     if source.deleted or (at_ms is not None and not (await backup.window()).latest_ms < at_ms):
         return
     while True:

@@ -52,7 +52,7 @@ def append(
     ] = None,
     count: Annotated[int | None, typer.Option("--count", min=1, help="Number of generated records.")] = None,
     size: Annotated[int, typer.Option("--size", min=1, max=500_000, help="Bytes of each generated record.")] = 300,
-    timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the quorum.")] = 10.0,
+    timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the quorum.")] = 30.0,
     skip: Annotated[int, typer.Option("--skip", min=0, help="Skip this many records at the start.")] = 0,
     volume: VolumeOption = placement.DEFAULT_VOLUME,
 ) -> Result:
@@ -137,9 +137,10 @@ async def read(
 
     Example:  sixfold volume read --from 1 --count 3
     """
+    timeout_s = client.SLOW_NODE_TIMEOUT_S + process.require_bus().failover_s
     async with _create_client(process, volume) as volume_client:
         with Wait(f"reading from the storage nodes of volume {volume}"):
-            result = await volume_client.read(start, count, node=node, timeout_s=client.SLOW_NODE_TIMEOUT_S)
+            result = await volume_client.read(start, count, node=node, timeout_s=timeout_s)
     data = {
         "node": result.node,
         "records": [
@@ -185,7 +186,7 @@ async def replace(
     process: Process,
     node: Annotated[str, typer.Argument(help="The node to replace, for example a2.", metavar="NODE")],
     undo: Annotated[bool, typer.Option("--undo", help="Keep NODE, whose replacement is not complete yet.")] = False,
-    timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the writer.")] = 10.0,
+    timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the writer.")] = 30.0,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Return as soon as the replacement has started.")] = False,
     volume: VolumeOption = placement.DEFAULT_VOLUME,
     as_json: output.JsonOption = False,

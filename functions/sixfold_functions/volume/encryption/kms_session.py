@@ -50,7 +50,7 @@ async def open_client(bus: Bus, clock: Clock, settings: KeySettings, label: str)
     Errors of KMS, also those inside the block, are raised as KeyServiceUnavailableError or KeyAccessDeniedError.
     """
     try:
-        session = await _create_session(clock, settings, label)
+        session = await _create_session(clock, settings, label, RESPONSE_TIMEOUT_S + bus.failover_s)
         async with kms.KmsClient(bus, session, clock=clock, timeout_s=RESPONSE_TIMEOUT_S) as kms_client:
             yield kms_client
     except (kms.ReplyTimeoutError, BusError, httpx.TransportError) as error:
@@ -71,7 +71,7 @@ def _unavailable_error(label: str, error: Exception) -> KeyServiceUnavailableErr
     )
 
 
-async def _create_session(clock: Clock, settings: KeySettings, label: str) -> Credentials:
+async def _create_session(clock: Clock, settings: KeySettings, label: str, timeout_s: float) -> Credentials:
     data_dir, _ = system_file.locate(settings.data_dir, "")
     try:
         return await open_session(
@@ -80,7 +80,7 @@ async def _create_session(clock: Clock, settings: KeySettings, label: str) -> Cr
             role=settings.role,
             token_file=settings.token_file,
             duration_s=SESSION_S,
-            timeout_s=RESPONSE_TIMEOUT_S,
+            timeout_s=timeout_s,
             clock=clock,
         )
     except system_file.NoGatewayError as error:

@@ -77,6 +77,10 @@ class EmbeddedBus:
         """Whether this process owns the log and serves the others."""
         return self._connection.is_owner
 
+    @property
+    def failover_s(self) -> float:
+        return 0.0
+
     async def __aenter__(self) -> Self:
         await self._connection.open()
         return self

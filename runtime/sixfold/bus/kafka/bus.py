@@ -78,6 +78,10 @@ class KafkaBus:
     def url(self) -> str:
         return f"kafka://{self._bootstrap}"
 
+    @property
+    def failover_s(self) -> float:
+        return self._settings.failover_s if self._admin.connector.broker_count > 1 else 0.0
+
     async def __aenter__(self) -> Self:
         with Wait(f"connecting to Kafka at {self._bootstrap}"):
             await self._admin.open()

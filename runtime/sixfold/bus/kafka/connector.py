@@ -82,6 +82,11 @@ class Connector:
         self._brokers: set[Any] = set()
         """Those that the newest connection has named."""
 
+    @property
+    def broker_count(self) -> int:
+        """The number of available brokers when the newest connection was opened."""
+        return len(self._brokers)
+
     async def start(self, client: Any, timeout_s: float, servers: str = "") -> None:
         """Starts an aiokafka client within `timeout_s`. It needs no addresses or credentials of its own.
 
