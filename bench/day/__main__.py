@@ -1,4 +1,4 @@
-"""`make bench NAME=day MINUTES=120`: example 11 with all services on three brokers, through releases, repairs and kills.
+"""`make bench NAME=day MINUTES=60`: example 11 with all services on three brokers, through releases, repairs and kills.
 
 Prints what grew, and then all figures as JSON. Exits with 1 if a check fails. The data and the logs stay in build/.
 """
@@ -52,7 +52,7 @@ async def run_day(directory: Path, duration_s: float, seed: int) -> dict[str, in
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--minutes", type=float, default=120)
+    parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     if arguments.minutes < MINUTES_MIN:

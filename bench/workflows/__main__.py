@@ -42,6 +42,7 @@ RATIOS = {
     "step_cpu_vs_restate": ("cpu_ms", "embedded", ("restate",)),
     "kafka_step_cpu_vs_dbos": ("cpu_ms", "kafka", DBOS),
     "step_latency_vs_dbos": ("latency_ms", "embedded", DBOS),
+    "kafka_step_latency_vs_dbos": ("latency_ms", "kafka", DBOS),
     "step_cpu_vs_tuned_dbos": ("cpu_ms", "embedded", ("dbos_4_threads",)),
     "step_cpu_vs_tuned_restate": ("cpu_ms", "embedded", ("restate_1_partition",)),
 }

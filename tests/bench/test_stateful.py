@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import collections
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
-from bench.stateful import backlog, live, long_run, work
+from bench.stateful import backlog, chart, live, long_run, work
 from bench.stateful.__main__ import Samples, summarize
 from bench.stateful.lab import open_lab
 from bench.stateful.workers import BARE, SIXFOLD, Side
@@ -39,6 +40,18 @@ def test_the_summary_has_medians_of_ratios_and_keeps_a_single_wrong_round() -> N
     assert results["wrong"] == results["restart_rebalances_sixfold"] == 1
     del samples["map", "cpu_us", "quix"]
     assert "geometric_mean_vs_quix" not in summarize(samples)
+
+
+def test_the_chart_has_bars_to_scale_for_the_workloads_that_both_sides_have_run() -> None:
+    samples: Samples = {
+        ("total-eos", "cpu_us", "sixfold"): [50],
+        ("total-eos", "cpu_us", "quix"): [25],
+        ("join", "cpu_us", "sixfold"): [80],
+    }
+    rows = chart.list_rows(summarize(samples))
+    assert rows == [chart.Row("total-eos", {"sixfold": 50, "quix": 25}, 0.5)]
+    *_, ours, theirs = ElementTree.fromstring(chart.draw(rows)).iterfind("{*}rect")
+    assert int(ours.attrib["width"]) == 2 * int(theirs.attrib["width"]) > 0
 
 
 @pytest.mark.kafka
