@@ -97,7 +97,7 @@ def test_the_stage_core_has_each_file_that_the_stage_slow_leaves_to_it() -> None
     [
         ("uv audit*", "audit"),
         ("make test *", "test"),
-        ("micromamba*", "core"),
+        ("micromamba*", "test"),
         ("*test-core*", "core"),
         ("make test-slow*/slow", "slow"),
         ("containers image", "slow"),
