@@ -6,15 +6,20 @@ some fields replaced.
 
 from __future__ import annotations
 
+import collections
 import functools
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, TypeVar
 from urllib.parse import urlsplit
 
+import structlog
+
 from sixfold.gateway.aws import account
 from sixfold.process import Process
+from sixfold.publisher import Publisher
+from sixfold_events import Event
 from sixfold_events.types.iam import (
     AccessKeyChanged,
     AccessKeyUsed,
@@ -203,6 +208,11 @@ def _store(events: dict[str, E], key: str, event: E) -> None:
     _replace(events, key, event, lambda event: event)
 
 
+def _get_entry(event: object) -> str:
+    """Returns the record key of an event in `iam.directory`, such as `user/alice`."""
+    return str(getattr(event, "entry", ""))
+
+
 @dataclass
 class Directory:
     """The current IAM users, groups, roles, policies, access keys and token issuers, held in memory."""
@@ -224,6 +234,8 @@ class Directory:
     changes: int = 0
     """Number of applied events that can change an authorization decision. If it has increased, cached decisions are
     invalid."""
+    versions: collections.Counter[str] = field(default_factory=collections.Counter)
+    """Number of applied events by record key."""
 
     def apply(self, event: object) -> None:
         """Updates the known users, roles, policies and other IAM entities from an event.
@@ -234,6 +246,7 @@ class Directory:
             self.used[event.access_key_id] = event
             return
         self.changes += 1
+        self.versions[_get_entry(event)] += 1
         match event:
             case IssuerRegistered():
                 self.registrations.pop(event.url, None)  # an invalid issuer must not stay registered
@@ -487,3 +500,28 @@ async def read_directory(process: Process, *, age_s_max: float = 0.0) -> Directo
     """Returns the IAM users, roles and policies, at most `age_s_max` seconds old. Raises BusError."""
     directory_view = await process.resources.get(open_directory)
     return await directory_view.read_current(age_s_max=age_s_max)
+
+
+async def publish_changes(
+    process: Process, publisher: Publisher, changes: Sequence[Event], versions: Mapping[str, int]
+) -> list[str]:
+    """Publishes `changes` and reads them back. Logs and returns the entries that another process has changed meanwhile.
+
+    `versions` is a copy of `Directory.versions` from when the changes were decided. Raises BusError.
+    """
+    for change in changes:
+        await publisher.publish(change)
+    directory = await read_directory(process)
+    own_counts = collections.Counter(_get_entry(change) for change in changes)
+    conflicts = [
+        entry
+        for entry, own_count in own_counts.items()
+        if directory.versions[entry] > versions.get(entry, 0) + own_count
+    ]
+    if conflicts:
+        structlog.get_logger().error(
+            "two processes changed the same IAM entity at the same time, so one change may be lost; check the entity",
+            action="iam.change.conflict",
+            entries=conflicts,
+        )
+    return conflicts

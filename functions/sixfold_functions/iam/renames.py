@@ -22,7 +22,7 @@ from sixfold_events import Event
 from sixfold_events.types.kms import KeyChanged
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.iam import admin, authorization
-from sixfold_functions.iam.directory import ACCOUNT, Directory, Role, User
+from sixfold_functions.iam.directory import ACCOUNT, Directory, Role, User, publish_changes
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.shared.policy import condition_keys, denies, document, trust_policy
 from sixfold_functions.shared.policy.conditions import Context
@@ -171,10 +171,13 @@ async def bind_pipeline_name(process: Process, name: str, pipeline_id: PipelineI
     """
     publisher = Publisher(process.require_bus(), source="/identity/iam", clock=process.clock)
     async with create_change_lock(process).hold(process.clock):
-        for role in list((await admin.load_directory(process)).roles.values()):
+        directory = await admin.load_directory(process)
+        changes = []
+        for role in directory.roles.values():
             bound_ids = role.event.pipeline_ids
             if name in trust_policy.list_pipeline_names(role.trust) and (overwrite or name not in bound_ids):
-                await publisher.publish(replace(role.event, pipeline_ids={**bound_ids, name: pipeline_id}))
+                changes.append(replace(role.event, pipeline_ids={**bound_ids, name: pipeline_id}))
+        await publish_changes(process, publisher, changes, dict(directory.versions))
 
 
 def list_trusted_names(role: Role, pipeline_id: PipelineId, current_name: str) -> list[str]:

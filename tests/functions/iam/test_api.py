@@ -9,12 +9,16 @@ from typing import Any
 
 import botocore.exceptions
 import pytest
+from msgspec.structs import replace
 from tests.functions.iam import principals
 from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import System
 
+from sixfold.publisher import Publisher
 from sixfold_functions.iam import aws_policies
 from sixfold_functions.iam.api import service
+from sixfold_functions.iam.api_call import CallRecorder
+from sixfold_functions.iam.directory import read_directory
 
 DECRYPT = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -288,3 +292,22 @@ async def test_recreated_user_does_not_inherit_old_sessions(system: System) -> N
     await principals.create_user(system, "alice", DECRYPT)
     system.clock.ahead_s += 1
     assert (await rejected(kms.list_keys))[0] == "AccessDeniedException"
+
+
+async def test_a_change_fails_if_another_machine_changes_the_same_user_meanwhile(
+    system: System, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    iam = await principals.operator(system)
+    for name in ("alice", "bob"):
+        await call(iam.create_user, UserName=name)
+    alice = (await read_directory(system.process)).users["alice"].event
+    record_call = CallRecorder.record_call
+
+    async def change_alice_and_record(*args: Any, **fields: Any) -> None:
+        await Publisher(system.bus, source="/tests", clock=system.clock).publish(replace(alice, tags={"team": "risk"}))
+        await record_call(*args, **fields)
+
+    monkeypatch.setattr(CallRecorder, "record_call", change_alice_and_record)  # between the decision and its change
+    tags = [{"Key": "level", "Value": "3"}]
+    await call(iam.tag_user, UserName="bob", Tags=tags)
+    assert await rejected(iam.tag_user, UserName="alice", Tags=tags) == ("ConcurrentModification", 409)

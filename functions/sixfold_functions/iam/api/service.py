@@ -2,14 +2,14 @@
 
 The response is sent after this process has read the changes back. A lock file serializes changes by the gateways of one
 machine. If gateways on two machines change the same entity at the same time, the later event replaces the earlier one
-completely.
+completely, and its call fails with ConcurrentModification.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sixfold import clock as clocks
@@ -20,12 +20,13 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
+from sixfold_events import Event
 from sixfold_functions.iam import authorization, renames
 from sixfold_functions.iam.api import groups, instance_profiles, oidc_providers, policies, roles, ssh_keys, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult, check_arns
 from sixfold_functions.iam.api_call import CallRecorder, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
-from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
+from sixfold_functions.iam.directory import FRESH_S, Directory, publish_changes, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE
 from sixfold_functions.shared.policy.document import Verdict
@@ -106,26 +107,37 @@ class IamService:
                 check_arns(request)
                 return operation.run(request)
 
+            directory = await read_directory(self._process, age_s_max=0.0 if operation.changes else FRESH_S)
             try:
-                result = decide(await read_directory(self._process, age_s_max=0.0 if operation.changes else FRESH_S))
+                result = decide(directory)
             except AwsError:
-                result = decide(await read_directory(self._process))
+                directory = await read_directory(self._process)
+                result = decide(directory)
         except AwsError as rejection:
             await self._recorder.record_call(call, session, rejection=rejection, **audit_fields)
             raise
         except Exception:
             await self._recorder.record_call(call, session, rejection=INTERNAL_FAILURE, **audit_fields)
             raise
+        versions = dict(directory.versions) if result.changes else {}
         # Record the call before the change, so that no change is missing in the audit trail.
         await self._recorder.record_call(call, session, **audit_fields)
-        try:
-            for change in result.changes:
-                await self._publisher.publish(change)
-        except BusError as error:
-            raise AwsError("ServiceUnavailable", "The change could not be stored; try again") from error
         if result.changes:
-            await read_directory(self._process)
+            await self._store(result.changes, versions)
         return result.result
+
+    async def _store(self, changes: Sequence[Event], versions: Mapping[str, int]) -> None:
+        try:
+            conflicts = await publish_changes(self._process, self._publisher, changes, versions)
+        except BusError as error:
+            raise AwsError("ServiceUnavailable", "The change may not be stored; try again") from error
+        if conflicts:
+            raise AwsError(
+                "ConcurrentModification",
+                f"Another machine changed {', '.join(conflicts)} at the same time, so its change or this one may be "
+                "lost; check the current state, and repeat the missing change",
+                status=409,
+            )
 
     def _authorize(self, call: Call, request: OperationRequest, operation: Operation) -> None:
         """Raises AwsError (AccessDenied) if the caller may not make this call."""
