@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 import typer
 from rich.table import Table
+from rich.text import Text
 
 from sixfold.cli import output
 from sixfold.cli.command import Result, command, table
@@ -89,9 +90,23 @@ async def create(
         manual_switch=manual_switch,
         keep_old_minutes=keep_old_minutes,
     )
+    previous = (await catalog.read(process)).find_group(application, group)
     stored = await service.call_local(process, groups.put, application=application, name=group, update=update)
-    row = _to_row(await catalog.read(process), stored)
+    deploy_catalog = await catalog.read(process)
+    if previous is not None:
+        _warn_about_added_instances(deploy_catalog, previous, stored)
+    row = _to_row(deploy_catalog, stored)
     return Result(row, _build_table([row]))
+
+
+def _warn_about_added_instances(deploy_catalog: catalog.Catalog, previous: Group, current: Group) -> None:
+    added = [instance.name for instance in deploy_catalog.select_instances(current) if not previous.selects(instance)]
+    if added:
+        warning = (
+            f"warning: the group installs nothing on its new instances until the next deployment: {', '.join(added)}; "
+            "start one with `sixfold deploy create`"
+        )
+        output.errors.print(Text(warning, "yellow"))
 
 
 def _parse_steps(text: str) -> list[int]:
