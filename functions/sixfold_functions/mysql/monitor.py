@@ -28,6 +28,7 @@ _COUNTERS = {
     "Slow_queries": "slow_queries",
     "Innodb_deadlocks": "deadlocks",
 }
+_INTERRUPTED_COMMITS = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'"
 
 
 class Monitor:
@@ -37,6 +38,7 @@ class Monitor:
         self._member = member
         self._engine = engine
         self._applied = member.database.settings_revision, member.database.settings
+        self._interrupted_commits = 0
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -102,6 +104,20 @@ class Monitor:
             **{_COUNTERS[row["Variable_name"]]: int(row["Value"]) for row in rows},
         )
         member.update(activity=activity)
+        await self._report_interrupted_commits(connection)
         if engine.slow_log.exists() and engine.slow_log.stat().st_size > LOG_BYTES_MAX:
             engine.slow_log.replace(engine.slow_log.with_suffix(".log.1"))
             await connection.execute("FLUSH LOCAL SLOW LOGS")
+
+    async def _report_interrupted_commits(self, connection: Connection) -> None:
+        """Logs the commits that have stopped waiting for the volume. MariaDB has no setting that prevents this."""
+        _, value = await connection.values(_INTERRUPTED_COMMITS)
+        total = int(value)
+        if total > self._interrupted_commits:
+            self._member.logger.error(
+                "KILL ended the wait of a commit for the volume, so its client may have got OK before it was durable; "
+                "if a failover follows, check the last writes; let clients close the connection instead",
+                action="mysql.server.commit_interrupted",
+                count=total - self._interrupted_commits,
+            )
+        self._interrupted_commits = total

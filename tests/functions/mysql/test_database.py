@@ -297,6 +297,17 @@ def test_commits_continue_without_a_zone_and_wait_without_a_quorum(shop: Databas
     assert shop.run(f"SELECT id FROM {table}") == [(1,)]
 
 
+def test_a_commit_whose_wait_for_the_quorum_is_killed_is_logged(shop: Database) -> None:
+    log = shop.sixfold.data_dir / f"logs/mysql.server.shop.{shop.primary()['server']}.log"
+    action = "mysql.server.commit_interrupted"
+    with without_quorum(shop, f"INSERT INTO {new_table(shop)} (id) VALUES (1)") as commit:
+        assert action not in log.read_text()
+        ((connection_id,),) = shop.run(WAITING.replace("SELECT 1", "SELECT id"))
+        shop.run(f"KILL QUERY {connection_id}")
+        commit.result()
+        eventually_sync(lambda: action in log.read_text(), "the log reports it")
+
+
 @pytest.mark.parametrize(
     ("statement", "is_rebuilt"), [("INSERT INTO {0} (id) VALUES (1)", False), ("DROP TABLE {0}", True)]
 )
