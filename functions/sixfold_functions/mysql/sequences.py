@@ -37,6 +37,7 @@ COLUMN_ROWS_MAX = 2000
 """A column without an index is read only if its table has fewer rows."""
 COLUMN_LEAD_MAX = 10**8
 """A column's value that is more steps ahead of its sequence is assumed to have another source."""
+_LOGGED_NAMES_MAX = 10
 _ER_NO_SUCH_TABLE = 1146
 _INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64, "decimal": 64}
 _CREATE_TABLE = (
@@ -136,6 +137,14 @@ async def advance(connection: Connection, data: Path) -> None:
     calls = {name: _format_setval(sequence, positions[name]) for name, sequence in sequences.items()}
     if calls:
         await _run_calls(connection, calls)
+    if unsaved:
+        structlog.get_logger().warning(
+            "sequences continue at an estimated position; if a statement was taking very many values from one, compare "
+            "its next value with the stored ones, and advance it with SETVAL",
+            action="mysql.server.sequences_estimated",
+            count=len(unsaved),
+            sequences=sorted(unsaved)[:_LOGGED_NAMES_MAX],
+        )
 
 
 async def _load_saved(connection: Connection) -> dict[str, Position]:

@@ -45,6 +45,11 @@ def take_values(shop: Database, name: str, count: int) -> list[int]:
     return [value for (value,) in shop.run(insert)]
 
 
+def has_warned(shop: Database) -> bool:
+    logs = shop.sixfold.data_dir.glob("logs/mysql.server.shop.*.log")
+    return any("mysql.server.sequences_estimated" in log.read_text() for log in logs)
+
+
 @pytest.mark.slow
 @pytest.mark.integrity
 @pytest.mark.timeout(300)
@@ -61,6 +66,7 @@ def test_no_committed_value_repeats_after_a_promotion_and_a_switchover_skips_non
         assert take_values(shop, "invoices", 3) == [2, 3, 4]
     failovers.fail_over(runner.SWITCHOVER)
     assert take_values(shop, "invoices", 1) == [5]
+    assert not has_warned(shop)
 
     primary = shop.primary()
     with shop.connect() as unfinished, contextlib.ExitStack() as slow_statements:
@@ -74,6 +80,7 @@ def test_no_committed_value_repeats_after_a_promotion_and_a_switchover_skips_non
         os.kill(primary["pid"], signal.SIGKILL)
         failovers.wait_for_successor(primary, runner.KILL_MARIADB)
 
+    assert has_warned(shop)
     assert take_values(shop, "invoices", 1) > committed.pop("invoices")
     for name, values in committed.items():
         (value,) = take_values(shop, name, 1)
