@@ -35,6 +35,10 @@ SEMI_SYNC = "rpl_semi_sync_master_enabled"
 RESPONSE_TIMEOUT_S = 20.0
 """Time limit of a login, and of one check of the server."""
 POLL_INTERVAL_S = 1.0
+TABLES_INTERVAL_S = 60.0
+"""Time between two checks of the tables, which cost the server more than those of its settings."""
+TABLES_RETRY_S = 10.0
+"""The same after a check has failed, so that a fix shows soon."""
 RETRY_S = 0.25
 TIMEOUT_MS = 10**12
 """31 years. MariaDB has no value for "never"."""
@@ -211,12 +215,6 @@ async def examine(server: protocol.Connection, version: str) -> tuple[list[Check
     missing = [name for name in PRIVILEGES if not {name, "ALL PRIVILEGES"} & granted]
     account = "@".join(map(protocol.quote, user.rsplit("@", 1)))
     state = await read_state(server, is_privileged="REPLICATION MASTER ADMIN" not in missing)
-    binlogs = [] if "BINLOG MONITOR" in missing else await server.query("SHOW MASTER STATUS")
-    filters = [f"{key.lower()}={row[key]}" for row in binlogs for key in row if key.endswith("_DB") and row[key]]
-    non_innodb_tables = await _find_tables(server, "tables", "engine <> 'InnoDB'")
-    special = await _find_tables(
-        server, "tables", "create_options REGEXP 'DIRECTORY|ENCRYPTION_KEY_ID|ENCRYPTED.{1,3}NO'"
-    )
     floats = await _find_tables(server, "columns", "data_type = 'float'")
     expiry_s = int(state.values["binlog_expire_logs_seconds"])
     transient_settings = [f"{name}={state.values[name]}" for name in SETTINGS if name in state.set_by_sql]
@@ -230,27 +228,7 @@ async def examine(server: protocol.Connection, version: str) -> tuple[list[Check
             f"GRANT {', '.join(missing)} ON *.* TO {account};",
         ),
         *check_state(state),
-        build_check(
-            "binlog filters",
-            not filters,
-            " ".join(filters) or "none",
-            "what is not in the binlog is not durable",
-            "option file: remove binlog_do_db and binlog_ignore_db",
-        ),
-        build_check(
-            "tables that are not InnoDB",
-            not non_innodb_tables,
-            _format_names(non_innodb_tables),
-            "a dump of them is not consistent, and they show changes before these are durable",
-            f"ALTER TABLE {''.join(non_innodb_tables[:1])} ENGINE=InnoDB;",
-        ),
-        build_check(
-            "tables with own directory or key",
-            not special,
-            _format_names(special),
-            "a snapshot has all tables in one directory, under one key",
-            "re-create them without DATA DIRECTORY, ENCRYPTED and ENCRYPTION_KEY_ID",
-        ),
+        *await check_tables(server, is_privileged="BINLOG MONITOR" not in missing),
         build_check(
             "tables with FLOAT",
             not floats,
@@ -278,6 +256,42 @@ async def examine(server: protocol.Connection, version: str) -> tuple[list[Check
     ], state
 
 
+async def check_tables(server: protocol.Connection, *, is_privileged: bool = True) -> list[Check]:
+    """Checks that the binlog and a snapshot can have all tables of `server`. This opens the definition of each table.
+
+    Pass `is_privileged=False` if the user may not see the binlog's filters.
+    """
+    binlogs = await server.query("SHOW MASTER STATUS") if is_privileged else []
+    filters = [f"{key.lower()}={row[key]}" for row in binlogs for key in row if key.endswith("_DB") and row[key]]
+    non_innodb_tables = await _find_tables(server, "tables", "engine <> 'InnoDB'")
+    special = await _find_tables(
+        server, "tables", "create_options REGEXP 'DIRECTORY|ENCRYPTION_KEY_ID|ENCRYPTED.{1,3}NO'"
+    )
+    return [
+        build_check(
+            "binlog filters",
+            not filters,
+            " ".join(filters) or "none",
+            "what is not in the binlog is not durable",
+            "option file: remove binlog_do_db and binlog_ignore_db",
+        ),
+        build_check(
+            "tables that are not InnoDB",
+            not non_innodb_tables,
+            _format_names(non_innodb_tables),
+            "a dump of them is not consistent, and they show changes before these are durable",
+            f"ALTER TABLE {''.join(non_innodb_tables[:1])} ENGINE=InnoDB;",
+        ),
+        build_check(
+            "tables with own directory or key",
+            not special,
+            _format_names(special),
+            "a snapshot has all tables in one directory, under one key",
+            "re-create them without DATA DIRECTORY, ENCRYPTED and ENCRYPTION_KEY_ID",
+        ),
+    ]
+
+
 def _parse_release(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
@@ -294,6 +308,10 @@ def _format_names(names: list[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3:,} more" if names[3:] else "") or "none"
 
 
+def _describe_failures(checks: list[Check]) -> list[str]:
+    return [f"{check.name}: {check.actual} ({check.reason}). {check.fix}" for check in checks if check.state != "ok"]
+
+
 class DurabilityMonitor:
     """Watches the state of a database server, and reports why an acknowledged commit could be lost. Does no I/O."""
 
@@ -308,11 +326,7 @@ class DurabilityMonitor:
 
         `durable` is the GTID of the last durable transaction. The caller must read `state` first, and `durable` second.
         """
-        problems = [
-            f"{result.name}: {result.actual} ({result.reason}). {result.fix}"
-            for result in check_state(state)
-            if result.state != "ok"
-        ]
+        problems = _describe_failures(check_state(state))
         if not state.is_semi_sync:
             problems.append("commits do not wait for the recorder; turn that on with: sixfold mysql protect")
         unacknowledged_count = state.values["rpl_semi_sync_master_no_tx"]
@@ -409,9 +423,11 @@ class Protector:
         self._external = external
         self._password = member.keys.unseal(PASSWORD, external.sealed_password).decode()
         self._is_recording = asyncio.Event()
+        self._has_reconnected = asyncio.Event()
         self._failure = ""
         """Why the recorder does not record; empty while it does."""
         self._problems: list[str] = []
+        self._table_problems: list[str] = []
 
     async def serve(self) -> None:
         """Waits to be elected, then records the external server's binlog. Raises SixfoldError.
@@ -430,11 +446,14 @@ class Protector:
         self._failure = "connects to the server"
         self._problems = ["has not checked the server yet"]
         self._member.update(role=election.PRIMARY, message=self._failure)
-        await race(self._record(recorder), self._watch(recorder), self._member.wait_for_switchover())
+        self._table_problems = []
+        await race(
+            self._record(recorder), self._watch(recorder), self._watch_tables(), self._member.wait_for_switchover()
+        )
 
     def _report(self) -> None:
         member = self._member
-        message = "; ".join(filter(None, (self._failure, *self._problems)))
+        message = "; ".join(filter(None, (self._failure, *self._problems, *self._table_problems)))
         if re.sub(r"[\d,]", "", message) != re.sub(r"[\d,]", "", member.report.message):  # not for each new count
             if message:
                 member.logger.error("the server is not protected", action="mysql.protect.broken", error=message)
@@ -454,6 +473,7 @@ class Protector:
                 async with connect(self._external, self._password) as stream:
                     self._failure = ""
                     self._is_recording.set()
+                    self._has_reconnected.set()
                     await recorder.run(stream)
             except (DatabaseError, OSError) as error:
                 self._failure = f"nothing is recorded, so commits wait or are not durable: {error}"
@@ -527,3 +547,17 @@ class Protector:
                 self._problems = [] if self._failure else [f"cannot check the server: {error}"]
                 self._report()
                 await clock.sleep(POLL_INTERVAL_S)
+
+    async def _watch_tables(self) -> None:
+        """Checks the tables regularly, and whenever the recorder connects. `_watch` reports the result."""
+        while True:
+            await self._is_recording.wait()
+            self._has_reconnected.clear()
+            interval_s = TABLES_RETRY_S
+            with contextlib.suppress(DatabaseError, OSError):  # `_watch` reports a server that cannot be reached
+                async with connect(self._external, self._password) as server:
+                    self._table_problems = _describe_failures(await check_tables(server))
+                interval_s = TABLES_RETRY_S if self._table_problems else TABLES_INTERVAL_S
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(interval_s):
+                    await self._has_reconnected.wait()

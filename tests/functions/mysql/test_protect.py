@@ -295,12 +295,17 @@ def test_a_failed_dump_and_delete_leave_no_commit_waiting_and_divergence_is_noti
         eventually_sync(lambda: external.run(WAITING.replace("semi-sync ACK", "table metadata lock")), "the dump waits")
         external.run("CREATE USER late")
     assert "changed during the dump" in command.result().stderr
+    external.run("XA START 'x'", "INSERT INTO own.t (id) VALUES (-2)", "XA END 'x'", "XA PREPARE 'x'")
+    assert "XA RECOVER" in " ".join(sixfold.run_failing(*external.protect_args, code=1).split())
+    external.run("XA COMMIT 'x'")
     assert sixfold.json(*external.protect_args)["name"] == "protected"
+    external.run("CREATE TABLE own.old (id INT) ENGINE=MyISAM")
 
     # The owner goes back to a copy of the files. The server gives the same GTID to another transaction.
     external.kill()
     shutil.copytree(external.directory / "data", external.directory / "copy", ignore=shutil.ignore_patterns("*.sock"))
     external.restart(f"{protect.SEMI_SYNC}=ON\n")
+    wait_for(sixfold, "protected", "not InnoDB: `own`.`old`")
     lost = external.run("INSERT INTO own.t (id) VALUES (1)", "SELECT @@last_gtid")
     sixfold.run_ok("stop", "mysql.server.protected")
     external.kill()

@@ -321,6 +321,12 @@ async def _create_first_snapshot(
             await _load(scratch, secrets, server, password, lambda size: wait.update(f"dumping: {size / 1e6:,.0f} MB"))
             wait.update("storing it")
             async with protect.connect(server, password) as connection:
+                # The dump lacks a transaction that was prepared at its start. If that has ended, the log shows it below.
+                if await connection.query("XA RECOVER"):
+                    raise DatabaseError(
+                        "expected no prepared XA transaction, because a dump lacks its rows; commit or roll back those "
+                        "that XA RECOVER lists, and run this again"
+                    )
                 last = binlog.parse_gtid((await protect.read_state(connection)).position)
             if (
                 await protect.read_log(
