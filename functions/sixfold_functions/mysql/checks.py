@@ -95,7 +95,8 @@ def find_server_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
     """Finds servers that could not take over now, or soon cannot."""
     if len(status.servers) == 1 and not status.external:
         yield Problem(
-            f"{status.name} has no replica, so it stops while its only server does",
+            f"{status.name} has no replica, so it stops while its only server does, and only the next test restore "
+            "finds a gap in its backup",
             f"sixfold mysql create {status.name} --replicas 1",
             is_warning=True,
         )

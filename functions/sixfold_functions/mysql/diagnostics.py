@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from sixfold import clock as clocks
+from sixfold_functions.mysql.comparison import catalog
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.replication import protocol
 
@@ -108,6 +109,10 @@ class ProblemTables(NamedTuple):
     microseconds of their time, so each server writes other history."""
     with_other_engine: list[str]
     """`enforce_storage_engine` does not apply to the engines of partitions."""
+    with_history_limit: list[str]
+    """With `PARTITION BY SYSTEM_TIME LIMIT`, each server chooses the partition of a history row."""
+    with_fulltext_and_virtual: list[str]
+    """They have a full-text index and a virtual column. After `ALTER TABLE`, MariaDB's searches can miss a new row."""
 
 
 async def watch_tables(
@@ -122,6 +127,8 @@ async def watch_tables(
                 without_key=await _find_tables_without_key(admin),
                 with_versioned_cascade=await _find_versioned_cascades(admin),
                 with_other_engine=await _find_other_engines(admin),
+                with_history_limit=await _find_history_limits(admin),
+                with_fulltext_and_virtual=await _find_fulltext_with_virtual_columns(admin),
             )
             on_change(tables)
             checked_state = state
@@ -146,6 +153,35 @@ async def _find_other_engines(admin: protocol.Connection) -> list[str]:
         f"WHERE {_USER_TABLES} AND engine <> 'InnoDB' AND create_options LIKE '%partitioned%'"
     )
     return sorted(row["name"] for row in tables)
+
+
+async def _find_history_limits(admin: protocol.Connection) -> list[str]:
+    partitioned = await admin.query(
+        "SELECT table_schema, table_name FROM information_schema.tables "
+        f"WHERE {_USER_TABLES} AND table_type = 'SYSTEM VERSIONED' AND create_options LIKE '%partitioned%'"
+    )
+    return await _filter_by_definition(admin, partitioned, "\n PARTITION BY SYSTEM_TIME LIMIT ")
+
+
+async def _find_fulltext_with_virtual_columns(admin: protocol.Connection) -> list[str]:
+    with_virtual_column = await admin.query(
+        "SELECT DISTINCT table_schema, table_name FROM information_schema.columns "
+        f"WHERE {_USER_TABLES} AND extra LIKE 'VIRTUAL%'"
+    )
+    return await _filter_by_definition(admin, with_virtual_column, "\n  FULLTEXT KEY ")
+
+
+async def _filter_by_definition(admin: protocol.Connection, tables: list[dict[str, str]], text: str) -> list[str]:
+    """Returns the names of those `tables` whose `SHOW CREATE TABLE` contains `text`."""
+    names = []
+    for table in tables:
+        schema = table["table_schema"]
+        name = table["table_name"]
+        with contextlib.suppress(SqlError):  # it has been dropped
+            _, definition, *_ = await admin.values(f"SHOW CREATE TABLE {catalog.quote_name(schema, name)}")
+            if text in definition:
+                names.append(f"{schema}.{name}")
+    return sorted(names)
 
 
 async def _find_versioned_cascades(admin: protocol.Connection) -> list[str]:

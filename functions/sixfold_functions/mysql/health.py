@@ -77,6 +77,8 @@ async def watch_disk(member: Member, engine: Engine) -> None:
 async def watch_keys(member: Member, engine: Engine) -> None:
     """Reports the tables whose keys or engines harm replication, until cancelled."""
     reported_engines: set[str] = set()
+    reported_limits: set[str] = set()
+    reported_indexes: set[str] = set()
 
     def report(tables: ProblemTables) -> None:
         without_key = tables.without_key[:TABLES_REPORTED_MAX]
@@ -99,6 +101,22 @@ async def watch_keys(member: Member, engine: Engine) -> None:
                 "tables whose partitions are not InnoDB show changes before they are durable, and are not encrypted; "
                 "create them again without ENGINE",
                 action="mysql.server.other_engine",
+                tables=sorted(new_tables),
+            )
+        if new_tables := set(tables.with_history_limit[:TABLES_REPORTED_MAX]) - reported_limits:
+            reported_limits.update(new_tables)
+            member.logger.warning(
+                "with PARTITION BY SYSTEM_TIME LIMIT, each server may put a history row into another partition; name no "
+                "partitions in queries, and use DELETE HISTORY",
+                action="mysql.server.history_limit",
+                tables=sorted(new_tables),
+            )
+        if new_tables := set(tables.with_fulltext_and_virtual[:TABLES_REPORTED_MAX]) - reported_indexes:
+            reported_indexes.update(new_tables)
+            member.logger.warning(
+                "searches can miss new rows after ALTER TABLE on a table with a full-text index and a virtual column; "
+                "run ALTER TABLE with FORCE after each change of such a table",
+                action="mysql.server.fulltext_virtual",
                 tables=sorted(new_tables),
             )
         member.update(tables_without_key=without_key, tables_with_versioned_cascade=with_cascade)

@@ -155,17 +155,27 @@ def test_without_a_replica_a_clone_and_the_check_find_other_values(sixfold: Sixf
     copy = Database(sixfold, sixfold.json("mysql", "clone", "copy", "--from", "solo", "--port", databases.free_port()))
     assert read(copy, "first") == read(solo, "first")
     add_random_column(solo, "second")
+    assert "no replica applies the log" in sixfold.run("mysql", "list-backups", "solo").stderr
     status = sixfold.json("mysql", "snapshot", "solo")
     assert (len(status["restorable"]), status["open_gap"], status["check"]["error"]) == (3, None, "")
     for name in ("copy", "solo"):
         sixfold.run_ok("mysql", "delete", name, "--yes")
 
 
-def test_a_table_whose_partitions_have_another_engine_is_logged(shop: Database) -> None:
+def test_tables_that_can_give_wrong_results_are_logged(shop: Database) -> None:
     log = shop.sixfold.data_dir / f"logs/mysql.server.shop.{shop.primary()['server']}.log"
-    shop.run("CREATE TABLE volatile (id INT PRIMARY KEY) PARTITION BY KEY (id) (PARTITION p ENGINE = MyISAM)")
-    eventually_sync(lambda: re.search(r"other_engine.*shop\.volatile", log.read_text()), "the log names it")
-    shop.run("DROP TABLE volatile")
+    versioned = "(id INT PRIMARY KEY) WITH SYSTEM VERSIONING PARTITION BY SYSTEM_TIME"
+    shop.run(
+        f"CREATE TABLE by_time {versioned} INTERVAL 1 DAY PARTITIONS 3",
+        "CREATE TABLE by_text (id INT PRIMARY KEY, body TEXT, FULLTEXT (body))",
+        "CREATE TABLE volatile (id INT PRIMARY KEY) PARTITION BY KEY (id) (PARTITION p ENGINE = MyISAM)",
+        f"CREATE TABLE limited {versioned} LIMIT 10 PARTITIONS 3",
+        "CREATE TABLE searched (id INT PRIMARY KEY, twice INT AS (2 * id), body TEXT, FULLTEXT (body))",
+    )
+    lines = (r"other_engine.*shop\.volatile", r"history_limit.*shop\.limited", r"fulltext_virtual.*shop\.searched")
+    eventually_sync(lambda: all(re.search(line, log.read_text()) for line in lines), "the log names them")
+    assert "shop.by_" not in log.read_text()
+    shop.run("DROP TABLE by_time, by_text, volatile, limited, searched")
 
 
 def test_doctor_names_the_versioned_tables_that_a_cascade_changes(shop: Database) -> None:

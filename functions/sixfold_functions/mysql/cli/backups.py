@@ -22,7 +22,7 @@ from sixfold_events.types.mysql import (
     DatabaseGapFound,
     DatabaseSnapshotRequested,
 )
-from sixfold_functions.mysql import client, keys, topics
+from sixfold_functions.mysql import client, election, keys, topics
 from sixfold_functions.mysql.backup import cycle, gaps, snapshots
 from sixfold_functions.mysql.cli import creation, processes, verify
 from sixfold_functions.mysql.cli.creation import Name
@@ -160,7 +160,20 @@ async def backups(process: Process, name: Name = "") -> Result:
     """
     database = await _load_definition(process, name)
     status = await _load_backup_status(process, database)
+    if not database.deleted and not await _has_replica(process, database):
+        warning = (
+            "warning: no replica applies the log, so the times since the last successful check may have an unknown gap; "
+            f"check them with: sixfold mysql snapshot {database.name}"
+        )
+        output.errors.print(Text(warning, "yellow"))
     return Result(status, _render_status(status))
+
+
+async def _has_replica(process: Process, database: DatabaseDefined) -> bool:
+    if database.external:  # its standby recorder has the role of a replica, but runs no MariaDB
+        return False
+    reports = await client.load_server_reports(process, database)
+    return any(report.role == election.REPLICA for report in reports)
 
 
 @command()
