@@ -26,6 +26,7 @@ from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.export import importer
 from sixfold.files import system_file
 from sixfold.process import Process
+from sixfold.worker import pause
 from sixfold_functions.backup import keys, restore, volumes
 from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.shared.root_key import file_format, root_key
@@ -154,19 +155,29 @@ async def test_a_record_from_the_future_is_restored(
 
 @pytest.mark.slow
 @pytest.mark.integrity
-async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
+async def test_an_unfinished_restore_pauses_the_functions_and_its_repetition_deletes_only_its_own_topics(
     system: System, cluster: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bus = system.bus
     topic = names("orders")
     target = system.store.with_name("target")
 
+    running, paused, foreign = map(names, ("running", "paused", "foreign"))
+    warnings: list[str] = []
+
     async def restore_and_read(**options: Any) -> list[bytes]:
-        await restore.restore(system.open_backup(), None, target, registry=REGISTRY, clock=system.clock, **options)
+        result = await restore.restore(
+            system.open_backup(), None, target, registry=REGISTRY, clock=system.clock, **options
+        )
+        warnings[:] = result.warnings
         return [record.value for record in await records(bus, topic)]
 
     await bus.create_topics([TopicSpec(name=topic, partitions=1)])
     await bus.publish([NewRecord(topic, b"backed up")])
+    await bus.create_topics([TopicSpec(name=f"{running}.dlq", partitions=1)])
+    for group in (running, paused, foreign):
+        await bus.reset_offsets(group, {TopicPartition(topic, 0): 1})
+    await pause.write(bus, paused, pause.Pause(since_ms=1))
     system.write("artifacts/one", b"content")
     await system.step()
     await bus.publish([NewRecord(topic, b"only in the cluster")])
@@ -186,11 +197,17 @@ async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
     with monkeypatch.context() as patched, pytest.raises(TypeError):  # noqa: PT012 - stands for a crash
         patched.setattr(importer.KafkaImporter, "_commit_offsets", None)
         await restore_and_read(bus_url=bus.url)
+    for group in (running, paused):
+        with pytest.raises(errors.UsageError, match=f"stays paused.* backup restore {system.store.as_uri()}"):
+            await pause.resume(bus, group)
+    assert await pause.read(bus, foreign) is None
     with monkeypatch.context() as patched, pytest.raises(TypeError):  # noqa: PT012 - after the topic was deleted
         patched.setattr(kafka_admin.TopicAdmin, "create", None)
         await restore_and_read(bus_url=bus.url)
     assert await restore_and_read(bus_url=bus.url) == [b"backed up"]
     assert {name: await override_setting(system, topic, name, None) for name in prepared} == prepared
+    assert [await pause.read(bus, group) for group in (running, paused)] == [None, pause.Pause(since_ms=1)]
+    assert any("exactly-once" in warning for warning in warnings)
 
 
 async def test_a_destroyed_domain_key_is_in_no_restore_and_the_other_keys_are(

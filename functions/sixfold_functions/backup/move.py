@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import shlex
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,13 +14,13 @@ import msgspec
 from sixfold import bus as buses
 from sixfold import clock as clocks
 from sixfold import errors, platform, topics
-from sixfold.bus import NewRecord, Record, TopicPartition, TopicSpec, changes, reader
+from sixfold.bus import Record, TopicPartition, changes, reader
 from sixfold.bus.migration import Migration, open_migration
 from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
 from sixfold.sql.database import BINDING_TABLE
 from sixfold.worker import pause
-from sixfold_functions.backup import restore, settings
+from sixfold_functions.backup import pauses, restore, settings
 from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.backup.restore import Progress
 
@@ -65,17 +64,8 @@ def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progre
             asyncio.run(_check_cluster(migration, bus, is_repeated=bool(mark.stat().st_size)))
 
             now_ms = clocks.now_ms(clock)
-            command = [
-                "sixfold",
-                "--bus",
-                bus_url,
-                "--data-dir",
-                str(data_dir),
-                "backup",
-                "restore",
-                str(source.absolute()),
-            ]
-            markers = _build_markers(migration, shlex.join(command), now_ms)
+            command = pauses.format_command(bus_url, data_dir, str(source.absolute()))
+            markers = pauses.build_markers(migration.offsets, command, now_ms)
             importer = buses.open_importer(bus_url, data_dir=data_dir, clock=clock, journal=mark)
             with contextlib.closing(importer):
                 for page in migration.read_pages(markers, now_ms, progress):
@@ -83,8 +73,8 @@ def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progre
                 importer.finish(progress)
 
             bus = buses.open_bus(bus_url, data_dir=data_dir, clock=clock)
-            pauses = {group: _read_pause(source, group) for group in migration.offsets}
-            result = asyncio.run(_finish_groups(migration, pauses, bus, progress))
+            states = {group: _read_pause(source, group) for group in migration.offsets}
+            result = asyncio.run(_finish_groups(migration, states, bus, progress))
             restore.remove_mark(mark)
     except changes.NotEmptyError as error:
         raise BackupError(f"{error}. Use another cluster, or delete that topic if nothing needs it") from error
@@ -169,13 +159,6 @@ async def _find_new_record(migration: Migration, bus: buses.Bus) -> Record | Non
     return None
 
 
-def _build_markers(migration: Migration, command: str, now_ms: int) -> dict[TopicSpec, NewRecord]:
-    """Returns the records that pause all groups, so that `sixfold resume` refuses and names `command`."""
-    unfinished = pause.UnfinishedRewind(command=command, emptied_partitions=[], resumes=False)
-    state = pause.Pause(since_ms=now_ms, rewind=unfinished)
-    return {topics.build_pause_spec(group): pause.create_record(group, state) for group in migration.offsets}
-
-
 def _read_pause(source: Path, group: str) -> pause.Pause | None:
     value = None
     for record in buses.read_stored_records(source, topics.build_pause_spec(group).name):
@@ -184,7 +167,7 @@ def _read_pause(source: Path, group: str) -> pause.Pause | None:
 
 
 async def _finish_groups(
-    migration: Migration, pauses: Mapping[str, pause.Pause | None], bus: buses.Bus, progress: Progress
+    migration: Migration, states: Mapping[str, pause.Pause | None], bus: buses.Bus, progress: Progress
 ) -> MoveResult:
     statement = ""
     async with bus:
@@ -192,7 +175,7 @@ async def _finish_groups(
             progress(f"the offsets of {group}")
             await migration.commit_offsets(bus, group)
         records = []
-        for group, state in pauses.items():
+        for group, state in states.items():
             # Offsets expire on Kafka.
             saved = state and msgspec.structs.replace(state, saved_offsets=await bus.save_offsets(group))
             records.append(pause.create_record(group, saved))
@@ -204,6 +187,6 @@ async def _finish_groups(
         topics=len(migration.topics),
         tables=len(migration.tables),
         groups=len(migration.offsets),
-        paused=[group for group, state in pauses.items() if state is not None],
+        paused=[group for group, state in states.items() if state is not None],
         outbox_statement=statement,
     )

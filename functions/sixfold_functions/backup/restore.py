@@ -19,7 +19,7 @@ from sixfold.bus import changes
 from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.backup import archive, keys, settings, volumes
+from sixfold_functions.backup import archive, keys, pauses, settings, volumes
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk, Directory, Removal, RestorePoint
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.backup.recorder import check_seal
@@ -34,6 +34,17 @@ _EMBEDDED = "embedded"
 _KEEP_TOPICS_WARNING = (
     "the topics are as they were, so their last events may name commits or artifacts that are gone; volumes whose "
     "copies were lost must be restored by hand. See docs/operations/backup.md"
+)
+_KAFKA_WARNINGS = (
+    (
+        "functions may handle the events of the last moments again, also `exactly-once` ones; their repeated outputs "
+        "have the same ids, so check the consumers that do not skip duplicates"
+    ),
+    (
+        "ACLs, quotas, and settings of topics other than partitions, replication, cleanup policy, retention and record "
+        "limit are not in the backup; set them again"
+    ),
+    "gaps between offsets have empty, aborted records; give other clients isolation.level=read_committed",
 )
 
 Progress = Callable[[str], None]
@@ -264,7 +275,13 @@ async def restore(
             _check_bus(backup, bus_url)
             plan = await asyncio.to_thread(plan_restore, backup, at_ms)
         point = plan.point
-        await asyncio.to_thread(_write_all, backup, plan, data_dir, "" if keeps_topics else bus_url, clock, progress)
+        restore_pause = None
+        if buses.has_changelogs(bus_url) and not keeps_topics:
+            time_options = [] if at_ms is None else ["--to", times.format_time(at_ms)]
+            restore_pause = pauses.RestorePause(pauses.format_command(bus_url, data_dir, backup.url, *time_options))
+            plan.warnings.extend(_KAFKA_WARNINGS)
+        import_url = "" if keeps_topics else bus_url
+        await asyncio.to_thread(_write_all, backup, plan, data_dir, import_url, restore_pause, clock, progress)
         restored = []
         if keeps_topics:  # database servers need their snapshots before the backup service runs
             url = volumes.build_volumes_url(backup.url)
@@ -279,6 +296,8 @@ async def restore(
                     without=plan.later_volumes,
                     progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
                 )
+                if restore_pause is not None:
+                    await restore_pause.end(bus)
         remove_mark(data_dir / system_file.RESTORING_FILE)
     at = times.format_time(point.at_ms)
     return RestoreResult(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
@@ -343,7 +362,13 @@ def _plan_for_files(backup: Backup, at_ms: int | None) -> RestorePlan:
 
 
 def _write_all(
-    backup: Backup, plan: RestorePlan, data_dir: Path, bus_url: str, clock: clocks.Clock, progress: Progress
+    backup: Backup,
+    plan: RestorePlan,
+    data_dir: Path,
+    bus_url: str,
+    restore_pause: pauses.RestorePause | None,
+    clock: clocks.Clock,
+    progress: Progress,
 ) -> None:
     """Restores the backup's files into `data_dir`. Also restores the topics, unless `bus_url` is empty."""
     mark = prepare_directory(data_dir)
@@ -359,7 +384,11 @@ def _write_all(
                 _write(data_dir / os.fsdecode(change.path), change)
             elif importer is not None:
                 importer.apply(change.page)
+                if restore_pause is not None:
+                    restore_pause.index.add(change.page)
         if importer is not None:
+            for page in () if restore_pause is None else restore_pause.build_pages(clocks.now_ms(clock)):
+                importer.apply(page)
             importer.finish(progress)  # after the files, which have the credentials for Kafka
     progress("syncing files")
     for path in files.sizes:

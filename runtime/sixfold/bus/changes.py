@@ -75,7 +75,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     topic_ids: list[str] | None = None
-    """All topics that exist; None if they are the same as before."""
+    """All topics that exist, in the order in which they are filled on Kafka; None if they are the same as before."""
     topics: list[Topic] = []
     batches: list[Batch] = []
     clears_tables: bool = False

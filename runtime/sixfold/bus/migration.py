@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from sixfold import errors
 from sixfold.bus import changelog_topics, changes
 from sixfold.bus.base import Bus, Cleanup, NewRecord, Record, TopicPartition, TopicSpec
 from sixfold.bus.embedded import record_batch, stopped_log
+from sixfold.bus.replacements import build_page, derive_topic_id
 
 BATCH_BYTES = 64 * 1024
 """Approximate size of the keys and values in a batch of rows."""
@@ -73,10 +73,7 @@ class Migration:
         Each topic of `replacements` has one partition. It comes first, and gets only the given record.
         """
         for spec, record in replacements.items():
-            topic_id = _derive_id(spec.name)
-            payload = record_batch.encode_compacted([0], [(record.key, record.value, now_ms, [])])
-            batch = changes.Batch(topic_id, 0, 0, 0, payload)
-            yield changes.Page(topics=[changes.Topic(topic_id, spec, (0,))], batches=[batch])
+            yield build_page(spec, record, now_ms)
 
         replaced_names = {spec.name for spec in replacements}
         for name, spec in self.topics.items():
@@ -86,22 +83,22 @@ class Migration:
             starts = tuple(map(self._log.get_start, partitions))
             if spec.cleanup is Cleanup.COMPACT:  # on Kafka, a later start means that rows were lost
                 starts = (0,) * spec.partitions
-            yield changes.Page(topics=[changes.Topic(_derive_id(name), spec, starts)])
+            yield changes.Page(topics=[changes.Topic(derive_topic_id(name), spec, starts)])
             for partition in partitions:
-                for batch in self._log.read_batches(partition, _derive_id(name)):
+                for batch in self._log.read_batches(partition, derive_topic_id(name)):
                     progress(f"reading topic {name}, partition {batch.partition}, offset {batch.base_offset:,}")
                     yield changes.Page(batches=[batch])
 
         for name, table in self.tables.items():
             spec = changelog_topics.build_topic_spec(name, table.partitions)
-            yield changes.Page(topics=[changes.Topic(_derive_id(name), spec, (0,) * table.partitions)])
-            for batch in self._read_changelog(table, _derive_id(name), now_ms):
+            yield changes.Page(topics=[changes.Topic(derive_topic_id(name), spec, (0,) * table.partitions)])
+            for batch in self._read_changelog(table, derive_topic_id(name), now_ms):
                 progress(f"reading {name}, partition {batch.partition}, row {batch.base_offset:,}")
                 yield changes.Page(batches=[batch])
 
         for group, offsets in self.offsets.items():
             commits = [
-                changes.Commit(group, _derive_id(topic), number, committed.offset)
+                changes.Commit(group, derive_topic_id(topic), number, committed.offset)
                 for (topic, number), committed in offsets.items()
             ]
             yield changes.Page(commits=commits)
@@ -120,10 +117,6 @@ class Migration:
         offsets = {partition: entry.offset for partition, entry in committed.items()}
         metadata = {partition: entry.metadata for partition, entry in committed.items()}
         await bus.reset_offsets(group, offsets, metadata=metadata)
-
-
-def _derive_id(topic: str) -> str:
-    return hashlib.blake2s(topic.encode(), digest_size=16).hexdigest()
 
 
 def _split_rows(rows: Iterable[tuple[bytes, bytes]], now_ms: int) -> Iterator[list[record_batch.Entry]]:

@@ -103,7 +103,7 @@ class KafkaImporter:
 
     def apply(self, page: changes.Page) -> None:
         if page.topic_ids is not None:
-            self._topics = {topic_id: self._topics[topic_id] for topic_id in self._topics.keys() & page.topic_ids}
+            self._topics = {topic_id: self._topics[topic_id] for topic_id in page.topic_ids if topic_id in self._topics}
         self._topics.update({topic.id: topic for topic in page.topics})
         self._emptied_changelogs.update(page.emptied_changelogs)
         for batch in page.batches:
