@@ -98,7 +98,8 @@ class FencedError(OtherVolumeError):
         super().__init__(
             f"{archive.url}: volume {archive.volume} was restored under its own name at "
             f"{times.format_time(archive.timelines[archive.timeline].created_at_ms)}, and its backup continues from there. This is the "
-            "volume from before, or another volume with that name; stop it, or use another place for it (--to URL)"
+            "volume from before, or another volume with that name; stop it, or use another place for it (--to URL). "
+            "If the whole system has a backup, run `sixfold backup stop`, then `sixfold backup start` with another place"
         )
 
 

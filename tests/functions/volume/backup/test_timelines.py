@@ -67,7 +67,7 @@ async def test_a_lost_volume_is_restored_to_an_earlier_time_and_its_survivors_ar
             for _ in range(2):  # as after an interruption
                 [restored] = await client.restore_volumes(new.process("restore"), str(store), at_ms)
                 assert (restored.volume, restored.last_lsn) == ("default", 3)
-            with pytest.raises(client.FencedError, match="was restored under its own name"):
+            with pytest.raises(client.FencedError, match=r"was restored under its own name.*sixfold backup stop"):
                 await asyncio.wait_for(survivor, HANG_TIMEOUT_S)
         with pytest.raises(client.FencedError):
             await old.save(4, chunks(b"state at 4"))
