@@ -126,7 +126,7 @@ class Client:
             await workflow.watcher.close()
 
     def check(self) -> None:
-        """Raises FunctionStoppedError if a function of `App.running` has stopped. Call it in a health route.
+        """Raises FunctionStoppedError if a function of `App.running` has stopped or hangs. Call it in a health route.
 
         It does no I/O. A pause, an outage of the bus and dead letters do not count. Other clients run no functions, so
         their check passes.

@@ -164,10 +164,11 @@ async def _run_functions(
     process: Process, functions: Sequence[AnyFunction], events: Sequence[type[Event]]
 ) -> AsyncIterator[Callable[[], None]]:
     """Starts `functions`, and yields the function for `Client.check`. At the end, waits for their current work."""
-    from sixfold.worker import runner
+    from sixfold.worker import executor, runner
 
     await runner.create_topics(process.require_bus(), functions, events=events)
     running = await process.resources.get(runner.RunningFunctions)
+    overdue_threads = await process.resources.get(executor.OverdueThreads)
     ready = asyncio.Event()
     task = asyncio.create_task(
         runner.run_functions(process, functions, stopping=process.stopping, ready=ready.set, tunes_gc=False),
@@ -179,6 +180,8 @@ async def _run_functions(
         for counters in running.counters:
             if counters.halted:
                 raise FunctionStoppedError(f"the function {counters.function} has stopped: {counters.halted}")
+        if reasons := overdue_threads.list_reasons():
+            raise FunctionStoppedError(f"{reasons[0]}, and its thread cannot be cancelled; restart this process")
         if task.done() or process.stopping.is_set():
             error = task.exception() if task.done() and not task.cancelled() else None
             reason = "see the log" if error is None else errors.get_message(error)

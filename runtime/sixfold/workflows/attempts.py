@@ -19,7 +19,7 @@ from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal
 from sixfold.process import Process
 from sixfold.worker import call_limits, handler_call, retry
-from sixfold.worker.executor import WorkerSlot
+from sixfold.worker.executor import OverdueThreads, WorkerSlot
 from sixfold.worker.extension import WorkerParts
 from sixfold.worker.partition import PartitionState
 from sixfold.worker.processor import to_attempt_error
@@ -195,10 +195,13 @@ class Attempt:
         self._create_context().log.error(
             f"a plain step exceeded timeout_s and cannot be cancelled; {consequence}", action="step.unstoppable"
         )
+        reason = f"the step {self.task.name} of {self._workflow.name} did not return within its timeout_s"
         if replace is not None:
-            replace(f"the step {self.task.name} of {self._workflow.name} did not return within its timeout_s")
+            replace(reason)
             return
         try:
+            overdue_threads = await self._parts.process.resources.get(OverdueThreads)
+            overdue_threads.add(thread, reason)
             await _wait_for_thread(thread)
         except asyncio.CancelledError:
             if self.slot.is_closed or self.slot.interrupt is None:

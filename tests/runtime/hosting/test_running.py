@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from tests.runtime.hosting.shop import create_shop
 from tests.support import buses, naming
 from tests.support.waiting import eventually
 
-from sixfold import App, Context, Event, FunctionStoppedError, Publisher, function
+from sixfold import App, Context, Event, FunctionStoppedError, Publisher, SyncContext, function
 from sixfold.bus import Bus, TopicSpec, open_bus
 from sixfold.capability import FormatError
 from sixfold.client import hosting
@@ -220,6 +221,22 @@ async def test_a_function_that_stops_fails_the_check_and_the_end(is_alone: bool)
             assert "emits" in await eventually(lambda: find_error(client.check), "the check fails")
             if is_alone:
                 await eventually(lambda: "the functions have" in find_error(client.check), "all have ended")
+
+
+async def test_a_thread_that_exceeds_its_timeout_fails_the_check_until_it_ends() -> None:
+    may_return = threading.Event()
+
+    @function(on=Ping, timeout_s=0.05)
+    def hang(ping: Ping, ctx: SyncContext) -> None:
+        may_return.wait()
+
+    async with App("hanging", (hang,)).running() as client:
+        try:
+            await client.publish(Ping(name="ada"))
+            assert "hang did not return" in await eventually(lambda: find_error(client.check), "the check fails")
+        finally:
+            may_return.set()
+        await eventually(lambda: not find_error(client.check), "the check passes again")
 
 
 @pytest.mark.slow

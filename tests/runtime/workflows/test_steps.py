@@ -15,6 +15,7 @@ from sixfold import Event, Retry, Run, StepContext, StepError, SyncStepContext, 
 from sixfold.testing import Harness, ManualClock
 from sixfold.testing.harness import LIMITS
 from sixfold.worker.committer import Committer
+from sixfold.worker.executor import OverdueThreads
 from sixfold.workflows import inbox, scheduler, store
 
 ONCE = Retry(attempts_max=1)
@@ -165,6 +166,7 @@ async def test_the_next_step_waits_for_a_thread_that_has_timed_out() -> None:
             await eventually(lambda: any(log.get("action") == "step.unstoppable" for log in logs), "it is logged")
             await (await harness.client.start(flow, Requested(id="1"))).describe()  # some commits later
             assert len(await read_entries(harness, flow)) == 1
+            assert (await harness.process.resources.get(OverdueThreads)).list_reasons()
             gate.set()
             assert await read_result(harness, flow) == "AttemptTimeoutError"
     assert calls == ["started", "ended", "undone"]
