@@ -8,7 +8,7 @@ import dataclasses
 import datetime
 import itertools
 import operator
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -381,6 +381,70 @@ async def test_only_a_first_start_on_a_truncated_input_is_reported_also_after_a_
                 await shop.wait_for(total if has_run else total - 3, total)
     assert await truncated_inputs.list_warnings(bus, shop.function) == expected
     assert [log.get("action") for log in logs].count("state.incomplete") == len(expected)
+
+
+@BOTH_BUSES_LONG
+async def test_emptying_rows_is_a_loss_after_the_input_was_created_again(
+    bus: Bus, names: naming.Names, tmp_path: Path
+) -> None:
+    async def list_losses() -> list[str]:
+        offsets = await rewind.read_offsets(bus, shop.function, REBUILD.target)
+        plan = await rewind.add_state_losses(bus, rewind.build_plan(shop.function, REBUILD, offsets))
+        return plan.losses
+
+    shop = Shop(bus, names, tmp_path)
+    async with shop.run():
+        await shop.publish(1)
+        await shop.wait_for(1, 1)
+    assert not await list_losses()
+    await bus.delete_topic(shop.topic)
+    await shop.create_topics()
+    assert "created again" in (await eventually(list_losses, "the offsets are deleted"))[0]
+
+
+async def test_concurrent_commands_fail_or_keep_the_function_paused(tmp_path: Path, names: naming.Names) -> None:
+    class ConcurrentBus(wrapped.WrappedBus):
+        """Runs another command before the first call of one method."""
+
+        def __init__(self, method: str, command: Callable[[], Awaitable[object]]) -> None:
+            super().__init__(bus)
+            self._commands = {method: command}
+
+        async def _run_command(self, method: str) -> None:
+            if command := self._commands.pop(method, None):
+                await command()
+
+        async def reset_offsets(self, *arguments: Any, **options: Any) -> None:
+            await self._run_command("reset_offsets")
+            await bus.reset_offsets(*arguments, **options)
+
+        async def list_members(self, group: str) -> Any:
+            await self._run_command("list_members")
+            return await bus.list_members(group)
+
+    async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
+        shop = Shop(bus, names, tmp_path)
+        await shop.create_topics()
+        await shop.publish(2)
+        keep = Request("committed", tables="keep")
+
+        def skip() -> Awaitable[bool]:
+            return shop.rewind(Request("latest", tables="keep"))
+
+        with pytest.raises(errors.UsageError, match=r"found 2: .* Nothing was changed"):
+            await shop.rewind(keep, ConcurrentBus("list_members", skip))
+        with pytest.raises(errors.SixfoldError, match="stays paused: another command"):
+            await shop.rewind(keep, ConcurrentBus("reset_offsets", skip))
+        with pytest.raises(errors.UsageError, match="--to committed"):
+            await pause.resume(bus, shop.name)
+
+        assert await shop.rewind(keep, ConcurrentBus("reset_offsets", lambda: pause.pause(bus, shop.name, CLOCK)))
+        assert await pause.resume(bus, shop.name), "the rewind has not ended the pause"
+
+        marker = pause.UnfinishedRewind(command="sixfold rewind", emptied_partitions=[0], resumes=False)
+        marked = pause.Pause(since_ms=1, rewind=marker)
+        late_bus: Any = ConcurrentBus("list_members", lambda: pause.write(bus, shop.name, marked))
+        assert (await pause.pause(late_bus, shop.name, CLOCK)).rewind == marker
 
 
 @pytest.mark.kafka

@@ -212,7 +212,7 @@ async def test_a_seed_counts_each_later_event_and_a_running_function_gets_a_corr
         await shop.publish(1)
         await shop.wait_for(111, 4)
     plan = rewind.build_plan(shop.function, REBUILD, await rewind.read_offsets(bus, shop.function, "earliest"))
-    assert (await rewind.add_imports(bus, plan)).losses == ["an import has changed its rows"]
+    assert (await rewind.add_state_losses(bus, plan)).losses == ["an import has changed its rows"]
 
 
 @BOTH_BUSES_LONG

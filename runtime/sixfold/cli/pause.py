@@ -149,7 +149,7 @@ async def rewind_function(
     offsets = await rewind.read_offsets(bus, declared, request.target)
     apps = base.get_settings(ctx).apps
     topology = Topology(application.values()) if application else load_catalog_topology(catalog, apps)
-    plan = await rewind.add_imports(bus, rewind.build_plan(declared, request, offsets, topology))
+    plan = await rewind.add_state_losses(bus, rewind.build_plan(declared, request, offsets, topology))
     if plan.losses and not (force or dry_run):
         raise errors.UsageError(rewind.describe_losses(plan))
     if not dry_run:

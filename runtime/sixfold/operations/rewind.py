@@ -29,9 +29,10 @@ from sixfold.files import private_files
 from sixfold.operations import repeated_letters
 from sixfold.operations.tables import exporting, kept_exports, row_store, writer
 from sixfold.operations.tables.snapshot import Revision, Snapshot
+from sixfold.state.declarations import PLAIN_TABLE
 from sixfold.state.rows import IMPORTED_KEY
 from sixfold.topics import TICKS, list_uses
-from sixfold.worker import dead_letters, pause, topic_monitor
+from sixfold.worker import changes, dead_letters, pause, topic_monitor
 from sixfold.workflows.functions import WorkflowFunction
 
 Target = Literal["earliest", "latest", "committed"] | int | datetime.datetime
@@ -246,23 +247,37 @@ def _list_losses(function: AnyFunction, inputs: Mapping[TopicPartition, Partitio
     return list(losses.values())
 
 
-async def add_imports(bus: Bus, plan: Plan) -> Plan:
-    """Returns `plan` with a loss if it empties rows that an import has changed. It reads these tables."""
-    emptied = {step.table: step.emptied_partitions for step in plan.state if step.kind in ("table", "windows")}
-    if not any(emptied.values()):
+async def add_state_losses(bus: Bus, plan: Plan) -> Plan:
+    """Returns `plan` with a loss if it empties rows that do not come from the input. It reads these tables."""
+    steps = [step for step in plan.state if step.kind in ("table", "windows") and step.emptied_partitions]
+    if not steps:
         return plan
+    losses = list(plan.losses)
     with row_store.open_database() as database:
-        live = Snapshot(database, bus, plan.function, emptied)
+        live = Snapshot(database, bus, plan.function, [step.table for step in steps])
         await live.update()
-        if not any(live.rows.has(table, number, IMPORTED_KEY) for table in emptied for number in emptied[table]):
-            return plan
-    return msgspec.structs.replace(plan, losses=[*plan.losses, "an import has changed its rows"])
+        if any(live.rows.has(step.table, number, IMPORTED_KEY) for step in steps for number in step.emptied_partitions):
+            losses.append("an import has changed its rows")
+        elif await _has_rows_without_offset(live, plan, steps):
+            losses.append("it has rows but no committed offset, so its input may have been created again")
+    return msgspec.structs.replace(plan, losses=losses)
+
+
+async def _has_rows_without_offset(live: Snapshot, plan: Plan, steps: Sequence[StateStep]) -> bool:
+    """The deletion of a topic also deletes the committed offsets for it."""
+    read_numbers = {move.partition for move in plan.moves if move.old_offset is not None}
+    for step in steps:
+        kind = PLAIN_TABLE if step.kind == "table" else step.kind
+        for number in set(step.emptied_partitions) - read_numbers:
+            if await changes.has_rows(live.rows, step.table, number, kind):
+                return True
+    return False
 
 
 async def save_state(bus: Bus, function: AnyFunction, plan: Plan, data_dir: Path, clock: clocks.Clock) -> Plan:
     """Exports the state that `plan` empties. Returns `plan` with that file, or with the reason why there is none.
 
-    No check finds every loss, such as an input that was created again. Raises UsageError if the file cannot be written,
+    No check finds every loss, such as an input that was created again and has been read since. Raises UsageError if the file cannot be written,
     unless the plan is forced.
     """
     if not plan.emptied_partitions:
@@ -512,11 +527,13 @@ async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
     """Executes `plan`, after `check_stopped`. Returns whether the function is paused afterwards.
 
     It is paused meanwhile in any case, so that a worker that starts waits. After an error or a crash it stays paused,
-    and this must be called again. Raises UsageError if an unfinished rewind has emptied tables that `plan` keeps.
+    and this must be called again. Raises UsageError if an unfinished rewind has emptied tables that `plan` keeps, or if
+    the offsets have changed since `plan` was made.
     """
     name = plan.function
     for step in plan.state:  # raises for a changelog that this user may not see, which would otherwise keep its rows
         await bus.count_table_partitions(name, step.table)
+    await _check_unchanged(bus, plan, clock)
     state = await pause.read(bus, name)
     unfinished = state and state.rewind
     if unfinished and not plan.is_forced and not set(unfinished.emptied_partitions) <= set(plan.emptied_partitions):
@@ -526,7 +543,20 @@ async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
     resumes = state is None or bool(unfinished and unfinished.resumes)
     marker = pause.UnfinishedRewind(command=plan.command, emptied_partitions=plan.emptied_partitions, resumes=resumes)
     await writer.run_paused(bus, name, clock, marker, lambda: _reset(bus, plan, clock))
-    return not resumes
+    return await pause.read(bus, name) is not None
+
+
+async def _check_unchanged(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
+    """Saving the state can take minutes. Meanwhile, another command may have resumed or rewound the function."""
+    await check_stopped(bus, plan.function, clock)
+    committed = await bus.committed(plan.function)
+    for move in plan.moves:
+        offset = committed.get(TopicPartition(move.topic, move.partition))
+        if offset != move.old_offset:
+            raise errors.UsageError(
+                f"expected the offset {move.old_offset} in {move.topic}:{move.partition}, found {offset}: a worker or "
+                f"another command has moved {plan.function} meanwhile. Nothing was changed; run this command again"
+            )
 
 
 async def _reset(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:

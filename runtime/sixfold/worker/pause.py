@@ -113,6 +113,9 @@ async def pause(bus: Bus, name: str, clock: clocks.Clock, *, timeout_s: float = 
         state = Pause(since_ms=clocks.now_ms(clock), saved_offsets=await bus.save_offsets(name))
         await write(bus, name, state)
     await wait_for_workers(bus, name, clock, timeout_s)
+    state = await read(bus, name)  # a rewind may have started or finished during the wait
+    if state is None:
+        raise _resumed_error(name)
     await bus.restore_offsets(name, state.saved_offsets)
     rewind = state.rewind and msgspec.structs.replace(state.rewind, resumes=False)
     confirmed = Pause(since_ms=state.since_ms, saved_offsets=await bus.save_offsets(name), rewind=rewind)
@@ -135,7 +138,11 @@ async def wait_for_workers(bus: Bus, name: str, clock: clocks.Clock, timeout_s: 
                 )
             await clock.sleep(POLL_INTERVAL_S)
             if await read(bus, name) is None:
-                raise errors.SixfoldError(f"{name} was resumed by another command before its workers had stopped")
+                raise _resumed_error(name)
+
+
+def _resumed_error(name: str) -> errors.SixfoldError:
+    return errors.SixfoldError(f"{name} was resumed by another command before its workers had stopped")
 
 
 async def resume(bus: Bus, name: str) -> Pause | None:

@@ -100,9 +100,11 @@ async def run_paused(
     Raises SixfoldError, after which the function stays paused.
     """
     state = await pause.read(bus, name) or pause.Pause(since_ms=clocks.now_ms(clock))
-    await pause.write(bus, name, msgspec.structs.replace(state, rewind=marker))
+    marked = msgspec.structs.replace(state, rewind=marker)
+    await pause.write(bus, name, marked)
     try:
         await _write_with_retries(bus, name, clock, write)
+        marker = await _check_marker(bus, name, marked, marker)
     except errors.SixfoldError as error:
         raise errors.SixfoldError(
             f"the command has not finished, so {name} stays paused: {error}. Then run it again: {marker.command}"
@@ -111,6 +113,20 @@ async def run_paused(
         None if marker.resumes else pause.Pause(since_ms=state.since_ms, saved_offsets=await bus.save_offsets(name))
     )
     await pause.write(bus, name, finished)
+
+
+async def _check_marker(
+    bus: Bus, name: str, marked: pause.Pause, marker: pause.UnfinishedRewind
+) -> pause.UnfinishedRewind:
+    """Returns the stored `marker`, which a `pause` may have changed.
+
+    If another command has replaced or removed it, stores `marked` again, and raises UsageError.
+    """
+    state = await pause.read(bus, name)
+    if state is not None and state.rewind is not None and state.rewind.command == marker.command:
+        return state.rewind
+    await pause.write(bus, name, marked)
+    raise errors.UsageError("another command has resumed or changed it meanwhile; wait for the end of that command")
 
 
 async def _write_with_retries(bus: Bus, name: str, clock: clocks.Clock, write: Callable[[], Awaitable[None]]) -> None:
