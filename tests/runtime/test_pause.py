@@ -20,7 +20,7 @@ from tests.support.waiting import CLOCK, eventually, wait_for_next_ms, wait_unti
 
 from sixfold import Context, Event, Tumbling, errors, function
 from sixfold.bus import changelog_topics, reader
-from sixfold.bus.base import Bus, NewRecord, Offsets, PositionError, State, TopicPartition, TopicSpec
+from sixfold.bus.base import Bus, Cleanup, NewRecord, Offsets, PositionError, State, TopicPartition, TopicSpec
 from sixfold.declaration.functions import TIMERS_TABLE, AnyFunction
 from sixfold.operations import rewind
 from sixfold.operations.rewind import PartitionOffsets, Request
@@ -381,6 +381,24 @@ async def test_only_a_first_start_on_a_truncated_input_is_reported_also_after_a_
                 await shop.wait_for(total if has_run else total - 3, total)
     assert await truncated_inputs.list_warnings(bus, shop.function) == expected
     assert [log.get("action") for log in logs].count("state.incomplete") == len(expected)
+
+
+@pytest.mark.parametrize("tombstones", [False, True])
+async def test_only_a_first_start_on_a_compacted_input_is_reported_unless_the_function_gets_tombstones(
+    tmp_path: Path, names: naming.Names, tombstones: bool
+) -> None:
+    async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
+        shop = Shop(bus, names, tmp_path, tombstones=tombstones)
+        await bus.create_topics([TopicSpec(name=shop.topic, partitions=2, cleanup=Cleanup.COMPACT)])
+        assert not await truncated_inputs.list_warnings(bus, shop.function), "an empty topic has lost nothing"
+        await shop.publish(1)
+        assert bool(await truncated_inputs.list_warnings(bus, shop.function)) != tombstones
+        with capture_logs() as logs:
+            for total in (1, 2):
+                async with shop.run():
+                    await shop.wait_for(total, total)
+                await shop.publish(1)
+    assert [log.get("action") for log in logs].count("state.incomplete") == (0 if tombstones else 1)
 
 
 @BOTH_BUSES_LONG

@@ -49,6 +49,8 @@ class Takeover:
         """With `start="latest"`: the number of partitions that each topic had when the function first read it."""
         self._truncated: dict[str, int] = {}
         """The first offsets of the topics that had lost events before the function first read them."""
+        self._checked_topics: set[str] = set()
+        """The topics that were checked for compaction."""
         self._known_windows = {spec.name for spec in function.windows}
         """The windows that the function has, or whose removal was logged."""
         self.checked_pages = 0
@@ -88,12 +90,20 @@ class Takeover:
             return
         texts = {partition: await self._consumer.metadata(partition) for partition in bases}
         self._truncated |= truncated_inputs.decode(function, texts)
-        first_offsets = await truncated_inputs.select_new(self._process.require_bus(), function, bases)
+        bus = self._process.require_bus()
+        first_offsets = await truncated_inputs.select_new(bus, function, bases)
+        new_topics = {partition.topic for partition in bases} - self._checked_topics
+        warnings = await truncated_inputs.list_compaction_warnings(bus, function, new_topics)
+        self._checked_topics |= new_topics
+
         for topic in sorted(first_offsets.keys() - self._truncated.keys()):
             self._truncated[topic] = first_offsets[topic]
-            warning = f"{truncated_inputs.describe(topic, first_offsets[topic])}; {truncated_inputs.ADVICE}"
-            name = function.name.removesuffix(key_by.SUFFIX)
-            structlog.get_logger().warning(warning, action="state.incomplete", function=name)
+            warnings.append(truncated_inputs.describe(topic, first_offsets[topic]))
+        name = function.name.removesuffix(key_by.SUFFIX)
+        for warning in warnings:
+            structlog.get_logger().warning(
+                f"{warning}; {truncated_inputs.ADVICE}", action="state.incomplete", function=name
+            )
 
     def _find_start_offset(self, partition: TopicPartition) -> float:
         """Returns where `start="latest"` begins without a committed offset; infinity for the current end."""

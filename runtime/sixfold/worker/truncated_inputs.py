@@ -5,9 +5,9 @@ The worker notes such a topic in the metadata of its offsets. So `doctor` finds 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
-from sixfold.bus import offset_metadata
+from sixfold.bus import offset_metadata, reader
 from sixfold.bus.base import Bus, Cleanup, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
@@ -62,12 +62,37 @@ async def select_new(bus: Bus, function: AnyFunction, starts: Mapping[TopicParti
     return {topic: first_offsets[topic] for topic, spec in specs.items() if spec.cleanup is not Cleanup.COMPACT}
 
 
+async def list_compaction_warnings(bus: Bus, function: AnyFunction, topics: Collection[str]) -> list[str]:
+    """Returns a warning for each of `topics` that is compacted, has records, and that `function` has not read before.
+
+    A function that gets tombstones keeps the newest value of each key, so it loses nothing.
+    """
+    target = function.target if isinstance(function, key_by.KeyByFunction) else function
+    patterns = list_patterns(function)
+    names = {topic for topic in topics if start_offsets.is_match(topic, patterns)}
+    if target.tombstones or not names:
+        return []
+    names -= {partition.topic for partition in await bus.committed(function.name)}
+    specs = await bus.topics(sorted(names)) if names else {}
+    compacted = [spec for spec in specs.values() if spec.cleanup.is_compacted]
+    partitions = [TopicPartition(spec.name, number) for spec in compacted for number in range(spec.partitions)]
+    ends = await reader.end_offsets(bus, partitions) if partitions else {}
+    filled = {partition.topic for partition, end in ends.items() if end}
+    return [
+        f"its tables may lack earlier events of {topic}, which is compacted: the newest value of each key is right, "
+        "but a count or a sum is not"
+        for topic in sorted(filled)
+    ]
+
+
 async def list_warnings(bus: Bus, function: AnyFunction) -> list[str]:
     """Checks `function` from outside its group, before or after its first start."""
     first_offsets: dict[str, int] = {}
+    warnings = []
     for part in key_by.expand([function]):
         for pattern in list_patterns(part):
             starts = await changes.find_starts(bus, part.name, pattern, function.start)
             first_offsets |= await select_new(bus, part, starts)
             first_offsets |= decode(part, await bus.committed_metadata(part.name))
-    return [describe(topic, offset) for topic, offset in sorted(first_offsets.items())]
+            warnings += await list_compaction_warnings(bus, part, {partition.topic for partition in starts})
+    return [describe(topic, offset) for topic, offset in sorted(first_offsets.items())] + warnings
