@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import enum
 import random
 import uuid
@@ -186,6 +187,42 @@ async def test_a_copy_is_the_same_event_under_the_new_key(field: str, key: bytes
     [(event, ctx)] = calls
     assert (event, ctx.record.key) == (Mixed(), key)
     assert set(binding.remove(original.headers)) <= set(ctx.record.headers)
+
+
+async def test_the_timestamp_of_a_record_is_that_of_the_outside_record_also_in_a_backlog() -> None:
+    class Hit(Event, topic="hits", format="json"):
+        user: str
+
+    class Counted(Event, key="user"):
+        user: str
+
+    timestamps_ms = collections.defaultdict(list)
+
+    async def note(event: Any, ctx: Context) -> None:
+        timestamps_ms[ctx.function.name].append(ctx.record.timestamp_ms)
+        if isinstance(event, Hit):
+            assert ctx.attributes.time_ms == ctx.record.timestamp_ms
+
+    @function()
+    async def count(hit: Hit, ctx: Context) -> Counted:
+        return Counted(user=hit.user)
+
+    readers = [
+        function(on=Hit, name="direct")(note),
+        function(on=Hit, name="copied", key_by={Hit: "user"})(note),
+        function(on=Hit, name="unsorted", key_by={Hit: "user"}, ordering="partition")(note),
+        function(on=Counted, name="behind", ordering="time")(note),
+        function(on=Counted, name="behind-copied", key_by={Counted: "user"})(note),
+    ]
+    async with Harness(count, *readers) as harness:
+        await harness.stop()
+        for _ in range(3):
+            await harness.publish_records(NewRecord("hits", b'{"user": "ada"}', b"ada"))
+            await harness.advance(30)
+        harness.start()
+        await harness.advance(60)
+        expected_ms = [record.timestamp_ms for record in await harness.records("hits")]
+    assert timestamps_ms == {reader.name: expected_ms for reader in readers}
 
 
 async def test_a_shared_topic_delivers_each_event_once_and_copies_stay_encrypted() -> None:

@@ -3,7 +3,7 @@
 A function NAME with `key_by=` gets a companion, `NAME.key-by`, which runs in the same process. It copies
 the records of the named types to the topic `NAME.by-key`, and NAME reads them there. A copy has the value and the
 headers of its original, so it is the same event, and encrypted fields stay encrypted. Its timestamp is the time of
-writing. `worker/key_by_processor.py` has the loop.
+writing, and a header has that of the original. `worker/key_by_processor.py` has the loop.
 
 For a class with `rows=True`, the companion stores the last new key of each row, its group. After a move or a deletion,
 that group gets a tombstone. As in a compacted topic, the last record of a row counts, so each copy has an id of its own.
@@ -11,6 +11,7 @@ that group gets a tombstone. As in a compacted topic, the last record of a row c
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -28,6 +29,8 @@ from sixfold_events.event import get_key
 SUFFIX = ".key-by"
 DELETED_KEY_HEADER = "sixfold-deleted-key"
 """In the copy of a tombstone: the text of its own key."""
+TIMESTAMP_HEADER = "sixfold-timestamp"
+"""In each copy: the timestamp that a handler would have seen in the original, in Unix milliseconds."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -129,7 +132,7 @@ def copy_to_key(
 
 def _copy_headers(record: Record, event: Event | Tombstone) -> list[Header]:
     """Returns the headers for a copy. Adds the type and the id, if only the record's topic and position tell them."""
-    added: dict[str, bytes | None] = {}
+    added: dict[str, bytes | None] = {TIMESTAMP_HEADER: b"%d" % _find_origin_timestamp_ms(record)}
     event_type = event.__event__.type.encode()
     if dict(record.headers).get("ce_type") != event_type:
         added["ce_type"] = event_type
@@ -142,6 +145,27 @@ def _copy_headers(record: Record, event: Event | Tombstone) -> list[Header]:
     headers = [header for header in record.headers if header[0] not in replaced]
     headers += added.items()
     return headers
+
+
+def restore_timestamp(function: AnyFunction, record: Record) -> Record:
+    """Returns `record` as the handler of `function` sees it, with a timestamp that does not depend on a lag.
+
+    A copy gets the timestamp of its original. With time order, an emitted or imported event gets that of its origin.
+    """
+    timestamp_ms = _find_origin_timestamp_ms(record) if function.ordering == "time" else record.timestamp_ms
+    if record.topic == function.by_key_topic:
+        with contextlib.suppress(ValueError):  # an earlier version has written the copy
+            timestamp_ms = int(dict(record.headers).get(TIMESTAMP_HEADER) or b"")
+    if timestamp_ms == record.timestamp_ms:
+        return record
+    return msgspec.structs.replace(record, timestamp_ms=timestamp_ms)
+
+
+def _find_origin_timestamp_ms(record: Record) -> int:
+    """An outside record keeps its own timestamp, which unlike its origin can be before that of an earlier record."""
+    if not record.origin or (origin.is_outside(record.origin) and origin.TIME_HEADER not in dict(record.headers)):
+        return record.timestamp_ms
+    return origin.get_time_us(record.origin) // 1000
 
 
 def is_broadcast(function: AnyFunction, record: Record) -> bool:

@@ -11,6 +11,8 @@ from sixfold.devtools.event_class import to_pascal_case
 
 _NO_KEY = re.compile(r'["\\\x00-\x1f]')
 """msgspec rejects a field whose name has one of these characters. The class omits such a key."""
+_FAUST_KEY = "__faust"
+"""Faust adds the name of its class to each object. Other producers of the same topic do not."""
 
 
 def infer_record(samples: Sequence[Mapping[str, Any]], name: str, *, is_nullable: bool = False) -> dict[str, Any]:
@@ -19,7 +21,8 @@ def infer_record(samples: Sequence[Mapping[str, Any]], name: str, *, is_nullable
     With `is_nullable`, all fields and elements are optional: samples do not show which columns can be NULL.
     """
     fields = []
-    for field in dict.fromkeys(key for sample in samples for key in sample if not _NO_KEY.search(key)):
+    keys = dict.fromkeys(key for sample in samples for key in sample)
+    for field in (key for key in keys if key != _FAUST_KEY and not _NO_KEY.search(key)):
         values = [sample.get(field) for sample in samples]
         inner_name = name + (to_pascal_case(field) or "Item")
         fields.append({"name": field, "type": _infer_optional(values, inner_name, is_nullable=is_nullable)})

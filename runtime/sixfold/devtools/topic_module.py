@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import re
 import sys
@@ -105,6 +106,8 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
     schema = _choose_schema(newest, registered.get("value"))
     if not samples and schema is None:
         advice = reason or "publish one, or name its schema registry with --registry"
+        if not reason and any(record.value for record in records):
+            advice = "for other values, such as numbers, write a handler that gets their bytes: sixfold run --lambda"
         raise UsageError(f"{topic} has no record with a JSON object or a known Avro schema; {advice}")
 
     is_envelope = debezium.is_envelope(_index_fields(schema) or newest.data or {})
@@ -116,6 +119,7 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
     has_rows = bool(key) and (is_envelope or bool(record_key))
 
     warnings = _list_column_warnings(samples) if schema is None and (has_rows or is_envelope) else []
+    warnings += _list_type_warnings(samples) if schema is None else []
     if has_rows:
         schema = _adjust_columns(row_schema, key, samples)
     elif schema is None:
@@ -231,6 +235,21 @@ def _list_column_warnings(samples: Sequence[_Sample]) -> list[str]:
     if not names:
         return [_NO_SCHEMA_WARNING]
     return [_NO_SCHEMA_WARNING, f"These columns seem to hold base64: {', '.join(map(ascii, sorted(names)))}."]
+
+
+def _list_type_warnings(samples: Sequence[_Sample]) -> list[str]:
+    """Names the fields that get the type `Any`, although a malformed record may be the only reason."""
+    type_names = collections.defaultdict(set)
+    for sample in samples:
+        for name, value in sample.row.items():
+            if value is not None:
+                type_names[name].add("float" if type(value) is int else type(value).__name__)
+    return [
+        f"The field {name!a} has values of the types {' and '.join(sorted(names))}, so it accepts any value. If "
+        "some records are malformed, give it the right type; they then become dead letters."
+        for name, names in type_names.items()
+        if len(names) > 1
+    ]
 
 
 def _is_base64(value: Any) -> bool:

@@ -157,6 +157,13 @@ class Owner(msgspec.Struct, frozen=True):
                 f"{_show(key + b'/')}, found {_show(row_key)}. The timers of other keys are in other partitions. To "
                 f"give the events this key, declare {option}"
             )
+        elif self.record.topic.endswith(BY_KEY_SUFFIX):
+            return RowKeyError(
+                f"table {table!r}: expected the key {_show(key)} that key_by= gives the event, or a key that begins "
+                f"with {_show(key + b'/')}, found {_show(row_key)}. The rows of other keys are in other partitions. Use "
+                "ctx.key, or name another field in key_by=. For a computed key, such as a name in lower case, put a "
+                f"function before this one that emits the event with that key. {_NEW_NAME}"
+            )
         else:
             return RowKeyError(
                 f"table {table!r}: expected the event's key {_show(key)} or a key that begins with {_show(key + b'/')}, "

@@ -246,7 +246,7 @@ class ReadOnlyTable(_Query, Generic[T]):
         if self._info.kind == "shared table" and self._partition is None:
             raise AmbiguousRowError(
                 f"{self._describe()} is shared, so each partition has its own copy; name the partition to read, "
-                "for example 0"
+                "for example --partition 0, or partition=0 in Python"
             )
 
 
