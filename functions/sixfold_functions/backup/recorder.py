@@ -94,6 +94,11 @@ class Recorder:
     def has_changes(self) -> bool:
         return bool(self._packs or self._changes)
 
+    @property
+    def left_out(self) -> list[str]:
+        """The topics that the last read of the bus has skipped."""
+        return self._last.left_out
+
     def pop_changes(self) -> CollectedChanges:
         """Returns the changes that were collected for the backup since the last call of this method."""
         collected = CollectedChanges(self._packs, self._changes, self._new_positions, self._scanner.pop_changed_stats())

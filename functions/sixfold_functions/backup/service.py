@@ -158,6 +158,11 @@ class BackupWriter:
             self._start_housekeeping(self.newest.point, now_ms)
         return self.newest.point
 
+    @property
+    def left_out(self) -> list[str]:
+        """The topics that the backup skips."""
+        return [] if self._recorder is None else self._recorder.left_out
+
     async def _may_miss_tombstones(self, point: RestorePoint, now_ms: int) -> bool:
         """Whether `point` is older than half of the time for which Sixfold's topics keep tombstones.
 
@@ -384,6 +389,8 @@ class BackupService:
             for volume_backup in self._volumes
             if volume_backup.last_lsn and not volume_backup.encrypted
         )
+        if self._writer is not None:
+            warnings += volumes.format_left_out_warning(self._writer.left_out)
         if self._pending_points and self._pending_points[-1].at_ms - self._pending_points[0].at_ms > 10_000:
             names = ", ".join(self._find_lagging_volumes(self._pending_points[0]))
             warnings.append(f"waiting for the backup of volume {names}; start it, or see `sixfold logs volume.backup`")

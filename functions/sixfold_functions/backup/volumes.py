@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from sixfold.bus import own_events, reader
 from sixfold.bus.base import TopicPartition
+from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.process import Process
-from sixfold_events.types.volume import VolumeDurableAdvanced
+from sixfold_events.types.volume import REDO_TOPIC, VolumeDurableAdvanced
 from sixfold_functions.volume.client import TOPIC_PATTERN, VolumeBackup
 
-EXCLUDED_PATTERNS = (TOPIC_PATTERN, r"volume\.tracker(\..+)?", r"mysql\.servers(\.[a-z0-9-]+)?", r"system\.zones")
+_TRACKER_PATTERN = r"volume\.tracker(\..+)?"
+EXCLUDED_PATTERNS = (TOPIC_PATTERN, _TRACKER_PATTERN, r"mysql\.servers(\.[a-z0-9-]+)?", r"system\.zones")
 """Patterns for the topics and groups of volumes, and for the reports of database servers and zones. They are only
 transport, and a restored volume needs them empty."""
 _DATABASE_VOLUME = re.compile(r"mysql\d*-")
@@ -32,6 +34,27 @@ def format_unencrypted_warning(names: Iterable[str]) -> list[str]:
         "SIXFOLD_VOLUME_KMS_KEY is set before its first record"
     )
     return [warning] if joined_names else []
+
+
+def format_left_out_warning(left_out: Collection[str]) -> list[str]:
+    """Returns a list with one warning, which names the topics in `left_out` that belong to no volume; else no warning."""
+    joined_names = ", ".join(sorted(topic for topic in left_out if _is_foreign(topic, left_out)))
+    warning = (
+        f"the backup leaves out {joined_names}, because such names are reserved for volumes; if these are your own "
+        "topics, use other names"
+    )
+    return [warning] if joined_names else []
+
+
+def _is_foreign(topic: str, left_out: Collection[str]) -> bool:
+    """Whether `topic` only has the name of a volume's topic. The topics of a volume are created together."""
+    if re.fullmatch(_TRACKER_PATTERN, topic):
+        return not topic.endswith(INTERNAL_TOPIC_SUFFIXES)
+    match = re.fullmatch(TOPIC_PATTERN, topic)
+    suffix = match and match[2]
+    if not suffix:
+        return False
+    return f"{REDO_TOPIC}{suffix}" not in left_out or f"{_DURABLE}{suffix}" not in left_out
 
 
 def build_volumes_url(url: str) -> str:

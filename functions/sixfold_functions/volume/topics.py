@@ -26,7 +26,7 @@ from sixfold_functions.volume.protocol import placement
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
 TOPIC_PATTERN = rf"({'|'.join(map(re.escape, placement.topics(placement.DEFAULT_VOLUME)))})(\.{_NAME.pattern})?"
-"""Regular expression for the topics of all volumes."""
+"""Regular expression for the topics of all volumes. Its second group is the volume's name, after a dot."""
 DAY_MS = 24 * 3600 * 1000
 ACKS_BYTES_MAX = 256 * 1024 * 1024
 """Maximum size of a topic with acknowledgements, replies or batches for readers. They are useful only while they are new."""

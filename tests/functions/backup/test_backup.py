@@ -523,6 +523,14 @@ async def test_only_rebuildable_data_is_excluded(system: System) -> None:
     assert not (target / "mysql").exists()
 
 
+async def test_a_warning_names_topics_that_only_look_like_those_of_a_volume(system: System) -> None:
+    own = (*placement.topics("default"), *placement.topics("orders"), "volume.tracker.dlq", "system.zones")
+    await system.bus.create_topics([TopicSpec(name=name) for name in (*own, "volume.status.eu", "volume.tracker.eu")])
+    await system.step()
+    [warning] = system.backup.status.warnings
+    assert warning.startswith("the backup leaves out volume.status.eu, volume.tracker.eu, because")
+
+
 async def test_a_released_version_is_installed_again_after_a_restore(system: System) -> None:
     files: dict[str, str | bytes] = {**build_wheel("greeting", "1.0"), "requirements.txt": f"{LOCAL_INDEX}greeting"}
     version, _ = await installation.lock_dependencies(system.process, await store_version(system.process, files), None)

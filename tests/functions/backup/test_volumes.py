@@ -53,7 +53,7 @@ async def append(system: System, first_lsn: int, count: int = 1) -> None:
     )
     topic = placement.topics(NAME).durable
     event = VolumeDurableAdvanced(volume=NAME, epoch=1, durable_lsn=first_lsn + 2 * count - 1, append_offset=0)
-    await system.bus.create_topics([TopicSpec(name=topic, partitions=1)])
+    await system.bus.create_topics([TopicSpec(name=name, partitions=1) for name in placement.topics(NAME)])
     await system.bus.publish([publisher.create_record(event, source="/test", clock=system.clock, topic=topic)])
 
 
