@@ -418,6 +418,19 @@ async def test_emptying_rows_is_a_loss_after_the_input_was_created_again(
     await bus.delete_topic(shop.topic)
     await shop.create_topics()
     assert "created again" in (await eventually(list_losses, "the offsets are deleted"))[0]
+    async with shop.run():
+        await shop.publish(1)
+        await eventually(lambda: bus.committed(shop.name), "the new topic is read")
+    assert "created again" in "".join(await list_losses())
+    await shop.rewind(REBUILD._replace(force=True))
+    assert not await list_losses()
+
+
+def test_emptying_rows_warns_of_one_of_several_inputs_without_an_offset() -> None:
+    read = rewind.PartitionOffsets(Offsets(0, 1), committed=1, initial=0)
+    offsets = {TopicPartition("orders", 0): read, TopicPartition("returns", 0): read._replace(committed=None)}
+    [warning] = rewind._list_unread_warnings(offsets)
+    assert "no committed offset in returns" in warning
 
 
 async def test_concurrent_commands_fail_or_keep_the_function_paused(tmp_path: Path, names: naming.Names) -> None:

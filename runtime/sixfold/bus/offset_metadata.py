@@ -31,6 +31,8 @@ READ_PREFIX = "read:"
 TRUNCATED_PREFIX = "first-offset:"
 """The first offset of a topic that had lost events before a function with tables first read it. Older versions ignore
 this part, because its hyphen does not match `_ANY_PREFIX`."""
+RECREATED_PREFIX = "re-created:"
+"""Part that is 1 if a function had rows but no committed offset when it began to read. Older versions ignore it."""
 KEYS_PREFIX = "keys:"
 """Part with the types that a `NAME.key-by` copies, and their keys (`state/declarations.py`)."""
 PARTITIONS_PREFIX = "partitions:"

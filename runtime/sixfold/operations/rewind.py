@@ -71,6 +71,8 @@ class PartitionOffsets(NamedTuple):
     finished_end: int = 0
     """The offset after the last record that has finished beyond the committed offset; 0 if there is none."""
     is_compacted: bool = False
+    is_recreated: bool = False
+    """Whether a worker has noted that the function had rows before it began to read this topic."""
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,8 +155,15 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
                 at_time = await bus.offset_at(partition, round(target.timestamp() * 1000))
             finished = offset_metadata.decode(committed.get(partition, 0), texts.get(partition, ""))
             finished_end = max((end for _, end in finished), default=0)
+            is_recreated = bool(offset_metadata.get_part(offset_metadata.RECREATED_PREFIX, texts.get(partition, "")))
             offsets[partition] = PartitionOffsets(
-                readable, committed.get(partition), initial, at_time, finished_end, partition.topic in compacted
+                readable,
+                committed.get(partition),
+                initial,
+                at_time,
+                finished_end,
+                partition.topic in compacted,
+                is_recreated,
             )
     return offsets
 
@@ -228,7 +237,19 @@ def build_plan(
     if not plan.emptied_partitions:
         return plan
     input_offsets = {partition: offsets[partition] for partition in selected if partition.topic in inputs}
-    return msgspec.structs.replace(plan, losses=_list_losses(function, input_offsets))
+    warnings = [*plan.warnings, *_list_unread_warnings(input_offsets)]
+    return msgspec.structs.replace(plan, losses=_list_losses(function, input_offsets), warnings=warnings)
+
+
+def _list_unread_warnings(inputs: Mapping[TopicPartition, PartitionOffsets]) -> list[str]:
+    """One of several inputs that was created again looks like one that has never had an event."""
+    read_topics = {partition.topic for partition, entry in inputs.items() if entry.committed is not None}
+    unread_topics = {partition.topic for partition in inputs} - read_topics
+    return [
+        f"There is no committed offset in {topic}. If it was created again, the tables will lack its earlier events."
+        for topic in sorted(unread_topics)
+        if read_topics
+    ]
 
 
 def _list_losses(function: AnyFunction, inputs: Mapping[TopicPartition, PartitionOffsets]) -> list[str]:
@@ -242,6 +263,8 @@ def _list_losses(function: AnyFunction, inputs: Mapping[TopicPartition, Partitio
             losses.setdefault(topic, f"{topic}:{number} starts at offset {start}, expected 0")
         elif (entry.committed or 0) > end:
             losses.setdefault(topic, f"{topic}:{number} ends at offset {end}, expected at least {entry.committed}")
+        elif entry.is_recreated:
+            losses.setdefault(topic, f"it had rows before it read {topic}, so that may have been created again")
     if TICKS.name in function.topics:
         losses[TICKS.name] = "past ticks of its schedule are not repeated"
     return list(losses.values())
@@ -277,8 +300,8 @@ async def _has_rows_without_offset(live: Snapshot, plan: Plan, steps: Sequence[S
 async def save_state(bus: Bus, function: AnyFunction, plan: Plan, data_dir: Path, clock: clocks.Clock) -> Plan:
     """Exports the state that `plan` empties. Returns `plan` with that file, or with the reason why there is none.
 
-    No check finds every loss, such as an input that was created again and has been read since. Raises UsageError if the file cannot be written,
-    unless the plan is forced.
+    No check finds every loss, such as one of several inputs that was created again and has been read since. Raises
+    UsageError if the file cannot be written, unless the plan is forced.
     """
     if not plan.emptied_partitions:
         return plan

@@ -16,7 +16,7 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
-from sixfold.worker import progress, start_offsets, truncated_inputs
+from sixfold.worker import changes, progress, start_offsets, truncated_inputs
 from sixfold.worker.changes import TableCheck
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold.worker.origins import FLOOR_ROW, find_writers
@@ -49,6 +49,8 @@ class Takeover:
         """With `start="latest"`: the number of partitions that each topic had when the function first read it."""
         self._truncated: dict[str, int] = {}
         """The first offsets of the topics that had lost events before the function first read them."""
+        self._recreated_topics: set[str] = set()
+        """The topics that the function began to read while it had rows from an earlier input."""
         self._checked_topics: set[str] = set()
         """The topics that were checked for compaction."""
         self._known_windows = {spec.name for spec in function.windows}
@@ -63,6 +65,7 @@ class Takeover:
         """Returns where reading starts. `start="latest"` does not apply to a partition that was added since."""
         bases = {partition: self._consumer.position(partition) for partition in partitions}
         await self._check_truncation(bases)
+        await self._check_recreation(bases)
         if self._function.start.at != "latest" or not partitions:
             return bases
         bus = self._process.require_bus()
@@ -105,6 +108,34 @@ class Takeover:
                 f"{warning}; {truncated_inputs.ADVICE}", action="state.incomplete", function=name
             )
 
+    async def _check_recreation(self, bases: Mapping[TopicPartition, int]) -> None:
+        """Notes rows without a committed offset, for a later rewind. The deletion of a topic deletes its offsets."""
+        function = self._function
+        if not function.tables or function.extension is not None:
+            return
+        texts = {tp: await self._consumer.metadata(tp) for tp in bases if tp.topic != function.retry_topic}
+        for partition, text in texts.items():
+            if offset_metadata.get_part(offset_metadata.RECREATED_PREFIX, text):
+                self._recreated_topics.add(partition.topic)
+
+        read_numbers = {partition.partition for partition, text in texts.items() if text or bases[partition]}
+        unread_numbers = {partition.partition for partition in texts} - read_numbers
+        filled_numbers = {number for number in sorted(unread_numbers) if await self._has_rows(number)}
+        if not filled_numbers:
+            return
+        committed = await self._process.require_bus().committed(function.name)
+        filled_numbers -= {partition.partition for partition in texts if partition in committed}
+        self._recreated_topics |= {partition.topic for partition in texts if partition.partition in filled_numbers}
+
+    async def _has_rows(self, number: int) -> bool:
+        window_names = {spec.name for spec in self._function.windows}
+        with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
+            for table in self._function.tables:
+                kind = "windows" if table in window_names else declarations.PLAIN_TABLE
+                if await changes.has_rows(self._consumer, table, number, kind):
+                    return True
+        return False
+
     def _find_start_offset(self, partition: TopicPartition) -> float:
         """Returns where `start="latest"` begins without a committed offset; infinity for the current end."""
         if partition.partition >= self._first_counts.get(partition.topic, math.inf):
@@ -115,7 +146,8 @@ class Takeover:
         """Returns the parts of the metadata that each offset of `topic` gets."""
         count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, self._first_counts.get(topic, 0))
         truncated = offset_metadata.encode_time(offset_metadata.TRUNCATED_PREFIX, self._truncated.get(topic, 0))
-        return ";".join(filter(None, (count, truncated, self._encode_keys(topic))))
+        recreated = f"{offset_metadata.RECREATED_PREFIX}1" if topic in self._recreated_topics else ""
+        return ";".join(filter(None, (count, truncated, recreated, self._encode_keys(topic))))
 
     async def read_states(self, partitions: Collection[TopicPartition]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
