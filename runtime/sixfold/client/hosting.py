@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -165,13 +166,17 @@ async def _run_functions(
 ) -> AsyncIterator[Callable[[], None]]:
     """Starts `functions`, and yields the function for `Client.check`. At the end, waits for their current work."""
     from sixfold.worker import executor, runner
+    from sixfold.worker.settings import DEFAULT
 
     await runner.create_topics(process.require_bus(), functions, events=events)
     running = await process.resources.get(runner.RunningFunctions)
     overdue_threads = await process.resources.get(executor.OverdueThreads)
     ready = asyncio.Event()
+    settings = dataclasses.replace(DEFAULT, is_hosted=True)
     task = asyncio.create_task(
-        runner.run_functions(process, functions, stopping=process.stopping, ready=ready.set, tunes_gc=False),
+        runner.run_functions(
+            process, functions, stopping=process.stopping, settings=settings, ready=ready.set, tunes_gc=False
+        ),
         name=process.name,
     )
 

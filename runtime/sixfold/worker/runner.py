@@ -547,7 +547,8 @@ class FunctionRunner:
         """
         process = self._process
         function = self.function
-        if process.replace is None or not self._has_journal:
+        is_restarted = process.replace is not None or self._settings.is_hosted
+        if not is_restarted or not self._has_journal:
             await self._run(stopping)
             return
         directory = process.data_dir / journal.DIRECTORY

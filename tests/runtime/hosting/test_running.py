@@ -239,6 +239,39 @@ async def test_a_thread_that_exceeds_its_timeout_fails_the_check_until_it_ends()
         await eventually(lambda: not find_error(client.check), "the check passes again")
 
 
+FATAL_APP = """
+import asyncio, os, sys
+from sixfold import App, Context, Event, Retry, function
+from sixfold.bus import open_bus
+
+class Fatal(Event):
+    pass
+
+@function(on=Fatal, retry=Retry(attempts_max=2))
+async def crash(event: Fatal, ctx: Context) -> None:
+    os._exit(7)
+
+async def main() -> None:
+    async with App("fatal", (crash,)).running() as client, open_bus() as bus:
+        if sys.argv[1] == "0":
+            await client.publish(Fatal())
+        while not any((await bus.committed("crash")).values()):
+            await asyncio.sleep(0.02)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_an_event_that_kills_the_host_is_logged_and_has_limited_attempts() -> None:
+    commands = [[sys.executable, "-c", FATAL_APP, str(start)] for start in range(3)]
+    results = [
+        subprocess.run(command, capture_output=True, text=True, timeout=100, check=False) for command in commands
+    ]
+    assert [result.returncode for result in results] == [7, 7, 0], results[-1].stderr
+    assert "the previous process ended while it handled these records" in results[1].stderr
+
+
 @pytest.mark.slow
 def test_the_command_line_knows_the_events_that_only_clients_publish(tmp_path: Path) -> None:
     source = "from sixfold import App, Event\nclass PageSeen(Event): page: str\napp = App('front', events=[PageSeen])"
