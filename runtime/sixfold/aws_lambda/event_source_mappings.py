@@ -274,6 +274,21 @@ class _MappingWorker:
         finally:
             reported.remove(self._run)
 
+    async def _check_offsets(self) -> None:
+        """Warns if a `LATEST` mapping has lost the offsets that were committed at its creation."""
+        mapping = self.mapping
+        if mapping.starting_position != "LATEST":
+            return
+        committed = await self._process.require_bus().committed(mapping.consumer_group)
+        if not any(partition.topic == mapping.topic for partition in committed):
+            structlog.get_logger().warning(
+                "the offsets of an event source mapping have expired or were deleted; it starts again at the time of "
+                "its creation, and may repeat records; to skip them, create the mapping again with a new consumer group",
+                action="lambda.mapping.offsets_lost",
+                mapping=mapping.uuid,
+                topic=mapping.topic,
+            )
+
     async def _run_with_retries(self) -> None:
         log = structlog.get_logger().bind(mapping=self.mapping.uuid)
         counters = self._run.counters
@@ -281,6 +296,7 @@ class _MappingWorker:
         while not self._stopping.is_set():
             try:
                 await runner.create_topics(self._process.require_bus(), [self._function])
+                await self._check_offsets()
                 counters.halted = ""
                 await self._run.run(self._stopping)
                 await self._stopping.wait()  # a halted mapping stays in the reports

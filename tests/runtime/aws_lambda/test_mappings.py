@@ -12,6 +12,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+import structlog
 from tests.runtime.aws_lambda.conftest import LambdaGateway
 from tests.runtime.aws_lambda.invoked_app import echo, worked
 from tests.support import lambda_handlers
@@ -265,6 +266,19 @@ async def test_latest_is_the_end_at_the_creation_unless_the_group_has_an_offset(
     async with run_mappings(served):
         await eventually(lambda: {4, 5} <= {call["n"] for call in read_messages()}, "the later records are handled")
     assert sorted(call["n"] for call in read_messages()) == [3, 4, 5]
+
+
+@pytest.mark.parametrize("has_offsets", [True, False])
+async def test_a_latest_mapping_warns_if_its_offsets_are_lost(served: LambdaGateway, has_offsets: bool) -> None:
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    mapping = await served.call(CREATE, FunctionName="worked", **BODY | {"StartingPosition": "LATEST"})
+    if not has_offsets:
+        await served.bus.delete_topic("orders")  # the embedded log expires no offsets, but this deletes them
+        await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    with structlog.testing.capture_logs() as logs:
+        async with run_mappings(served):
+            await eventually(lambda: served.bus.list_members(mapping["UUID"]), "the mapping has started")
+    assert ("lambda.mapping.offsets_lost" in [log.get("action") for log in logs]) != has_offsets
 
 
 async def test_a_change_waits_for_the_batch_of_its_mapping_and_delays_no_other(served: LambdaGateway) -> None:
