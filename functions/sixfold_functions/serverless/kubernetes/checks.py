@@ -24,6 +24,7 @@ from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.release import checking, readiness
 from sixfold_functions.serverless.release.checking import Checked, OnResult
 from sixfold_functions.serverless.release.plan import find_open_release
+from sixfold_functions.serverless.release.requests import SIXFOLD_VERSION
 
 START_TIMEOUT_S = 600.0
 """How long the pod may take to start while Kubernetes reports no problem, for example to pull a large image."""
@@ -71,7 +72,7 @@ async def check(
         return results.finish(candidate)
     finally:
         del reports.checks[name]
-    await results.add("image", detail=version.code.image)
+    await results.add("image", detail=_describe_image(version.code.image, report))
 
     code, *others = _decode(report)
     await results.add("code", code.problems, code.detail)
@@ -179,6 +180,16 @@ def _pin_image(version: Version, image_id: str, entry_point: str) -> Version:
         )
     code = replace(version.code, image=f"{image.repository}@sha256:{digest}", digest=digest, entry_point=entry_point)
     return replace(version, code=code)
+
+
+def _describe_image(image: str, report: CheckReport) -> str:
+    """Another version is no problem, because an upgrade or a rollback mixes two versions for a while."""
+    if report.sixfold_version in ("", SIXFOLD_VERSION):
+        return image
+    return (
+        f"{image}; warning: it has Sixfold {report.sixfold_version}, and the controller has {SIXFOLD_VERSION}; "
+        "use the same version for both"
+    )
 
 
 def _decode(report: CheckReport) -> list[protocol.Report]:

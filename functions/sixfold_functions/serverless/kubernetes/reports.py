@@ -54,6 +54,7 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     entry_point: str
     compressed: bytes
     """A list of `sixfold.release.checks.protocol.Report`, as JSON and by zlib."""
+    sixfold_version: str = ""
 
 
 class Tick(msgspec.Struct, frozen=True, tag=True):

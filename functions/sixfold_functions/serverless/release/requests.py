@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib.metadata
 import uuid
 from collections.abc import Awaitable, Callable
 from typing import Literal
@@ -37,6 +38,7 @@ PARTITION = TopicPartition(TOPIC.name, 0)
 LIFETIME_S = 50.0
 """The controller rejects an older request, because its user no longer waits."""
 REPLY_TIMEOUT_S = 60.0
+SIXFOLD_VERSION = importlib.metadata.version("sixfold")
 
 
 class Start(msgspec.Struct, frozen=True, tag=True):
@@ -91,6 +93,7 @@ class Reply(msgspec.Struct, frozen=True, tag=True):
     id: str
     error: str = ""
     is_conflict: bool = False
+    sixfold_version: str = ""
 
 
 class NoReplyError(errors.SixfoldError):
@@ -201,6 +204,12 @@ async def _call(process: Process, controller: Controller, request: Request) -> N
             f"the controller has not replied within {REPLY_TIMEOUT_S:g} s, and will not carry out the request later; "
             f"see `kubectl logs --namespace {controller.namespace} deployment/sixfold-controller`"
         ) from None
+    if reply.sixfold_version not in ("", SIXFOLD_VERSION):
+        structlog.get_logger().warning(
+            f"the controller has Sixfold {reply.sixfold_version}, and this command has {SIXFOLD_VERSION}; the older "
+            "one ignores settings that it does not know, so use the same version for both",
+            action="controller.other_version",
+        )
     if reply.error:
         raise (ConflictError if reply.is_conflict else errors.UsageError)(reply.error)
 
