@@ -20,6 +20,7 @@ from tests.support.waiting import deliver, eventually
 from sixfold import Context, Event, Function, PermanentError, Tumbling, function, origin, publisher
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record, TopicPartition
+from sixfold.declaration.topology import Topology
 from sixfold.devtools import recording, replay
 from sixfold.devtools.dry_run import DryRun
 from sixfold.devtools.shadow import Shadow
@@ -114,6 +115,8 @@ async def test_replay_accepts_the_same_origins_as_the_worker(writer: str, order:
         await harness.publish_records(first, replace(second, headers=headers))
         await harness.advance(60)
         recorded = await record_function(harness, ordered)
+        with mock.patch.object(Topology, "get_writers", return_value={"undeclared"}):  # another --app
+            assert (await record_function(harness, ordered)).head.writers == recorded.head.writers
     assert handled == order
     handled.clear()
     result = await replay.replay(recorded, ordered, REGISTRY)

@@ -15,7 +15,7 @@ import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -23,7 +23,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import base, binding, offset_metadata, reader
 from sixfold.bus.base import Bus, OffsetAndMetadata, State, TopicPartition
-from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.operations.tables import row_store
 from sixfold.operations.tables.snapshot import Snapshot
 from sixfold.process import Process
@@ -31,6 +31,7 @@ from sixfold.schema_registry import resolver
 from sixfold.state import timers
 from sixfold.state.rows import DECLARATION_KEY
 from sixfold.worker import dead_letters
+from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold_events import DecodeError, avro, cloudevents
 
 # The file format of a capture: records of the log and, for a function, its outputs and table rows.
@@ -286,7 +287,10 @@ async def capture(
     writers: dict[str, list[str]] = {}
     if function is not None:
         writers = {tp.topic: sorted(process.topology.get_writers(function.name, tp.topic)) for tp in starts}
-        committed, rows = await _read_state(bus, function, {partition.partition for partition in starts})
+        committed, rows, stored_writers = await _read_state(
+            bus, function, {partition.partition for partition in starts}
+        )
+        writers = {topic: stored_writers.get(topic, names) for topic, names in writers.items()}
         outputs = [record async for record in _read_outputs(bus, function, inputs)]
         letters = [letter async for letter in _read_dead_letters(bus, function, inputs)]
     parts = [await _build_range(bus, tp, start, inputs, committed.get(tp)) for tp, start in sorted(starts.items())]
@@ -314,18 +318,39 @@ def _merge_by_time(records: Iterable[base.Record]) -> list[base.Record]:
     return list(heapq.merge(*partitions, key=lambda record: record.timestamp_ms))
 
 
-async def _read_state(
-    bus: Bus, function: AnyFunction, numbers: set[int]
-) -> tuple[Mapping[TopicPartition, OffsetAndMetadata], list[RowLine]]:
+class _FunctionState(NamedTuple):
+    offsets: Mapping[TopicPartition, OffsetAndMetadata]
+    rows: list[RowLine]
+    writers: dict[str, list[str]]
+    """By topic, the functions whose origins the worker has accepted. Its `--app` may differ from this process's."""
+
+
+async def _read_state(bus: Bus, function: AnyFunction, numbers: set[int]) -> _FunctionState:
     """Returns the function's offsets, and the rows and timers that it has there in the partitions `numbers`."""
     rows: list[RowLine] = []
+    writers: dict[str, list[str]] = {}
     with row_store.open_database() as database:
         snapshot = await Snapshot.take_intact(database, bus, function)
         for number in sorted(numbers):
             tables = {table: snapshot.rows.scan(table, number, end=DECLARATION_KEY) for table in function.tables}
             for table, stored in {**tables, timers.TABLE: snapshot.iterate_timers(number)}.items():
                 rows += [RowLine(table=table, partition=number, key=key, value=value) for key, value in stored]
-    return snapshot.offsets, rows
+            if function.ordering == "time":
+                writers |= _read_writers(snapshot, number)
+    return _FunctionState(snapshot.offsets, rows, writers)
+
+
+def _read_writers(snapshot: Snapshot, number: int) -> dict[str, list[str]]:
+    """Returns the writers of each topic in the checkpoint of a partition number; none without a checkpoint."""
+    row = snapshot.rows.get_row_nowait(PROGRESS_TABLE, number, CHECKPOINT_ROW)
+    if row is None:
+        return {}
+    checkpoint = msgspec.msgpack.decode(row, type=Checkpoint)
+    return {
+        topic: [name.decode() for name in stored.writers.names]
+        for topic, stored in checkpoint.partitions.items()
+        if stored.writers is not None
+    }
 
 
 def is_output(record: base.Record, function: str) -> bool:
