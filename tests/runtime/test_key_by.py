@@ -38,6 +38,7 @@ from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.declaration.topology import Topology
 from sixfold.devtools import asyncapi, invoke, kafka_acls
 from sixfold.state import queries
+from sixfold.state.ownership import RowKeyError
 from sixfold.testing import Faults, Harness
 from sixfold.topics import plan as topic_plan
 from sixfold.worker.dead_letters import DeadLetters
@@ -223,6 +224,17 @@ async def test_the_timestamp_of_a_record_is_that_of_the_outside_record_also_in_a
         await harness.advance(60)
         expected_ms = [record.timestamp_ms for record in await harness.records("hits")]
     assert timestamps_ms == {reader.name: expected_ms for reader in readers}
+
+
+async def test_a_computed_row_key_behind_key_by_gets_advice_that_helps() -> None:
+    @function(on=Card, key_by={Card: "customer"}, tables="cards")
+    async def store(card: Card, ctx: Context) -> None:
+        ctx.table("cards").put(card.customer.lower(), card.card)
+
+    async with Harness(store) as harness:
+        await harness.publish(Card(card="c-1", customer="Ada", number="1"))
+        with pytest.raises(RowKeyError, match="For a computed key"):
+            await harness.until_idle()
 
 
 async def test_a_shared_topic_delivers_each_event_once_and_copies_stay_encrypted() -> None:

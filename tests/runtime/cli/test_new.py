@@ -153,6 +153,18 @@ def test_a_class_that_cannot_read_its_samples_is_no_success(sixfold: Sixfold) ->
     assert "cannot read orders: field at" in sixfold.run_failing("generate", "function", "orders", code=2)
 
 
+def test_odd_json_gets_advice_and_fausts_field_is_left_out(sixfold: Sixfold) -> None:
+    sixfold.run_ok("topics", "create", "sensors", "--partitions", "1")
+    sixfold.run_ok("publish", "--topic", "sensors", "--data", "90.5")
+    assert "--lambda" in sixfold.run_failing("generate", "function", "sensors", code=2)
+    for celsius in (20, 20.5, "hot"):
+        reading = {"celsius": celsius, "__faust": {"ns": "app.Reading"}}
+        sixfold.run_ok("publish", "--topic", "sensors", "--data", json.dumps(reading))
+    result = sixfold.run("generate", "function", "sensors")
+    assert "'celsius' has values of the types float and str" in " ".join(result.stderr.split())
+    assert "faust" not in result.stdout
+
+
 def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: Path) -> None:
     """From the JSON that another program has published. The file passes a type check, and is not overwritten."""
     sixfold.run_ok("topics", "create", "orders", "--partitions", "1")
