@@ -12,8 +12,8 @@ import msgspec
 from bench.day.journal import Backlog, Entry, LoggedError, Operation, Sample
 
 MEMORY_RATIO_MAX = 1.15
-BACKLOG_MAX = 60
-"""The limit for the median of the fourth quarter: the orders of half a minute."""
+BACKLOG_GROWTH_MAX = 30
+"""From the median of the second quarter to that of the fourth. In an hour, that is under 1 % of the orders between them."""
 RECOVERY_S = 60.0
 """A kill explains the errors of this time after it."""
 GROWTH_MIN = 1.0
@@ -39,7 +39,8 @@ class Report(msgspec.Struct):
     @property
     def has_passed(self) -> bool:
         has_faults = bool(self.failed_operations or self.restarted or self.errors_without_fault)
-        has_kept_up = self.backlog_medians[-1] <= BACKLOG_MAX
+        _, second_backlog, _, fourth_backlog = self.backlog_medians
+        has_kept_up = fourth_backlog - second_backlog <= BACKLOG_GROWTH_MAX
         return not has_faults and has_kept_up and max(self.memory_ratios.values()) <= MEMORY_RATIO_MAX
 
 

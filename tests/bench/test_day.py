@@ -40,8 +40,8 @@ def test_memory_is_compared_between_the_second_and_the_fourth_quarter() -> None:
     assert leaking.growth == {"memory_mb of gateway": [100, 100, 100, 116]}
 
 
-def test_a_backlog_must_be_gone_in_the_fourth_quarter() -> None:
-    assert report.build(create_samples(100, 100, 100, 100, backlogs=(5, 300, 100, 5))).has_passed
+def test_the_backlog_must_not_grow() -> None:
+    assert report.build(create_samples(100, 100, 100, 100, backlogs=(5, 50, 300, 50))).has_passed
     assert not report.build(create_samples(100, 100, 100, 100, backlogs=(5, 30, 60, 90))).has_passed
 
 
