@@ -318,3 +318,21 @@ async def test_cancelling_leaks_no_connection(
             gc.collect()
             steps += 1 + steps // 15
     assert not [str(warning.message) for warning in caught]
+
+
+async def test_the_settings_of_a_topic_are_read_although_the_broker_learns_of_it_late(
+    kafka_bootstrap: str, tmp_path: Path, names: naming.Names
+) -> None:
+    topic = names("late")
+    async with _kafka(kafka_bootstrap, tmp_path) as bus, _kafka(kafka_bootstrap, tmp_path) as creator:
+        call = bus._admin.call
+
+        async def call_and_create(*arguments: Any) -> Any:
+            response = await call(*arguments)
+            await create_topic(creator, topic)
+            return response
+
+        with mock.patch.object(bus._admin, "call", call_and_create):
+            assert await bus._admin.describe_configs([topic], ["cleanup.policy"]) == {
+                topic: {"cleanup.policy": "delete"}
+            }

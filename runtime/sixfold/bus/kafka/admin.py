@@ -47,6 +47,9 @@ _T = TypeVar("_T")
 
 METADATA_PROPAGATION_S = 0.5
 """How long to retry if a broker does not know a topic: brokers learn of a new topic one after another."""
+LISTED_TOPIC_WAIT_S = 5.0
+"""The same for a topic that another broker has just listed. It is longer, because only a deletion uses it up."""
+_LISTED_TOPIC_POLL_S = 0.1
 _SETTING_POLL_S = 0.02
 _RECREATE_POLL_S = 0.1
 TOPIC_CHANGE_TIMEOUT_S = 15.0
@@ -220,17 +223,27 @@ class TopicAdmin:
         return topic_versions.parse_topic_versions(await self.fetch_metadata(list(names)))
 
     async def describe_configs(self, names: Sequence[str], keys: Sequence[str] = ()) -> dict[str, dict[str, str]]:
-        """Settings of topics by name. `keys` selects settings; by default, all are read."""
-        if not names:
-            return {}
+        """Settings of existing topics by name. `keys` selects settings; by default, all are read.
+
+        Omits a topic whose settings this user may not read, and one that stays unknown for `LISTED_TOPIC_WAIT_S`.
+        """
+        settings: dict[str, dict[str, str]] = {}
+        deadline_s = self._clock.monotonic() + LISTED_TOPIC_WAIT_S
+        while names:
+            results = await self._request_configs(names, keys)
+            for code, _, _, name, entries in results:
+                if code == 0:
+                    settings[name] = {key: value for key, value, *_ in entries}
+            names = [name for code, _, _, name, _ in results if code == kafka.UnknownTopicOrPartitionError.errno]
+            if not names or self._clock.monotonic() >= deadline_s:
+                break
+            await self._clock.sleep(_LISTED_TOPIC_POLL_S)
+        return settings
+
+    async def _request_configs(self, names: Sequence[str], keys: Sequence[str]) -> list[Any]:
         resources = [ConfigResource(ConfigResourceType.TOPIC, name, dict.fromkeys(keys) or None) for name in names]
         responses = await self.call("reading topic settings", lambda client: client.describe_configs(resources))
-        return {
-            resource[3]: {entry[0]: entry[1] for entry in resource[4]}
-            for response in responses
-            for resource in response.resources
-            if resource[0] == 0
-        }
+        return [result for response in responses for result in response.resources]
 
     async def read_broker_setting(self, name: str) -> str | None:
         """Implements `Bus.read_broker_setting`."""
