@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -106,12 +106,12 @@ class System:
         await self.call_with_app("tables", "export", "shop.invoice", str(path))
         return path
 
-    def query(self, statement: str) -> Sequence[sa.Row[Any]]:
+    def query(self, statement: str) -> list[tuple[Any, ...]]:
         """Reads from the shop's database. It blocks. Raises OperationalError during a failover."""
         url = self.database_url.set(drivername="mysql+pymysql")
         engine = sa.create_engine(url, poolclass=sa.NullPool)
         with engine.connect() as connection:
-            return connection.exec_driver_sql(statement).all()
+            return [tuple(row) for row in connection.exec_driver_sql(statement)]
 
     def list_processes(self) -> dict[str, int]:
         """Returns the pids of the application's servers, the services and the released workers, by name."""
