@@ -188,7 +188,7 @@ async def test_a_new_key_is_named_if_its_alias_gets_no_reply(system: System) -> 
 
 async def test_a_reply_from_the_time_of_a_bus_error_arrives(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     credentials = await system.assume("payments", team="risk")
-    bus = mock.Mock(wraps=system.bus)
+    bus = mock.Mock(wraps=system.bus, failover_s=0.0)
     broken = mock.AsyncMock()
 
     async def fail(**_: Any) -> None:

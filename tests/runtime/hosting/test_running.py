@@ -18,6 +18,7 @@ import pytest
 import structlog
 from tests.runtime.hosting.shop import create_shop
 from tests.support import buses, naming
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import App, Context, Event, FunctionStoppedError, Publisher, SyncContext, function
@@ -266,7 +267,8 @@ asyncio.run(main())
 def test_an_event_that_kills_the_host_is_logged_and_has_limited_attempts() -> None:
     commands = [[sys.executable, "-c", FATAL_APP, str(start)] for start in range(3)]
     results = [
-        subprocess.run(command, capture_output=True, text=True, timeout=100, check=False) for command in commands
+        subprocess.run(command, capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False)
+        for command in commands
     ]
     assert [result.returncode for result in results] == [7, 7, 0], results[-1].stderr
     assert "the previous process ended while it handled these records" in results[1].stderr

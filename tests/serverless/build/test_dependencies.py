@@ -102,7 +102,7 @@ async def test_packages_are_compiled_shared_and_can_replace_those_of_the_core(pr
     assert await list_pins(process, first) == [("cronsim", "99.0"), ("greeting", "1.0")]
     assert all((await installation.read_lock(process, first)).pins.values()), "each package has a hash"
     await asyncio.gather(*(installation.install(process, version) for version in (first, first, second)))
-    source = "import app, cronsim, nested, os; print(cronsim.VERSION, *(os.path.exists(m.__cached__) for m in (app, nested)))"
+    source = "import app, cronsim, nested, os; print(cronsim.VERSION, *(os.path.exists(m.__spec__.cached) for m in (app, nested)))"
     assert await run(process, second, source) == "99.0 True True"
     assert len(list_installed(process, "packages")) == 1
     assert list_installed(process, ".") == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.metadata
+import types
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -44,7 +45,7 @@ async def test_a_command_warns_if_the_controller_has_another_version(
     async with run_controller(open_process, "pod") as controller, open_process() as user:
         await eventually(controller.is_elected.is_set, "the controller leads")
         assert not await has_warning()
-        monkeypatch.setattr(leader, "SIXFOLD_VERSION", "99.0.0")
+        monkeypatch.setattr(leader, "metadata", types.SimpleNamespace(version=lambda name: "99.0.0"))
         assert await has_warning()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.metadata
 import re
 import uuid
 import zlib
@@ -24,7 +25,6 @@ from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.release import checking, readiness
 from sixfold_functions.serverless.release.checking import Checked, OnResult
 from sixfold_functions.serverless.release.plan import find_open_release
-from sixfold_functions.serverless.release.requests import SIXFOLD_VERSION
 
 START_TIMEOUT_S = 600.0
 """How long the pod may take to start while Kubernetes reports no problem, for example to pull a large image."""
@@ -184,10 +184,11 @@ def _pin_image(version: Version, image_id: str, entry_point: str) -> Version:
 
 def _describe_image(image: str, report: CheckReport) -> str:
     """Another version is no problem, because an upgrade or a rollback mixes two versions for a while."""
-    if report.sixfold_version in ("", SIXFOLD_VERSION):
+    own_version = importlib.metadata.version("sixfold")
+    if report.sixfold_version in ("", own_version):
         return image
     return (
-        f"{image}; warning: it has Sixfold {report.sixfold_version}, and the controller has {SIXFOLD_VERSION}; "
+        f"{image}; warning: it has Sixfold {report.sixfold_version}, and the controller has {own_version}; "
         "use the same version for both"
     )
 

@@ -12,6 +12,7 @@ import collections
 import contextlib
 import uuid
 from collections.abc import AsyncIterator, Sequence
+from importlib import metadata
 
 import msgspec
 import structlog
@@ -35,7 +36,7 @@ from sixfold_functions.serverless.host.host import retry
 from sixfold_functions.serverless.model import Controller
 from sixfold_functions.serverless.release import requests
 from sixfold_functions.serverless.release.plan import ConflictError
-from sixfold_functions.serverless.release.requests import PARTITION, SIXFOLD_VERSION, Call, Reply
+from sixfold_functions.serverless.release.requests import PARTITION, Call, Reply
 from sixfold_functions.shared.catalog import create_publisher
 
 GROUP = "serverless.controller"
@@ -127,7 +128,7 @@ class Leader:
             while self._records and not self._is_deposed:
                 record = self._records[0]
                 if reply := await self._handle(record):
-                    reply = msgspec.structs.replace(reply, sixfold_version=SIXFOLD_VERSION)
+                    reply = msgspec.structs.replace(reply, sixfold_version=metadata.version("sixfold"))
                     await self._write([NewRecord(PARTITION.topic, msgspec.json.encode(reply))], record.offset + 1)
                 if self._records and self._records[0] is record:  # a rebalance empties the queue
                     self._records.popleft()

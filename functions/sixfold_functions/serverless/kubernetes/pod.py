@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+import importlib.metadata
 import os
 import signal
 import sys
@@ -46,7 +47,6 @@ from sixfold_functions.serverless.kubernetes import assignments, objects, report
 from sixfold_functions.serverless.kubernetes.reports import CheckReport, PodReport, WorkerReport
 from sixfold_functions.serverless.launches import Launch
 from sixfold_functions.serverless.model import Assignment, Version
-from sixfold_functions.serverless.release.requests import SIXFOLD_VERSION
 
 STEADY_S = 30.0
 """After a crash, a pod is not ready for this long. Disruption budgets and `kubectl rollout` look at that."""
@@ -213,7 +213,8 @@ async def _run_checks(process: Process, pod: str, application: str, live_number:
     output = _hide_secrets(outcome.output)[-1000:]
     results = checking.parse_reports(data, request, f"the process has ended with {ending}" + (output and f": {output}"))
     compressed = zlib.compress(msgspec.json.encode(results))
-    report = CheckReport(pod=pod, entry_point=entry_point, compressed=compressed, sixfold_version=SIXFOLD_VERSION)
+    own_version = importlib.metadata.version("sixfold")
+    report = CheckReport(pod=pod, entry_point=entry_point, compressed=compressed, sixfold_version=own_version)
     await reports.publish(process.require_bus(), report)
 
 

@@ -38,7 +38,6 @@ PARTITION = TopicPartition(TOPIC.name, 0)
 LIFETIME_S = 50.0
 """The controller rejects an older request, because its user no longer waits."""
 REPLY_TIMEOUT_S = 60.0
-SIXFOLD_VERSION = importlib.metadata.version("sixfold")
 
 
 class Start(msgspec.Struct, frozen=True, tag=True):
@@ -204,9 +203,10 @@ async def _call(process: Process, controller: Controller, request: Request) -> N
             f"the controller has not replied within {REPLY_TIMEOUT_S:g} s, and will not carry out the request later; "
             f"see `kubectl logs --namespace {controller.namespace} deployment/sixfold-controller`"
         ) from None
-    if reply.sixfold_version not in ("", SIXFOLD_VERSION):
+    own_version = importlib.metadata.version("sixfold")
+    if reply.sixfold_version not in ("", own_version):
         structlog.get_logger().warning(
-            f"the controller has Sixfold {reply.sixfold_version}, and this command has {SIXFOLD_VERSION}; the older "
+            f"the controller has Sixfold {reply.sixfold_version}, and this command has {own_version}; the older "
             "one ignores settings that it does not know, so use the same version for both",
             action="controller.other_version",
         )
