@@ -18,7 +18,7 @@ from sixfold import PermanentError, Retry, Run, step, workflow
 from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
-from sixfold.telemetry.metrics import NEWLY_STUCK_RUNS, STUCK_RUNS
+from sixfold.telemetry.metrics import NEWLY_STUCK_RUNS, STUCK_RUNS, Counters
 from sixfold.testing import Harness, simulation
 from sixfold.topics import REPORTS
 from sixfold.worker import pause, runner
@@ -218,6 +218,13 @@ def test_the_counters_of_a_killed_worker_count_but_its_gauges_do_not() -> None:
     recent = reports.summarize("count", "old")
     assert (during.records, during.running, recent.records) == (23, 0, 1023)
     assert reports.summarize("count", "new", 2).first_failures == 1, "a stuck run is a failure"
+
+
+def test_the_rows_that_a_relay_has_published_are_its_successful_events() -> None:
+    counters = Counters(function="count", topics=[], outbox_lag_s=0.0, outbox_published_rows=5)
+    reports = Reports({"old"})
+    reports.add(replace(create_report(1, 1), functions=[counters.report()], counts=counters.report_counts()))
+    assert find_missing_evidence(Evidence(reports.summarize("count", "old"), Sample(), Sample())) == ""
 
 
 @pytest.mark.parametrize(

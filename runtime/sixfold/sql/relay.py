@@ -101,6 +101,7 @@ class Relay:
         self._polled_s = 0.0
         self._progress_s = 0.0
         self._first_ready_id = 0
+        self._published_rows = 0
         self._retry_due_s = -math.inf
         self._retried_id: int | None = None
         """The position of the current pass over the failed rows."""
@@ -126,6 +127,7 @@ class Relay:
         problem = self._find_problem()
         counters.outbox_lag_s = self._compute_lag_s()
         counters.outbox_failed_rows = backlog.failed_rows
+        counters.outbox_published_rows = self._published_rows
         counters.retrying += backlog.failed_rows + bool(problem)
         if backlog.failed_rows and not problem:
             problem = f"a row of its outbox cannot be published: {backlog.error}"
@@ -352,6 +354,7 @@ class Relay:
             certain_rows = [row for row in rows if row not in delivery.uncertain]
             finish = functools.partial(outbox_table.finish, certain_rows, delivery.published, delivery.failures.reasons)
             await (_run(begin, finish) if batch.is_sqlite else transaction(finish))
+        self._published_rows += len(delivery.published)
         return bool(delivery.published) or is_ready_batch
 
 

@@ -86,6 +86,7 @@ class Counters:
     outbox_lag_s: float | None = None
     """Set for the relay of an outbox."""
     outbox_failed_rows: int = 0
+    outbox_published_rows: int = 0
 
     def __post_init__(self) -> None:
         self.skips = SkippedRecords(self.function)
@@ -120,7 +121,7 @@ class Counters:
             "step_age_s",
         ):
             del values[name]  # see `report_counts`
-        del values["outbox_lag_s"], values["outbox_failed_rows"]
+        del values["outbox_lag_s"], values["outbox_failed_rows"], values["outbox_published_rows"]
         return FunctionReport(**values)
 
     def report_counts(self) -> list[CountReport]:
@@ -135,7 +136,11 @@ class Counters:
         if self.completed_steps:
             values[STEP_AGE] = math.ceil(self.step_age_s)
         if self.outbox_lag_s is not None:
-            values |= {OUTBOX_LAG: math.floor(self.outbox_lag_s), OUTBOX_FAILED_ROWS: self.outbox_failed_rows}
+            values |= {
+                OUTBOX_LAG: math.floor(self.outbox_lag_s),
+                OUTBOX_FAILED_ROWS: self.outbox_failed_rows,
+                OUTBOX_PUBLISHED_ROWS: self.outbox_published_rows,
+            }
         labels = {"function": self.function}
         counts = [CountReport(metric=metric.name, labels=labels, count=count) for metric, count in values.items()]
         counts += [
@@ -230,6 +235,7 @@ OUTBOX_LAG = Metric("sixfold_outbox_lag_seconds", "gauge", "Age of the oldest ro
 OUTBOX_FAILED_ROWS = Metric(
     "sixfold_outbox_failed_rows", "gauge", "Rows of an outbox that cannot be published. Each one stops its key."
 )
+OUTBOX_PUBLISHED_ROWS = Metric("sixfold_outbox_published_rows_total", "counter", "Rows that a relay has published.")
 BREAKER = Metric(
     "sixfold_function_breaker_state", "gauge", "State of the function's circuit breaker: 0 closed, 1 half open, 2 open."
 )
@@ -283,6 +289,7 @@ METRICS: tuple[Metric, ...] = (
     STEP_AGE,
     OUTBOX_LAG,
     OUTBOX_FAILED_ROWS,
+    OUTBOX_PUBLISHED_ROWS,
     BREAKER,
     HALTED,
     DURATION,

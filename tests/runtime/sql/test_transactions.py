@@ -226,6 +226,7 @@ async def test_a_row_that_cannot_be_published_is_reported_and_stops_only_its_key
         counts = {report.metric: report.count for report in measure(harness, bank).report_counts()}
         assert counts["sixfold_outbox_lag_seconds"] >= 3600
         assert counts["sixfold_outbox_failed_rows"] == 1
+        assert counts["sixfold_outbox_published_rows_total"] == 3
         assert reason in measure(harness, bank).problem
 
         with bank.engine.begin() as connection:

@@ -11,7 +11,15 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sixfold.bus.base import Record
-from sixfold.telemetry.metrics import COMPLETED_STEPS, FAILED_RUNS, FAILED_STEPS, NEWLY_STUCK_RUNS, STEP_AGE, Metric
+from sixfold.telemetry.metrics import (
+    COMPLETED_STEPS,
+    FAILED_RUNS,
+    FAILED_STEPS,
+    NEWLY_STUCK_RUNS,
+    OUTBOX_PUBLISHED_ROWS,
+    STEP_AGE,
+    Metric,
+)
 from sixfold_events import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
@@ -68,11 +76,13 @@ def _build_entry(process: ProcessMetricsReported, report: FunctionReport) -> _En
     """A workflow is judged by its steps and runs, because it handles the messages of its inbox also while they fail.
 
     The stuck runs that it has found in its partitions do not count. They are those of the version before.
+    The rows that a relay has published count as its events, because it has only one tick a minute.
     """
     counts = {count.metric: count.count for count in process.counts if count.labels == {"function": report.function}}
     bad_runs = counts.get(NEWLY_STUCK_RUNS.name, 0) + counts.get(FAILED_RUNS.name, 0)
     if STEP_AGE.name not in counts:  # a function, or a workflow without steps
-        report = replace(report, skipped=report.skipped + bad_runs)
+        records = report.records + counts.get(OUTBOX_PUBLISHED_ROWS.name, 0)
+        report = replace(report, records=records, skipped=report.skipped + bad_runs)
     else:
         steps = _count_steps([_Entry(process, report)], COMPLETED_STEPS).total()
         failures = report.failures
