@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from bench.stateful import work
@@ -21,17 +21,24 @@ class Row(NamedTuple):
     workload: str
     costs_us: dict[str, float]
     """The CPU time for an event, by side."""
-    ratio: float
+
+    @property
+    def ratio(self) -> float:
+        return self.costs_us["quix"] / self.costs_us["sixfold"]
 
 
-def list_rows(results: Mapping[str, float]) -> list[Row]:
-    """Returns the workloads that both sides have run. `results` has the keys of the benchmark's JSON."""
+def list_rows(samples: Mapping[tuple[str, str, str], Sequence[float]]) -> list[Row]:
+    """Returns the round with the median ratio, for each workload that both sides have run.
+
+    `samples` has the value of each round, by workload, figure and side.
+    """
     rows = []
     for workload in (*work.WORKLOADS, *work.ORDERS):
-        name = workload.replace("-", "_")
-        if f"{name}_vs_quix" in results:
-            costs_us = {side: results[f"{name}_cpu_us_{side}"] for side in _SIDES}
-            rows.append(Row(workload, costs_us, results[f"{name}_vs_quix"]))
+        ours, theirs = (samples.get((workload, "cpu_us", side), ()) for side in _SIDES)
+        if ours and theirs:
+            rounds = [Row(workload, {"sixfold": our, "quix": their}) for our, their in zip(ours, theirs, strict=True)]
+            rounds.sort(key=lambda row: row.ratio)
+            rows.append(rounds[(len(rounds) - 1) // 2])
     return rows
 
 

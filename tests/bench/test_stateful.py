@@ -42,14 +42,14 @@ def test_the_summary_has_medians_of_ratios_and_keeps_a_single_wrong_round() -> N
     assert "geometric_mean_vs_quix" not in summarize(samples)
 
 
-def test_the_chart_has_bars_to_scale_for_the_workloads_that_both_sides_have_run() -> None:
+def test_the_chart_has_bars_to_scale_for_the_median_round_of_what_both_sides_have_run() -> None:
     samples: Samples = {
-        ("total-eos", "cpu_us", "sixfold"): [50],
-        ("total-eos", "cpu_us", "quix"): [25],
+        ("total-eos", "cpu_us", "sixfold"): [40, 50, 60],
+        ("total-eos", "cpu_us", "quix"): [80, 25, 6],
         ("join", "cpu_us", "sixfold"): [80],
     }
-    rows = chart.list_rows(summarize(samples))
-    assert rows == [chart.Row("total-eos", {"sixfold": 50, "quix": 25}, 0.5)]
+    rows = chart.list_rows(samples)
+    assert rows == [chart.Row("total-eos", {"sixfold": 50, "quix": 25})]
     *_, ours, theirs = ElementTree.fromstring(chart.draw(rows)).iterfind("{*}rect")
     assert int(ours.attrib["width"]) == 2 * int(theirs.attrib["width"]) > 0
 
