@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from aiokafka import AIOKafkaProducer
@@ -21,7 +23,7 @@ from sixfold import errors
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_exporter
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin as kafka_admin
-from sixfold.bus.kafka import offsets
+from sixfold.bus.kafka import offsets, pacing
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.export import importer
 from sixfold.files import system_file
@@ -260,3 +262,23 @@ async def test_a_page_has_a_transaction_in_all_of_its_tables_or_in_none(
     page = await open_exporter(kafka, without=[f"(?!.*{names('')}).*"]).read({})
     timestamps = [[entry[2] for _, entry in record_batch.decode_entries(batch.payload, 0)] for batch in page.batches]
     assert (page.complete, timestamps) == (True, [[1], [1]])
+
+
+@pytest.mark.slow
+async def test_the_offsets_of_each_group_have_their_own_time_limit(
+    system: System, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With one limit for all, a backup would fail on a busy cluster, and always on one with many groups."""
+    topic = names("orders")
+    groups = [names("first"), names("second")]
+    await system.bus.create_topics([TopicSpec(name=topic, partitions=1)])
+    for group in groups:
+        await system.bus.reset_offsets(group, {TopicPartition(topic, 0): 0})
+    calls = mock.Mock()
+    for owner, name in ((pacing, "timeout"), (kafka_admin, "fetch_committed_offsets")):
+        calls.attach_mock(mock.Mock(wraps=getattr(owner, name)), name)
+        monkeypatch.setattr(owner, name, getattr(calls, name))
+    await system.step()
+    order = [name for name, *_ in calls.mock_calls]
+    assert order.count("fetch_committed_offsets") >= len(groups)
+    assert ("fetch_committed_offsets", "fetch_committed_offsets") not in set(itertools.pairwise(order))

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
@@ -219,6 +220,8 @@ class KafkaExporter:
                 return await lookup(client, partitions)
 
     async def _read_commits(self, ids: Mapping[str, str]) -> list[changes.Commit]:
+        """Each group has its own time limit, because a cluster can have thousands."""
+
         async def read_group(client: Any, group: str) -> list[changes.Commit]:
             node = self._coordinators.pop(group, None)  # after an error it is looked up again
             node = await client.find_coordinator(group) if node is None else node
@@ -230,12 +233,13 @@ class KafkaExporter:
                 if topic in ids
             ]
 
-        async def read_all_groups(client: Any) -> list[changes.Commit]:
-            groups = sorted({group for group, *_ in await client.list_consumer_groups()})
-            included_groups = [group for group in groups if not self._without.fullmatch(group)]
-            return [commit for group in included_groups for commit in await read_group(client, group)]
-
-        return await self._context.admin.call("reading committed offsets", read_all_groups)
+        call = self._context.admin.call
+        listed = await call("listing consumer groups", lambda client: client.list_consumer_groups())
+        commits: list[changes.Commit] = []
+        for group in sorted({group for group, *_ in listed}):
+            if not self._without.fullmatch(group):
+                commits += await call("reading committed offsets", functools.partial(read_group, group=group))
+        return commits
 
     async def _fetch_to(self, reads: Mapping[TopicPartition, _ReadRange], ends: Mapping[TopicPartition, int]) -> bool:
         """Reads each partition up to its offset in `ends`, and adds the records to `reads`.
