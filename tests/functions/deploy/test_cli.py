@@ -127,7 +127,7 @@ async def test_a_deregistered_instance_gets_no_deployments(system: System) -> No
 
 
 async def test_a_change_of_a_group_warns_that_its_new_instances_have_no_revision(system: System) -> None:
-    for name in ("w-1", "w-2"):
+    for name in ("wide-1", "wide-2"):
         await system.start_agent(name, "widened")
         await registration.register(system.process, name, tags={"host": name})
 
@@ -137,9 +137,9 @@ async def test_a_change_of_a_group_warns_that_its_new_instances_have_no_revision
         assert result.returncode == 0, result.stderr
         return " ".join(result.stderr.split())
 
-    assert "warning" not in await change_group("--tag", "host=w-1")
+    assert "warning" not in await change_group("--tag", "host=wide-1")
     assert "warning" not in await change_group("--no-rollback")
-    assert "until the next deployment: w-2;" in await change_group("--tag", "host=w-2")
+    assert "until the next deployment: wide-2;" in await change_group("--tag", "host=wide-2")
 
 
 async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(system: System, tmp_path: Path) -> None:
