@@ -66,7 +66,7 @@ TYPES: list[tuple[str, str, Any]] = [
     ("float", "0.1", struct.unpack("f", struct.pack("f", 0.1))[0]),
     ("double", "-1.7976931348623157e308", -1.7976931348623157e308),
     ("date", "'1000-01-01'", datetime.date(1000, 1, 1)),
-    ("date", "'2026-00-00'", None),
+    ("date", "'0000-00-00'", None),
     ("datetime", "'9999-12-31 23:59:59'", datetime.datetime.fromisoformat("9999-12-31 23:59:59")),
     *(
         (f"datetime({n})", f"'{text}'", datetime.datetime.fromisoformat(text))
@@ -567,6 +567,20 @@ def test_a_row_with_unreadable_text_is_reported_with_its_key_and_its_neighbors_a
     rejected = b"".join(record.value or b"" for record in read_records(shop.sixfold, "mysql.rejected-rows"))
     counts = [rejected.count(b'{"id": "%s"}' % key) for key in (b"b", b"c", rb"d\\xe9", b"f")]
     assert counts == [2, 2, 2, 1]
+
+
+@pytest.mark.integrity
+def test_a_row_with_a_date_that_does_not_exist_is_reported_in_the_stream_and_in_a_snapshot(shop: Database) -> None:
+    subscribe(shop, "dates", "(id INT PRIMARY KEY, born DATE, seen DATETIME)")
+    shop.run(
+        "SET sql_mode='ALLOW_INVALID_DATES'",
+        "INSERT INTO dates VALUES (1, '1980-00-00', NULL), (2, '2026-02-30', NULL), (3, NULL, '2026-05-00 10:00'), "
+        "(4, NULL, '0000-00-00 10:00'), (5, '0000-00-00', '0000-00-00')",
+    )
+    subscribe(shop, "dates", "(id INT)", "--snapshot")
+    assert summaries(shop, "dates") == [("c", (5, None, None)), ("r", (5, None, None))]
+    rejected = [record.value or b"" for record in read_records(shop.sixfold, "mysql.rejected-rows")]
+    assert sum(b"expected a date that exists" in value for value in rejected) == 2 * 4
 
 
 def test_add_warns_of_cascades_and_explains_what_it_rejects(shop: Database) -> None:

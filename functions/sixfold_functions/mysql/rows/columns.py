@@ -42,7 +42,7 @@ class RowError(DatabaseError):
     """A change of a table row cannot be converted to an event. A retry does not help."""
 
 
-class UnreadableText(NamedTuple):
+class UnreadableValue(NamedTuple):
     """Stands for a value that cannot be decoded. Only its row is rejected, so the other rows are still read."""
 
     data: bytes
@@ -100,19 +100,19 @@ def get_charset(collation: int) -> str:
     return _CHARSET_BY_COLLATION.get(collation - _NO_PAD if _NO_PAD <= collation < 2 * _NO_PAD else collation, "")
 
 
-def decode_text(data: bytes, charset: str) -> str | UnreadableText:
+def decode_text(data: bytes, charset: str) -> str | UnreadableValue:
     """Decodes a value of a column with this character set."""
     if charset == "latin1":
         return codecs.charmap_decode(data, "strict", _LATIN1)[0]
     if charset not in CHARSETS:
-        return UnreadableText(data, "expected a character set that Python has; convert the column to utf8mb4")
+        return UnreadableValue(data, "expected a character set that Python has; convert the column to utf8mb4")
     try:
         return data.decode(CHARSETS[charset][0])
     except UnicodeDecodeError:
-        return UnreadableText(data, f"expected valid {charset}, found other bytes; correct the row")
+        return UnreadableValue(data, f"expected valid {charset}, found other bytes; correct the row")
 
 
-def build_text_decoder(collation: int) -> Callable[[bytes], str | UnreadableText]:
+def build_text_decoder(collation: int) -> Callable[[bytes], str | UnreadableValue]:
     """Returns a function that decodes text of this collation."""
     charset = "utf8mb4" if collation == BINARY else get_charset(collation)  # an ENUM may be binary
     return functools.partial(decode_text, charset=charset)
@@ -121,6 +121,7 @@ def build_text_decoder(collation: int) -> Callable[[bytes], str | UnreadableText
 # -- values in the binlog ---------------------------------------------------------------------------------------------
 
 _EPOCH_DAY = datetime.date(1970, 1, 1).toordinal()
+_DAY_MICROS = 24 * 3600 * 10**6
 _DIGIT_BYTES = (0, 1, 1, 2, 2, 3, 3, 4, 4, 4)
 """Bytes for a group of up to nine decimal digits."""
 
@@ -184,19 +185,32 @@ def build_decimal_reader(precision: int, scale: int) -> Reader:
     return read
 
 
-def _to_epoch_days(year: int, month: int, day: int) -> int | None:
+def _to_epoch_days(year: int, month: int, day: int) -> int | UnreadableValue | None:
+    """Returns None for 0000-00-00, which means no date. MariaDB also allows dates such as 2026-00-00."""
     try:
         return datetime.date(year, month, day).toordinal() - _EPOCH_DAY
     except ValueError:
-        return None  # MariaDB allows dates such as 2026-00-00
+        return _reject_date(year, month, day) if year or month or day else None
+
+
+def _reject_date(year: int, month: int, day: int) -> UnreadableValue:
+    text = f"{year:04}-{month:02}-{day:02}"
+    return UnreadableValue(text.encode(), "expected a date that exists, found one such as 2026-00-00; correct the row")
+
+
+def _to_epoch_micros(year: int, month: int, day: int, micros_of_day: int) -> int | UnreadableValue | None:
+    days = _to_epoch_days(year, month, day)
+    if days is None and micros_of_day:
+        return _reject_date(year, month, day)
+    return days * _DAY_MICROS + micros_of_day if isinstance(days, int) else days
 
 
 def _to_micros(hours: int, minutes: int, seconds: int, micros: int) -> int:
     return (hours * 3600 + minutes * 60 + seconds) * 10**6 + micros
 
 
-def read_date(data: bytes, offset: int) -> tuple[int | None, int]:
-    """Decodes a DATE at the index `offset`. Returns the days since 1970 (None if invalid) and the index after the value."""
+def read_date(data: bytes, offset: int) -> tuple[int | UnreadableValue | None, int]:
+    """Decodes a DATE at the index `offset`. Returns the days since 1970, and the index after the value."""
     packed = int.from_bytes(data[offset : offset + 3], "little")
     return _to_epoch_days(packed >> 9, packed >> 5 & 15, packed & 31), offset + 3
 
@@ -209,7 +223,7 @@ def build_temporal_reader(kind: ColumnKind, places: int) -> Reader:
     second = 1 << 8 * fraction_bytes
     unit = 100 ** (3 - fraction_bytes)
 
-    def read(data: bytes, offset: int) -> tuple[int | None, int]:
+    def read(data: bytes, offset: int) -> tuple[int | UnreadableValue | None, int]:
         packed = int.from_bytes(data[offset : offset + size]) - zero  # the sign of a TIME applies to its fraction too
         integer_part, fraction = divmod(abs(packed), second)
         if kind is ColumnKind.TIMESTAMP:
@@ -217,12 +231,9 @@ def build_temporal_reader(kind: ColumnKind, places: int) -> Reader:
         if kind is ColumnKind.TIME:
             micros = _to_micros(integer_part >> 12, integer_part >> 6 & 63, integer_part & 63, fraction * unit)
             return -micros if packed < 0 else micros, offset + size
-        days = _to_epoch_days(*divmod(integer_part >> 22, 13), integer_part >> 17 & 31)
-        if days is None:
-            return None, offset + size
-        return _to_micros(
-            24 * days + (integer_part >> 12 & 31), integer_part >> 6 & 63, integer_part & 63, fraction * unit
-        ), offset + size
+        year, month = divmod(integer_part >> 22, 13)
+        micros = _to_micros(integer_part >> 12 & 31, integer_part >> 6 & 63, integer_part & 63, fraction * unit)
+        return _to_epoch_micros(year, month, integer_part >> 17 & 31, micros), offset + size
 
     return read
 
@@ -236,7 +247,7 @@ def build_string_reader(
     """
     decode = None if collation == BINARY else build_text_decoder(collation)
 
-    def read(data: bytes, offset: int) -> tuple[str | bytes | UnreadableText, int]:
+    def read(data: bytes, offset: int) -> tuple[str | bytes | UnreadableValue, int]:
         start = offset + length_bytes
         end = start + int.from_bytes(data[offset:start], "little")
         value = inflate(data[start:end]) if is_compressed else data[start:end]
@@ -270,10 +281,9 @@ def _parse_numbers(text: bytes) -> list[int]:
     return [*map(int, re.findall(rb"\d+", integer_part)), int(fraction.ljust(6, b"0"))]
 
 
-def _parse_datetime(text: bytes) -> int | None:
-    year, month, day, hours, *rest = _parse_numbers(text)
-    days = _to_epoch_days(year, month, day)
-    return None if days is None else _to_micros(24 * days + hours, *rest)
+def _parse_datetime(text: bytes) -> int | UnreadableValue | None:
+    year, month, day, *time = _parse_numbers(text)
+    return _to_epoch_micros(year, month, day, _to_micros(*time))
 
 
 PARSERS: dict[ColumnKind, Callable[[bytes], Any]] = {

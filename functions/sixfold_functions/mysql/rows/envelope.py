@@ -23,7 +23,7 @@ from sixfold.bus.base import NewRecord
 from sixfold_events import avro, cloudevents
 from sixfold_events.types.mysql import RowSubscription
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.rows.columns import ColumnKind, RowError, UnreadableText
+from sixfold_functions.mysql.rows.columns import ColumnKind, RowError, UnreadableValue
 from sixfold_functions.mysql.rows.tables import Row, Table
 
 CREATE = "c"
@@ -171,7 +171,6 @@ class Envelope:
         self._names = _make_unique({name: _to_avro_name(name) for name, _ in table.columns})
         integers = [name for name, kind in table.columns if kind is ColumnKind.INTEGER]
         self._as_string = [name for name in integers if name in subscription.as_string]
-        self._texts = [name for name, kind in table.columns if kind is ColumnKind.TEXT]
         self._longs = [name for name in integers if name not in subscription.as_string]
         self._types = {
             name: _TYPES[ColumnKind.TEXT if name in self._as_string else kind] for name, kind in table.columns
@@ -264,7 +263,7 @@ class Envelope:
             return ""
         key = {name: row[name] for name in self._key}
         for name, value in key.items():
-            if isinstance(value, UnreadableText):
+            if isinstance(value, UnreadableValue):
                 key[name] = value.data.decode("ascii", "backslashreplace")
         return json.dumps(msgspec.to_builtins(key))
 
@@ -292,9 +291,9 @@ class Envelope:
     def _to_datum(self, row: Row | None) -> Row | None:
         if row is None:
             return None
-        for name in self._texts:
-            if isinstance(row[name], UnreadableText):
-                raise RowError(f"column {name}: {row[name].reason}")
+        for name, value in row.items():
+            if isinstance(value, UnreadableValue):
+                raise RowError(f"column {name}: {value.reason}")
         for name in self._longs:
             if (row[name] or 0) > _LONG_MAX:
                 raise RowError(
@@ -308,7 +307,7 @@ class Envelope:
         if datum is None or not self._key:
             return None
         if any(datum[self._names[name]] is None for name in self._key):
-            raise RowError("expected a valid date in the primary key, found one such as 0000-00-00; correct the row")
+            raise RowError("expected a valid date in the primary key, found 0000-00-00; correct the row")
         return self._encode("key", datum)
 
     def _encode_value(self, change: RowChange, op: str, before: Row | None, after: Row | None, now_ms: int) -> bytes:

@@ -166,7 +166,7 @@ class _TableMap:
             texts = list(map(columns.build_text_decoder(self._collations[index]), members))
             members_by_index[index] = [text for text in texts if isinstance(text, str)]
             for text in texts:
-                if isinstance(text, columns.UnreadableText):
+                if isinstance(text, columns.UnreadableValue):
                     raise RowError(
                         f"expected text as the members of column {self.names[index]}, found {text.data!r}; change its type"
                     )
