@@ -102,6 +102,21 @@ def test_a_fault_that_a_failover_does_not_fix_causes_none(fault: str, names: str
     simulate(scenario)
 
 
+@pytest.mark.parametrize(("host_of_replica", "serves_reads"), [("127.0.0.1", True), ("10.0.0.2", False)])
+def test_a_primary_without_the_bus_stops_if_another_machine_can_take_over(
+    host_of_replica: str, serves_reads: bool
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        primary = cluster.machines["a"]
+        cluster.machines["b"].member.update(host=host_of_replica)
+        await asyncio.sleep(1.0)
+        async with FAULTS["partition"](primary):
+            await asyncio.sleep(2 * election.ISOLATION_S)
+            assert primary.is_writable == serves_reads
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_without_a_quorum_a_switchover_keeps_the_primary(is_idle: bool) -> None:
     async def scenario(cluster: Cluster) -> None:

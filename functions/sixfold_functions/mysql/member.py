@@ -236,13 +236,19 @@ class Member:
             self.update(role=role)
 
     async def watch_isolation(self) -> None:
-        """In a zone, raises BusUnavailableError if the bus is silent for so long that another may have taken over."""
-        timeout_s = election.ISOLATION_S if self.listen_host else None
+        """Raises BusUnavailableError if the bus is silent for so long that another machine may have taken over."""
         with contextlib.suppress(TimeoutError):
             while True:
-                async with asyncio.timeout(timeout_s):
+                async with asyncio.timeout(election.ISOLATION_S if self._has_other_machines else None):
                     await self._event_received.wait()
-        raise BusUnavailableError(f"no report has arrived for {timeout_s:g} s, so another zone may have the primary")
+        raise BusUnavailableError(
+            f"no report has arrived for {election.ISOLATION_S:g} s, so another machine may have the primary"
+        )
+
+    @property
+    def _has_other_machines(self) -> bool:
+        """Whether a server can reach the bus while this one cannot."""
+        return bool(self.listen_host) or any(report.host != self.host for report in self.election.reports.values())
 
     async def wait_for_switchover(self) -> None:
         """Returns when a user has asked to make a replica the primary, and that replica has little lag."""
