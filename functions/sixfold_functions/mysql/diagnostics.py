@@ -113,6 +113,9 @@ class ProblemTables(NamedTuple):
     """With `PARTITION BY SYSTEM_TIME LIMIT`, each server chooses the partition of a history row."""
     with_fulltext_and_virtual: list[str]
     """They have a full-text index and a virtual column. After `ALTER TABLE`, MariaDB's searches can miss a new row."""
+    with_time_zone_column: list[str]
+    """They store a generated column that depends on the session's time zone. A replica of MariaDB 11.8.9 computes it
+    again in its own time zone; one of 10.11.19 takes the primary's value."""
 
 
 async def watch_tables(
@@ -129,6 +132,7 @@ async def watch_tables(
                 with_other_engine=await _find_other_engines(admin),
                 with_history_limit=await _find_history_limits(admin),
                 with_fulltext_and_virtual=await _find_fulltext_with_virtual_columns(admin),
+                with_time_zone_column=await _find_time_zone_columns(admin),
             )
             on_change(tables)
             checked_state = state
@@ -169,6 +173,32 @@ async def _find_fulltext_with_virtual_columns(admin: protocol.Connection) -> lis
         f"WHERE {_USER_TABLES} AND extra LIKE 'VIRTUAL%'"
     )
     return await _filter_by_definition(admin, with_virtual_column, "\n  FULLTEXT KEY ")
+
+
+async def _find_time_zone_columns(admin: protocol.Connection) -> list[str]:
+    generated_columns = await admin.query(
+        "SELECT table_schema, table_name, generation_expression FROM information_schema.columns "
+        f"WHERE {_USER_TABLES} AND extra LIKE 'STORED%'"
+    )
+    names = set()
+    for column in generated_columns:
+        table = column["table_schema"], column["table_name"]
+        timestamps = await admin.query(
+            "SELECT column_name FROM information_schema.columns "
+            f"WHERE {catalog.match_name(table)} AND data_type = 'timestamp'"
+        )
+        if _depends_on_time_zone(column["generation_expression"], [row["column_name"] for row in timestamps]):
+            names.add(".".join(table))
+    return sorted(names)
+
+
+def _depends_on_time_zone(expression: str, timestamp_columns: Iterable[str]) -> bool:
+    """Whether `expression` converts between a TIMESTAMP and a local time. MariaDB rejects other uses of the session."""
+    for name in map(catalog.quote_name, timestamp_columns):
+        expression = expression.replace(f"unix_timestamp({name})", "")
+        if name in expression:
+            return True
+    return "unix_timestamp(" in expression
 
 
 async def _filter_by_definition(admin: protocol.Connection, tables: list[dict[str, str]], text: str) -> list[str]:

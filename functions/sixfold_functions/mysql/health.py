@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
+from typing import NamedTuple
 
 from sixfold import clock as clocks
 from sixfold import times
@@ -74,52 +76,73 @@ async def watch_disk(member: Member, engine: Engine) -> None:
             raise DatabaseError(f"{problem}, so a replica takes over")
 
 
+class _TableWarning(NamedTuple):
+    """What the log says about the tables in the field `field` of `ProblemTables`."""
+
+    field: str
+    level: int
+    action: str
+    message: str
+
+
+_TABLE_WARNINGS = (
+    _TableWarning(
+        "without_key",
+        logging.WARNING,
+        "mysql.server.tables_without_key",
+        "tables without a primary key slow replicas and failovers down; add one",
+    ),
+    _TableWarning(
+        "with_versioned_cascade",
+        logging.ERROR,
+        "mysql.server.versioned_cascade",
+        "cascades into tables with system versioning give each server other history; use RESTRICT",
+    ),
+    _TableWarning(
+        "with_other_engine",
+        logging.ERROR,
+        "mysql.server.other_engine",
+        "tables whose partitions are not InnoDB show changes before they are durable, and are not encrypted; "
+        "create them again without ENGINE",
+    ),
+    _TableWarning(
+        "with_history_limit",
+        logging.WARNING,
+        "mysql.server.history_limit",
+        "with PARTITION BY SYSTEM_TIME LIMIT, each server may put a history row into another partition; name no "
+        "partitions in queries, and use DELETE HISTORY",
+    ),
+    _TableWarning(
+        "with_fulltext_and_virtual",
+        logging.WARNING,
+        "mysql.server.fulltext_virtual",
+        "searches can miss new rows after ALTER TABLE on a table with a full-text index and a virtual column; "
+        "run ALTER TABLE with FORCE after each change of such a table",
+    ),
+    _TableWarning(
+        "with_time_zone_column",
+        logging.WARNING,
+        "mysql.server.time_zone_column",
+        "a stored generated column depends on the session's time zone, and replicas of MariaDB 11.8 compute it in "
+        "their own; let no session change time_zone, or compute it from a DATETIME",
+    ),
+)
+
+
 async def watch_keys(member: Member, engine: Engine) -> None:
-    """Reports the tables whose keys or engines harm replication, until cancelled."""
-    reported_engines: set[str] = set()
-    reported_limits: set[str] = set()
-    reported_indexes: set[str] = set()
+    """Reports the tables whose definitions harm replication, until cancelled."""
+    reported: dict[str, list[str]] = {}
 
     def report(tables: ProblemTables) -> None:
-        without_key = tables.without_key[:TABLES_REPORTED_MAX]
-        with_cascade = tables.with_versioned_cascade[:TABLES_REPORTED_MAX]
-        if new_tables := set(without_key) - set(member.report.tables_without_key):
-            member.logger.warning(
-                "tables without a primary key slow replicas and failovers down; add one",
-                action="mysql.server.tables_without_key",
-                tables=sorted(new_tables),
-            )
-        if new_tables := set(with_cascade) - set(member.report.tables_with_versioned_cascade):
-            member.logger.error(
-                "cascades into tables with system versioning give each server other history; use RESTRICT",
-                action="mysql.server.versioned_cascade",
-                tables=sorted(new_tables),
-            )
-        if new_tables := set(tables.with_other_engine[:TABLES_REPORTED_MAX]) - reported_engines:
-            reported_engines.update(new_tables)
-            member.logger.error(
-                "tables whose partitions are not InnoDB show changes before they are durable, and are not encrypted; "
-                "create them again without ENGINE",
-                action="mysql.server.other_engine",
-                tables=sorted(new_tables),
-            )
-        if new_tables := set(tables.with_history_limit[:TABLES_REPORTED_MAX]) - reported_limits:
-            reported_limits.update(new_tables)
-            member.logger.warning(
-                "with PARTITION BY SYSTEM_TIME LIMIT, each server may put a history row into another partition; name no "
-                "partitions in queries, and use DELETE HISTORY",
-                action="mysql.server.history_limit",
-                tables=sorted(new_tables),
-            )
-        if new_tables := set(tables.with_fulltext_and_virtual[:TABLES_REPORTED_MAX]) - reported_indexes:
-            reported_indexes.update(new_tables)
-            member.logger.warning(
-                "searches can miss new rows after ALTER TABLE on a table with a full-text index and a virtual column; "
-                "run ALTER TABLE with FORCE after each change of such a table",
-                action="mysql.server.fulltext_virtual",
-                tables=sorted(new_tables),
-            )
-        member.update(tables_without_key=without_key, tables_with_versioned_cascade=with_cascade)
+        for warning in _TABLE_WARNINGS:
+            names = getattr(tables, warning.field)[:TABLES_REPORTED_MAX]
+            if new_names := sorted(set(names).difference(reported.get(warning.field, ()))):
+                member.logger.log(warning.level, warning.message, action=warning.action, tables=new_names)
+            reported[warning.field] = names
+        member.update(
+            tables_without_key=tables.without_key[:TABLES_REPORTED_MAX],
+            tables_with_versioned_cascade=tables.with_versioned_cascade[:TABLES_REPORTED_MAX],
+        )
 
     try:
         await engine.watch_tables(report)

@@ -171,11 +171,18 @@ def test_tables_that_can_give_wrong_results_are_logged(shop: Database) -> None:
         "CREATE TABLE volatile (id INT PRIMARY KEY) PARTITION BY KEY (id) (PARTITION p ENGINE = MyISAM)",
         f"CREATE TABLE limited {versioned} LIMIT 10 PARTITIONS 3",
         "CREATE TABLE searched (id INT PRIMARY KEY, twice INT AS (2 * id), body TEXT, FULLTEXT (body))",
+        "CREATE TABLE by_epoch (id INT PRIMARY KEY, t TIMESTAMP, n BIGINT AS (UNIX_TIMESTAMP(t)) STORED)",
+        "CREATE TABLE by_day (id INT PRIMARY KEY, t DATETIME, u TIMESTAMP, day DATE AS (DATE(t)) STORED)",
+        "CREATE TABLE daily (id INT PRIMARY KEY, t TIMESTAMP, day DATE AS (DATE(t)) STORED)",
+        "CREATE TABLE epochs (id INT PRIMARY KEY, t DATETIME, n BIGINT AS (UNIX_TIMESTAMP(t)) STORED)",
     )
-    lines = (r"other_engine.*shop\.volatile", r"history_limit.*shop\.limited", r"fulltext_virtual.*shop\.searched")
+    lines = (
+        *(r"other_engine.*shop\.volatile", r"history_limit.*shop\.limited", r"fulltext_virtual.*shop\.searched"),
+        *(r"time_zone_column.*shop\.daily", r"time_zone_column.*shop\.epochs"),
+    )
     eventually_sync(lambda: all(re.search(line, log.read_text()) for line in lines), "the log names them")
     assert "shop.by_" not in log.read_text()
-    shop.run("DROP TABLE by_time, by_text, volatile, limited, searched")
+    shop.run("DROP TABLE by_time, by_text, volatile, limited, searched, by_epoch, by_day, daily, epochs")
 
 
 def test_doctor_names_the_versioned_tables_that_a_cascade_changes(shop: Database) -> None:

@@ -40,6 +40,7 @@ async def verify(process: Process, name: Name = "") -> Result:
     """Compare all tables and definitions of the replicas with the primary's. A replica that differs is re-created.
 
     This also happens once a week, and after DDL for the tables that it changed. The comparison continues after Ctrl-C.
+    Users, privileges and the contents of secondary indexes are not compared.
 
     Example:  sixfold mysql verify shop
     """
@@ -47,7 +48,7 @@ async def verify(process: Process, name: Name = "") -> Result:
     if database.external:
         raise errors.UsageError(f"{database.name} is a server of your own, and has no replicas to compare")
     comparison = await _compare(process, database)
-    lines = [f"server {server} equals the primary" for server in comparison.equal]
+    lines = [f"server {server} has the rows and definitions of the primary" for server in comparison.equal]
     lines += [
         f"server {server} differed, and was re-created; its log names the tables" for server in comparison.recreated
     ]

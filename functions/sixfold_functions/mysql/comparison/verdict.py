@@ -63,7 +63,10 @@ class Verification(NamedTuple):
         """Raises DivergedError if the server, which has applied the transaction `applied`, differs."""
         if self.verdict == DIFFERENT:
             structlog.get_logger().error(
-                "this copy differs from the primary", action="mysql.compare.differs", tables=self.differences
+                "this copy differs from the primary; clients that have read these tables from it got other values",
+                action="mysql.compare.differs",
+                tables=self.differences,
+                equal_until=self.good,
             )
             raise DivergedError("its data differs from the primary's", good=self.good, bad=max(applied, self.good + 1))
 
