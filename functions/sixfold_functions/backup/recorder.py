@@ -83,6 +83,9 @@ class Recorder:
         self._exporter = buses.open_exporter(process.require_bus(), without=volumes.EXCLUDED_PATTERNS)
         self._scanner = Scanner(process.data_dir, cursor.stamps, self._add)
         self._lsns = volumes.DurableLsns(process)
+        self._topic_finder = volumes.ForeignTopics(process)
+        self.foreign_topics: list[str] = []
+        """The topics of other programs that the last read of the bus has skipped."""
         self._positions = cursor.positions
         self._new_positions: dict[str, int] = {}
         self._last = changes.Page()
@@ -93,11 +96,6 @@ class Recorder:
     @property
     def has_changes(self) -> bool:
         return bool(self._packs or self._changes)
-
-    @property
-    def left_out(self) -> list[str]:
-        """The topics that the last read of the bus has skipped."""
-        return self._last.left_out
 
     def pop_changes(self) -> CollectedChanges:
         """Returns the changes that were collected for the backup since the last call of this method."""
@@ -130,6 +128,7 @@ class Recorder:
         root_file, domain_keys = await asyncio.to_thread(self._read_root)
         lsns = await self._lsns.read(self._last.left_out)
         await asyncio.to_thread(self._scanner.scan)
+        self.foreign_topics = await self._topic_finder.find(self._last.left_out)
         return Cut(at_ms, cut_ms, root_file, domain_keys, lsns)
 
     async def _read_page(self) -> bool:

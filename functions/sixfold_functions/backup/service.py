@@ -159,9 +159,9 @@ class BackupWriter:
         return self.newest.point
 
     @property
-    def left_out(self) -> list[str]:
-        """The topics that the backup skips."""
-        return [] if self._recorder is None else self._recorder.left_out
+    def foreign_topics(self) -> list[str]:
+        """The topics of other programs that the backup skips."""
+        return [] if self._recorder is None else self._recorder.foreign_topics
 
     async def _may_miss_tombstones(self, point: RestorePoint, now_ms: int) -> bool:
         """Whether `point` is older than half of the time for which Sixfold's topics keep tombstones.
@@ -390,7 +390,7 @@ class BackupService:
             if volume_backup.last_lsn and not volume_backup.encrypted
         )
         if self._writer is not None:
-            warnings += volumes.format_left_out_warning(self._writer.left_out)
+            warnings += volumes.format_left_out_warning(self._writer.foreign_topics)
         if self._pending_points and self._pending_points[-1].at_ms - self._pending_points[0].at_ms > 10_000:
             names = ", ".join(self._find_lagging_volumes(self._pending_points[0]))
             warnings.append(f"waiting for the backup of volume {names}; start it, or see `sixfold logs volume.backup`")

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from sixfold.bus import own_events, reader
+from sixfold.bus import binding, own_events, reader
 from sixfold.bus.base import TopicPartition
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.process import Process
@@ -14,7 +14,8 @@ from sixfold_events.types.volume import REDO_TOPIC, VolumeDurableAdvanced
 from sixfold_functions.volume.client import TOPIC_PATTERN, VolumeBackup
 
 _TRACKER_PATTERN = r"volume\.tracker(\..+)?"
-EXCLUDED_PATTERNS = (TOPIC_PATTERN, _TRACKER_PATTERN, r"mysql\.servers(\.[a-z0-9-]+)?", r"system\.zones")
+_REPORTS_PATTERN = r"mysql\.servers(\.[a-z0-9-]+)?|system\.zones"
+EXCLUDED_PATTERNS = (TOPIC_PATTERN, _TRACKER_PATTERN, _REPORTS_PATTERN)
 """Patterns for the topics and groups of volumes, and for the reports of database servers and zones. They are only
 transport, and a restored volume needs them empty."""
 _DATABASE_VOLUME = re.compile(r"mysql\d*-")
@@ -36,17 +37,43 @@ def format_unencrypted_warning(names: Iterable[str]) -> list[str]:
     return [warning] if joined_names else []
 
 
-def format_left_out_warning(left_out: Collection[str]) -> list[str]:
-    """Returns a list with one warning, which names the topics in `left_out` that belong to no volume; else no warning."""
-    joined_names = ", ".join(sorted(topic for topic in left_out if _is_foreign(topic, left_out)))
+def format_left_out_warning(foreign_topics: Collection[str]) -> list[str]:
+    """Returns a list with one warning that names `foreign_topics`; no warning if there are none."""
     warning = (
-        f"the backup leaves out {joined_names}, because such names are reserved for volumes; if these are your own "
-        "topics, use other names"
+        f"the backup leaves out {', '.join(foreign_topics)}, because such names are reserved for volumes, databases and "
+        "zones; if these are your own topics, use other names"
     )
-    return [warning] if joined_names else []
+    return [warning] if foreign_topics else []
 
 
-def _is_foreign(topic: str, left_out: Collection[str]) -> bool:
+class ForeignTopics:
+    """Finds the topics that the backup leaves out only because they have a reserved name."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._is_foreign: dict[str, bool] = {}
+        """For the topics of reports that have had a record: whether another program has written it."""
+
+    async def find(self, left_out: Collection[str]) -> list[str]:
+        """Returns the names of those among `left_out`. Raises BusError."""
+        self._is_foreign = {topic: is_foreign for topic, is_foreign in self._is_foreign.items() if topic in left_out}
+        for topic in left_out:
+            if topic not in self._is_foreign and re.fullmatch(_REPORTS_PATTERN, topic):
+                await self._inspect(topic)
+        return sorted(topic for topic in left_out if self._is_foreign.get(topic) or _imitates_volume(topic, left_out))
+
+    async def _inspect(self, topic: str) -> None:
+        bus = self._process.require_bus()
+        for number in range((await bus.count_partitions([topic])).get(topic, 0)):
+            partition = TopicPartition(topic, number)
+            start, end = await bus.offsets(partition)
+            for offset in range(max(start, end - 2), end):  # the last one can be a transaction's marker
+                if record := await reader.record_at(bus, partition, offset):
+                    self._is_foreign[topic] = not binding.is_bound(record)
+                    return
+
+
+def _imitates_volume(topic: str, left_out: Collection[str]) -> bool:
     """Whether `topic` only has the name of a volume's topic. The topics of a volume are created together."""
     if re.fullmatch(_TRACKER_PATTERN, topic):
         return not topic.endswith(INTERNAL_TOPIC_SUFFIXES)

@@ -29,6 +29,7 @@ from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
+from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_events.types.volume import VolumeDurableAdvanced
 from sixfold_functions.backup import (
     archive,
@@ -47,6 +48,7 @@ from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.git.client import GitRepositories, git
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.kms import handlers
+from sixfold_functions.mysql import topics as mysql_topics
 from sixfold_functions.serverless.build import installation
 from sixfold_functions.shared.root_key import file_format, root_key
 from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
@@ -529,6 +531,18 @@ async def test_a_warning_names_topics_that_only_look_like_those_of_a_volume(syst
     await system.step()
     [warning] = system.backup.status.warnings
     assert warning.startswith("the backup leaves out volume.status.eu, volume.tracker.eu, because")
+
+
+async def test_a_warning_names_topics_that_only_look_like_those_of_database_servers(system: System) -> None:
+    names = ("mysql.servers.shop", "mysql.servers.empty", "mysql.servers.racks")
+    await system.bus.create_topics([TopicSpec(name=name, partitions=2) for name in names])
+    await system.step()
+    report = DatabaseServerReported(server="a", role="primary", at_ms=0, host="localhost", binlog_port=0)
+    await mysql_topics.publish_to_servers(system.process, "shop", report)
+    await system.bus.publish([NewRecord("mysql.servers.racks", b"{}", partition=1)])
+    await system.step()
+    [warning] = system.backup.status.warnings
+    assert warning.startswith("the backup leaves out mysql.servers.racks, because")
 
 
 async def test_a_released_version_is_installed_again_after_a_restore(system: System) -> None:
