@@ -51,15 +51,15 @@ BOTH_BUSES_LONG = pytest.mark.parametrize(
 class Shop:
     """A function that counts payments by key, and sets a timer for each."""
 
-    def __init__(self, bus: Bus, names: naming.Names, directory: Path, **options: Any) -> None:
+    def __init__(self, bus: Bus, names: naming.Names, directory: Path, *inputs: type[Event], **options: Any) -> None:
         class Pay(Event, topic=names("pay"), key="key", format="json"):
             key: str
 
         class Paid(Event, topic=names("paid"), key="key", format="json"):
             key: str
 
-        @function(on=Pay, emits=Paid, timers=True, name=names("count"), tables="totals", **options)
-        async def count(event: Pay, ctx: Context) -> None:
+        @function(on=(Pay, *inputs), emits=Paid, timers=True, name=names("count"), tables="totals", **options)
+        async def count(event: Any, ctx: Context) -> None:
             totals = ctx.table("totals")
             total = await totals.get(event.key, 0) + 1
             totals.put(event.key, total)
@@ -74,6 +74,7 @@ class Shop:
         self.function = count
         self.name = count.name
         self.types = (Pay, Paid)
+        self.inputs = inputs
         self.topic = names("pay")
         self.calls = 0
         self.totals: dict[str, int] = {}
@@ -84,7 +85,7 @@ class Shop:
         self, machine: str = "a", bus: Any = None, topics_s: float = SETTINGS.topics_s
     ) -> AsyncIterator[None]:
         await self.create_topics()
-        registry = TypeRegistry(self.types)
+        registry = TypeRegistry([*self.types, *self.inputs])
         process = Process(name=machine, data_dir=self.directory / machine, registry=registry, bus=bus or self.bus)
         settings = dataclasses.replace(SETTINGS, topics_s=topics_s)
         function_runner = runner.FunctionRunner(self.function, process, settings=settings)
@@ -421,16 +422,49 @@ async def test_emptying_rows_is_a_loss_after_the_input_was_created_again(
     async with shop.run():
         await shop.publish(1)
         await eventually(lambda: bus.committed(shop.name), "the new topic is read")
+    await shop.rewind(Request("committed", tables="keep"))
     assert "created again" in "".join(await list_losses())
     await shop.rewind(REBUILD._replace(force=True))
     assert not await list_losses()
 
 
-def test_emptying_rows_warns_of_one_of_several_inputs_without_an_offset() -> None:
-    read = rewind.PartitionOffsets(Offsets(0, 1), committed=1, initial=0)
-    offsets = {TopicPartition("orders", 0): read, TopicPartition("returns", 0): read._replace(committed=None)}
-    [warning] = rewind._list_unread_warnings(offsets)
-    assert "no committed offset in returns" in warning
+@BOTH_BUSES_LONG
+async def test_emptying_rows_warns_if_one_of_several_inputs_was_created_again(
+    bus: Bus, names: naming.Names, tmp_path: Path
+) -> None:
+    class Refund(Event, topic=names("refund"), key="key", format="json"):
+        key: str
+
+    async def refund() -> None:
+        await bus.publish([create_record(Refund(key="a"), source="/test", clock=CLOCK)])
+        await wait_until_equal(count_lag, 0)
+
+    async def count_lag() -> int:
+        return sum((await bus.lag(shop.name, [shop.topic, refunds.name])).values())
+
+    async def list_warnings() -> list[str]:
+        offsets = await rewind.read_offsets(bus, shop.function, REBUILD.target)
+        warnings = rewind.build_plan(shop.function, REBUILD, offsets).warnings
+        return [warning for warning in warnings if "created again" in warning]
+
+    refunds = TopicSpec(name=names("refund"), partitions=2)
+    await bus.create_topics([refunds])
+    shop = Shop(bus, names, tmp_path, Refund)
+    async with shop.run():
+        await shop.publish(1)
+        await refund()
+    assert not await list_warnings()
+    await bus.delete_topic(refunds.name)
+    await bus.create_topics([refunds])
+    [warning] = await eventually(list_warnings, "the offsets are deleted")
+    assert f"no committed offset in {refunds.name}" in warning
+    for _ in range(2):
+        async with shop.run():
+            await refund()
+        [warning] = await list_warnings()
+        assert f"rows before the first event of {refunds.name}" in warning
+    await shop.rewind(REBUILD)
+    assert not await list_warnings()
 
 
 async def test_concurrent_commands_fail_or_keep_the_function_paused(tmp_path: Path, names: naming.Names) -> None:

@@ -73,6 +73,8 @@ class PartitionOffsets(NamedTuple):
     is_compacted: bool = False
     is_recreated: bool = False
     """Whether a worker has noted that the function had rows before it began to read this topic."""
+    is_late: bool = False
+    """The same, if the function's other inputs can explain those rows."""
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,17 +155,18 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
             at_time = None
             if isinstance(target, datetime.datetime):
                 at_time = await bus.offset_at(partition, round(target.timestamp() * 1000))
-            finished = offset_metadata.decode(committed.get(partition, 0), texts.get(partition, ""))
+            text = texts.get(partition, "")
+            finished = offset_metadata.decode(committed.get(partition, 0), text)
             finished_end = max((end for _, end in finished), default=0)
-            is_recreated = bool(offset_metadata.get_part(offset_metadata.RECREATED_PREFIX, texts.get(partition, "")))
             offsets[partition] = PartitionOffsets(
                 readable,
                 committed.get(partition),
                 initial,
                 at_time,
                 finished_end,
-                partition.topic in compacted,
-                is_recreated,
+                is_compacted=partition.topic in compacted,
+                is_recreated=bool(offset_metadata.get_part(offset_metadata.RECREATED_PREFIX, text)),
+                is_late=bool(offset_metadata.get_part(offset_metadata.LATE_INPUT_PREFIX, text)),
             )
     return offsets
 
@@ -237,19 +240,18 @@ def build_plan(
     if not plan.emptied_partitions:
         return plan
     input_offsets = {partition: offsets[partition] for partition in selected if partition.topic in inputs}
-    warnings = [*plan.warnings, *_list_unread_warnings(input_offsets)]
+    warnings = [*plan.warnings, *_list_recreation_warnings(input_offsets)]
     return msgspec.structs.replace(plan, losses=_list_losses(function, input_offsets), warnings=warnings)
 
 
-def _list_unread_warnings(inputs: Mapping[TopicPartition, PartitionOffsets]) -> list[str]:
-    """One of several inputs that was created again looks like one that has never had an event."""
+def _list_recreation_warnings(inputs: Mapping[TopicPartition, PartitionOffsets]) -> list[str]:
+    """One of several inputs that was created again looks like one that is new, or has never had an event."""
     read_topics = {partition.topic for partition, entry in inputs.items() if entry.committed is not None}
     unread_topics = {partition.topic for partition in inputs} - read_topics
-    return [
-        f"There is no committed offset in {topic}. If it was created again, the tables will lack its earlier events."
-        for topic in sorted(unread_topics)
-        if read_topics
-    ]
+    late_topics = {partition.topic for partition, entry in inputs.items() if entry.is_late}
+    findings = [f"There is no committed offset in {topic}" for topic in sorted(unread_topics) if read_topics]
+    findings += [f"The tables had rows before the first event of {topic}" for topic in sorted(late_topics)]
+    return [f"{finding}. If it was created again, the tables will lack its earlier events." for finding in findings]
 
 
 def _list_losses(function: AnyFunction, inputs: Mapping[TopicPartition, PartitionOffsets]) -> list[str]:
@@ -300,8 +302,7 @@ async def _has_rows_without_offset(live: Snapshot, plan: Plan, steps: Sequence[S
 async def save_state(bus: Bus, function: AnyFunction, plan: Plan, data_dir: Path, clock: clocks.Clock) -> Plan:
     """Exports the state that `plan` empties. Returns `plan` with that file, or with the reason why there is none.
 
-    No check finds every loss, such as one of several inputs that was created again and has been read since. Raises
-    UsageError if the file cannot be written, unless the plan is forced.
+    Raises UsageError if the file cannot be written, unless the plan is forced.
     """
     if not plan.emptied_partitions:
         return plan
@@ -583,7 +584,7 @@ async def _check_unchanged(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
 
 
 async def _reset(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
-    offsets = {TopicPartition(move.topic, move.partition): OffsetAndMetadata(move.new_offset) for move in plan.moves}
+    offsets = await _build_offsets(bus, plan)
     emptied = {step.table: step.emptied_partitions for step in plan.state if step.emptied_partitions}
     with row_store.open_database() as database:
         live = Snapshot(database, bus, plan.function, emptied)
@@ -597,6 +598,20 @@ async def _reset(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
         await writes.commit(bus, offsets)
     placeholder = dead_letters.create_placeholder(plan.function, (), plan.dead_letter_topic)
     await repeated_letters.discard(bus, placeholder, plan.replayed_offsets)
+
+
+async def _build_offsets(bus: Bus, plan: Plan) -> dict[TopicPartition, OffsetAndMetadata]:
+    """Where the rows stay, so does the evidence that an input was created again. A later rewind needs it."""
+    texts = await bus.committed_metadata(plan.function)
+    prefixes = (offset_metadata.RECREATED_PREFIX, offset_metadata.LATE_INPUT_PREFIX)
+    emptied_partitions = plan.emptied_partitions
+    offsets = {}
+    for move in plan.moves:
+        partition = TopicPartition(move.topic, move.partition)
+        text = "" if move.partition in emptied_partitions else texts.get(partition, "")
+        evidence = ";".join(part for part in text.split(";") if part.startswith(prefixes))
+        offsets[partition] = OffsetAndMetadata(move.new_offset, evidence)
+    return offsets
 
 
 async def _add_revision(bus: Bus, plan: Plan, writes: writer.Writes, clock: clocks.Clock) -> None:

@@ -51,6 +51,8 @@ class Takeover:
         """The first offsets of the topics that had lost events before the function first read them."""
         self._recreated_topics: set[str] = set()
         """The topics that the function began to read while it had rows from an earlier input."""
+        self._late_topics: set[str] = set()
+        """The topics that it began to read while it had rows from other inputs. They are new, or were created again."""
         self._checked_topics: set[str] = set()
         """The topics that were checked for compaction."""
         self._known_windows = {spec.name for spec in function.windows}
@@ -117,15 +119,23 @@ class Takeover:
         for partition, text in texts.items():
             if offset_metadata.get_part(offset_metadata.RECREATED_PREFIX, text):
                 self._recreated_topics.add(partition.topic)
+            if offset_metadata.get_part(offset_metadata.LATE_INPUT_PREFIX, text):
+                self._late_topics.add(partition.topic)
 
-        read_numbers = {partition.partition for partition, text in texts.items() if text or bases[partition]}
-        unread_numbers = {partition.partition for partition in texts} - read_numbers
-        filled_numbers = {number for number in sorted(unread_numbers) if await self._has_rows(number)}
+        unread = {partition for partition, text in texts.items() if not text and not bases[partition]}
+        unread_numbers = sorted({partition.partition for partition in unread})
+        filled_numbers = {number for number in unread_numbers if await self._has_rows(number)}
         if not filled_numbers:
             return
         committed = await self._process.require_bus().committed(function.name)
-        filled_numbers -= {partition.partition for partition in texts if partition in committed}
-        self._recreated_topics |= {partition.topic for partition in texts if partition.partition in filled_numbers}
+        read = {partition for partition in texts if partition in committed or partition not in unread}
+        read_numbers = {partition.partition for partition in read}
+        read_topics = {partition.topic for partition in (*read, *committed)}
+        for topic, number in unread:
+            if number in filled_numbers - read_numbers:
+                self._recreated_topics.add(topic)
+            elif number in filled_numbers and topic not in read_topics:
+                self._late_topics.add(topic)
 
     async def _has_rows(self, number: int) -> bool:
         window_names = {spec.name for spec in self._function.windows}
@@ -147,7 +157,8 @@ class Takeover:
         count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, self._first_counts.get(topic, 0))
         truncated = offset_metadata.encode_time(offset_metadata.TRUNCATED_PREFIX, self._truncated.get(topic, 0))
         recreated = f"{offset_metadata.RECREATED_PREFIX}1" if topic in self._recreated_topics else ""
-        return ";".join(filter(None, (count, truncated, recreated, self._encode_keys(topic))))
+        late = f"{offset_metadata.LATE_INPUT_PREFIX}1" if topic in self._late_topics else ""
+        return ";".join(filter(None, (count, truncated, recreated, late, self._encode_keys(topic))))
 
     async def read_states(self, partitions: Collection[TopicPartition]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
