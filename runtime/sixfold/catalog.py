@@ -47,7 +47,7 @@ SYSTEM = Capability(
         Store("directory", "artifacts", "what a retained execution, deployment, revision, repository or version has"),
         Store("directory", "bus", "the topics and tables of the embedded log"),
         Store("directory", "credentials", "a few small files for each credential that exists"),
-        Store("directory", "handling", "one small file for each worker, and for each function with start=latest"),
+        Store("directory", "handling", "a few small files for each worker and each function"),
         Store("directory", "logs", "a few rotated files for each process name"),
         Store("directory", "members", "one small file for each process name"),
         Store("directory", "run", "sockets and locks of the processes"),

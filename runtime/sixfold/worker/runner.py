@@ -47,6 +47,7 @@ from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S,
 from sixfold.topics import checks as topic_checks
 from sixfold.worker import retry, start_offsets, topic_monitor
 from sixfold.worker.background import Background
+from sixfold.worker.offset_expiry import OffsetExpiryCheck
 from sixfold.worker.pause import PausedError, PauseReader
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
@@ -518,6 +519,7 @@ class FunctionRunner:
         self._on_state = on_state
         self._restart_s = restart_s
         self._has_journal = has_journal
+        self._expiry_check = OffsetExpiryCheck(function, process)
         self.background: Background | None = None
         if function.background is not None:
             self.background = function.background(function, process, self._bus_clock)
@@ -573,6 +575,7 @@ class FunctionRunner:
                 if await self._wait_while_paused(stopping):
                     continue  # its topics may have changed meanwhile
                 self._set_state(WorkerState.JOINING)
+                await self._expiry_check.run()
                 self.worker = Worker(
                     self.function,
                     self._process,
@@ -583,7 +586,7 @@ class FunctionRunner:
                     settings=self._settings,
                     rng=self._rng,
                     bus_clock=self._bus_clock,
-                    on_change=self._on_change,
+                    on_change=self._on_worker_change,
                     on_joined=lambda: self._set_state(WorkerState.WORKING),
                     journal=self.journal,
                 )
@@ -625,6 +628,11 @@ class FunctionRunner:
                     )
                 self._on_change()
                 await race(clock.sleep(wait_s), stopping.wait())
+
+    def _on_worker_change(self) -> None:
+        if self.worker is not None and self.worker.has_committed:
+            self._expiry_check.note_commit()
+        self._on_change()
 
     def _set_state(self, state: WorkerState) -> None:
         self.state = state
