@@ -135,5 +135,13 @@ def build_departure_events(change: DeployCatalogChanged, deploy_catalog: catalog
     return [*departures, *removals]
 
 
+def list_added_instances(change: DeployCatalogChanged, deploy_catalog: catalog.Catalog) -> list[str]:
+    """Returns the names of the instances that a group selects only since `change`."""
+    if not change.previous or not change.document:
+        return []
+    before = msgspec.json.decode(change.previous, type=Group)
+    return deploy_catalog.list_added_instances(before, msgspec.json.decode(change.document, type=Group))
+
+
 def _decode_instance(document: str) -> Instance | None:
     return msgspec.json.decode(document, type=Instance) if document else None

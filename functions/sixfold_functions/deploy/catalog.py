@@ -99,6 +99,10 @@ class Catalog(Entries):
         """Returns the instances that a deployment group or another selection includes, sorted by name."""
         return [instance for _, instance in sorted(self.instances.items()) if selection.selects(instance)]
 
+    def list_added_instances(self, before: Group, after: Group) -> list[str]:
+        """Returns the names of the instances that a group selects only after a change."""
+        return [instance.name for instance in self.select_instances(after) if not before.selects(instance)]
+
     def is_behind_balancer(self, instance: str, balancer: str) -> bool:
         """Returns whether a deployment group that has this load balancer selects the instance."""
         entry = self.instances.get(instance)

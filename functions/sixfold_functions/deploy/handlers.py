@@ -98,6 +98,12 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
         ctx.emit(*balancers.build_requests_after(event, deploy_catalog))
         if event.entry.startswith("group/"):
             ctx.emit(*admission.build_departure_events(event, deploy_catalog, ctx.record.timestamp_ms))
+            if added := admission.list_added_instances(event, deploy_catalog):
+                ctx.log.warning(
+                    "a group installs nothing on its new instances until the next deployment",
+                    action="deploy.group.instances_added",
+                    instances=model.join_names(added),
+                )
         elif event.entry.startswith("instance/"):
             ctx.emit(*admission.build_membership_events(event, deploy_catalog, ctx.record.timestamp_ms))
 

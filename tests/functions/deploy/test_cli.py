@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 from rich.console import Console
+from structlog.testing import capture_logs
 from tests.functions.deploy.local_system import System, hooks, wait_for_pid, write_files
 from tests.runtime.cli.commands import Sixfold, running
 from tests.support.checkout import Checkout
@@ -139,7 +140,9 @@ async def test_a_change_of_a_group_warns_that_its_new_instances_have_no_revision
 
     assert "warning" not in await change_group("--tag", "host=wide-1")
     assert "warning" not in await change_group("--no-rollback")
-    assert "until the next deployment: wide-2;" in await change_group("--tag", "host=wide-2")
+    with capture_logs() as logs:  # for callers of the API
+        assert "until the next deployment: wide-2;" in await change_group("--tag", "host=wide-2")
+        await eventually(lambda: any(log.get("instances") == "wide-2" for log in logs), "the log has the warning")
 
 
 async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(system: System, tmp_path: Path) -> None:

@@ -100,8 +100,7 @@ async def create(
 
 
 def _warn_about_added_instances(deploy_catalog: catalog.Catalog, previous: Group, current: Group) -> None:
-    added = [instance.name for instance in deploy_catalog.select_instances(current) if not previous.selects(instance)]
-    if added:
+    if added := deploy_catalog.list_added_instances(previous, current):
         warning = (
             f"warning: the group installs nothing on its new instances until the next deployment: {', '.join(added)}; "
             "start one with `sixfold deploy create`"
