@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec.structs import asdict, replace
+from rich.text import Text
 
 from sixfold import extras
 from sixfold.bus import has_changelogs
@@ -138,7 +139,7 @@ async def release(
 def _locate_code(file: Path | None, image: str | None, pod_template: Path | None) -> Path | client.Image:
     """Returns the absolute path of the file to release, or the image."""
     if image is not None:
-        return images.parse(image, images.read_pod_template(pod_template) if pod_template else "")
+        return images.parse(image, _read_pod_template(pod_template) if pod_template else "")
     if pod_template is not None:
         raise UsageError("a pod template is only for Kubernetes; add --image IMAGE")
     if file is None:
@@ -147,6 +148,17 @@ def _locate_code(file: Path | None, image: str | None, pod_template: Path | None
     if not file.is_file() or file.suffix != ".py":
         raise UsageError(f"expected a Python file such as app.py, found {'no file ' * (not file.exists())}{file}")
     return file.parent.resolve() / file.name
+
+
+def _read_pod_template(path: Path) -> str:
+    template = images.read_pod_template(path)
+    if unpinned := images.list_unpinned_images(template):
+        warning = (
+            f"warning: {path} names {', '.join(unpinned)} without a digest, so a later pod or a rollback may get other "
+            "code; write NAME@sha256:DIGEST"
+        )
+        output.errors.print(Text(warning, "yellow"))
+    return template
 
 
 async def _pack(process: Process, file: Path, env_files: Sequence[Path]) -> Archive:

@@ -203,3 +203,10 @@ def test_release_says_what_is_missing(tmp_path: Path, arguments: tuple[str, ...]
     result = Sixfold(tmp_path).run("release", *arguments)
     assert result.returncode == 2
     assert message in " ".join(result.stderr.split())
+
+
+def test_release_warns_about_the_images_of_a_template_that_have_no_digest(tmp_path: Path) -> None:
+    containers = f"[{{name: main}}, {{name: a, image: 'a:1'}}, {{name: b, image: 'b@sha256:{'0' * 64}'}}]"
+    read_template(tmp_path, f"spec: {{containers: {containers}, initContainers: [{{name: c, image: c}}]}}")
+    result = Sixfold(tmp_path).run("release", "--image", "shop:1", f"--pod-template={tmp_path / 'pod.yaml'}")
+    assert "names a:1, c without a digest" in " ".join(result.stderr.split())

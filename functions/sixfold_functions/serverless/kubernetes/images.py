@@ -72,8 +72,19 @@ def read_pod_template(path: Path) -> str:
         raise UsageError(f"{path} is not a pod template: {error}") from error
 
 
+def list_unpinned_images(pod_template: str) -> list[str]:
+    """Returns the images in a result of `read_pod_template` that are named without a digest."""
+    spec = msgspec.json.decode(pod_template, type=_Template).spec
+    images = {container.image for container in (*spec.containers, *spec.init_containers)}
+    return sorted(image for image in images if image and "@" not in image)
+
+
 class _Named(msgspec.Struct):
     name: str
+
+
+class _InitContainer(_Named):
+    image: str = ""
 
 
 class _Mount(msgspec.Struct, rename="camel"):
@@ -82,6 +93,7 @@ class _Mount(msgspec.Struct, rename="camel"):
 
 class _Container(msgspec.Struct, rename="camel"):
     name: str = ""
+    image: str = ""
     command: list[str] = []
     env: list[_Named] = []
     volume_mounts: list[_Mount] = []
@@ -89,7 +101,7 @@ class _Container(msgspec.Struct, rename="camel"):
 
 class _Spec(msgspec.Struct, rename="camel"):
     containers: list[_Container] = []
-    init_containers: list[_Named] = []
+    init_containers: list[_InitContainer] = []
     volumes: list[_Named] = []
     tolerations: list[dict[str, Any]] = []
 
