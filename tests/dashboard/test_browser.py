@@ -363,7 +363,7 @@ async def test_the_form_signs_in_without_sending_the_secret(visit: Visit) -> Non
     browser = visit.browser
     secret = credentials.read_token(visit.scene.tree.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
     await browser.click("Sign out")
-    await browser.wait_for_text("Access key id")
+    await browser.wait_for_text("Gateways on other machines accept a copy of the session")
     await browser.run(
         f"Object.assign(document.forms[0].key, {{value: 'bootstrap'}}).form.secret.value = {json.dumps(secret)}"
     )

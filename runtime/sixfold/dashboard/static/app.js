@@ -29,6 +29,13 @@ async function signIn(ticket) {
   open();
 }
 
+async function signOut() {
+  const response = await request("session", { method: "DELETE" }).catch(() => null);
+  const isEnded = response?.ok || response?.status === 401;
+  const others = isEnded ? "Gateways on other machines accept" : "The gateway did not confirm it, and still accepts";
+  promptForKey(`You are signed out in this tab. ${others} a copy of the session until it expires, or its access key ends.`);
+}
+
 function promptForKey(rejection = "") {
   watching.abort();
   sessionStorage.removeItem("token");
@@ -251,7 +258,7 @@ const BUTTONS = {
   toggle: (button) => (button.ariaExpanded = String(button.ariaExpanded !== "true")),
   cancel: () => dialog.close(),
   confirm: () => dialog.close("confirm"),
-  leave: () => request("session", { method: "DELETE" }).finally(() => promptForKey()),
+  leave: signOut,
   theme() {
     const root = document.documentElement, system = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
     localStorage.theme = root.dataset.theme = (root.dataset.theme ?? system) === "dark" ? "light" : "dark";
