@@ -432,6 +432,8 @@ async def test_emptying_rows_is_a_loss_after_the_input_was_created_again(
 async def test_emptying_rows_warns_if_one_of_several_inputs_was_created_again(
     bus: Bus, names: naming.Names, tmp_path: Path
 ) -> None:
+    """Kafka's topic ids prove it, so there it is a loss."""
+
     class Refund(Event, topic=names("refund"), key="key", format="json"):
         key: str
 
@@ -444,8 +446,8 @@ async def test_emptying_rows_warns_if_one_of_several_inputs_was_created_again(
 
     async def list_warnings() -> list[str]:
         offsets = await rewind.read_offsets(bus, shop.function, REBUILD.target)
-        warnings = rewind.build_plan(shop.function, REBUILD, offsets).warnings
-        return [warning for warning in warnings if "created again" in warning]
+        plan = rewind.build_plan(shop.function, REBUILD, offsets)
+        return [text for text in (*plan.warnings, *plan.losses) if "created again" in text]
 
     refunds = TopicSpec(name=names("refund"), partitions=2)
     await bus.create_topics([refunds])
@@ -462,7 +464,8 @@ async def test_emptying_rows_warns_if_one_of_several_inputs_was_created_again(
         async with shop.run():
             await refund()
         [warning] = await list_warnings()
-        assert f"rows before the first event of {refunds.name}" in warning
+        assert "rows before" in warning
+        assert refunds.name in warning
     await shop.rewind(REBUILD)
     assert not await list_warnings()
 

@@ -12,7 +12,7 @@ from tests.support.waiting import CLOCK, eventually
 
 from sixfold import Context, Event, function
 from sixfold.bus.base import Bus, TopicSpec
-from sixfold.process import Process
+from sixfold.process import Process, WorkerState
 from sixfold.publisher import create_record
 from sixfold.testing import LIMITS
 from sixfold.worker import runner
@@ -35,7 +35,7 @@ async def test_only_a_function_that_has_lost_offsets_warns(
     async def count_warnings_of_run() -> int:
         async def has_caught_up() -> bool:
             lags = await bus.lag(charge.name, [names("pay")])
-            return function_runner.state == runner.WorkerState.WORKING and not any(lags.values())
+            return function_runner.state == WorkerState.WORKING and not any(lags.values())
 
         process = Process(name="a", data_dir=tmp_path, registry=TypeRegistry([Pay]), bus=bus)
         function_runner = runner.FunctionRunner(charge, process, settings=LIMITS)

@@ -173,7 +173,8 @@ def select_start(group: str, evidence: Evidence, change: leader_epochs.LogChange
         if not any(map(evidence.is_from_deleted_topic, (evidence.noted, evidence.applied))):
             return None
         log.warning("the topic was created again; reading starts at its beginning", action="topic.recreated")
-        return StoredPosition(evidence.log, 0)
+        has_rows = evidence.is_from_deleted_topic(evidence.applied)
+        return StoredPosition(evidence.log, 0, text=f"{offset_metadata.RECREATED_PREFIX}1" if has_rows else "")
     if moved_offset is not None and moved_offset < start.offset:
         log.warning(
             "the tables are ahead of the committed offset, which another program has set; reading continues after the "
