@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
 import pytest
@@ -94,6 +94,23 @@ async def test_a_canary_gets_a_partition_with_traffic_and_stops_where_dead_lette
     await pause.write(bus, strict.name, pause.Pause(since_ms=0))
     with pytest.raises(CanaryError, match=f"paused {strict.name}; run `sixfold resume"):
         await plan_canary(process, stable, candidate, 1)
+
+
+@pytest.mark.parametrize(("reported_s", "tested_s"), [(range(1, 31), 30), ([1, 30], 1 + trial.STEP_S_MAX)])
+def test_the_time_of_a_slow_observation_counts_as_far_as_workers_have_reported(
+    reported_s: Iterable[int], tested_s: float
+) -> None:
+    def add_report(at_s: int) -> None:
+        reports.add(replace(create_report(1, 1), reported_at_ms=1_000_000 + 1000 * at_s))
+
+    reports = Reports({"old"})
+    period = trial.Trial(60, CanaryTime())
+    add_report(0)
+    period.update("", 0, reports.reporting_s)
+    for at_s in reported_s:
+        add_report(at_s)
+    period.update("", 30, reports.reporting_s)
+    assert period.time.tested_s == tested_s
 
 
 def test_only_the_time_counts_in_which_a_canary_is_watched_and_can_run() -> None:

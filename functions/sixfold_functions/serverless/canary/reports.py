@@ -23,6 +23,7 @@ from sixfold.telemetry.metrics import (
 from sixfold_events import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
+from sixfold_functions.serverless.canary.trial import STEP_S_MAX
 from sixfold_functions.serverless.canary.verdict import Sample, StepSample
 
 
@@ -43,11 +44,17 @@ class Reports:
     def __init__(self, version_ids: Collection[str]) -> None:
         self._version_ids = version_ids
         self._newest: dict[tuple[str, int, int], ProcessMetricsReported] = {}
+        self._reported_at_ms = 0
+        self.reporting_s = 0.0
+        """A clock that runs only while the workers report. On a busy bus, one observation can take many seconds."""
 
     def add(self, report: ProcessMetricsReported) -> None:
         """Keeps `report` if it is of one of the versions. Add the reports of a process in their order."""
         if report.released_version in self._version_ids:
             self._newest[report.process, report.pid, report.started_at_ms] = report
+            if report.reported_at_ms > self._reported_at_ms:
+                self.reporting_s += min((report.reported_at_ms - self._reported_at_ms) / 1000, STEP_S_MAX)
+                self._reported_at_ms = report.reported_at_ms
 
     def summarize(self, function: str, version_id: str, priority_min: int = 0) -> Sample:
         """Returns the counters of a version's workers that have at least `priority_min`."""

@@ -12,7 +12,8 @@ from sixfold_functions.serverless.model import SUCCESSES_MIN, CanaryTime
 DEFAULT_S = 5.0
 """The duration of the default canary."""
 STEP_S_MAX = 2.0
-"""Of a longer time between two observations, only this much counts, because the system may have stood still."""
+"""Of a longer time between two observations, only this much counts, because the system may have stood still.
+More counts if the workers' reports show that it has run."""
 CATCH_UP_S = 30.0
 """How much longer a canary is tested while it has not finished the events that waited at the end of its time."""
 LOST_S_MAX = 300.0
@@ -40,6 +41,7 @@ class Trial:
         """Why the canary cannot be tested, once it has waited too long."""
         self._duration_s = duration_s
         self._observed_s: float | None = None
+        self._reporting_s = 0.0
         self._obstacle = ""
         self._evidence_s = 0.0
         """How long it waits for evidence."""
@@ -53,10 +55,15 @@ class Trial:
     def overtime_s(self) -> float:
         return max(0.0, self.time.tested_s - self._duration_s)
 
-    def update(self, obstacle: str, now_s: float) -> None:
-        """Takes what keeps the canary from being tested now; empty for nothing. `now_s` is monotonic."""
-        step_s = 0.0 if self._observed_s is None else min(now_s - self._observed_s, STEP_S_MAX)
+    def update(self, obstacle: str, now_s: float, reporting_s: float = 0.0) -> None:
+        """Takes what keeps the canary from being tested now; empty for nothing.
+
+        `now_s` is monotonic. For `reporting_s`, see `Reports`.
+        """
+        step_s_max = max(STEP_S_MAX, reporting_s - self._reporting_s)
+        step_s = 0.0 if self._observed_s is None else min(now_s - self._observed_s, step_s_max)
         self._observed_s = now_s
+        self._reporting_s = reporting_s
         self._obstacle = obstacle
         self._obstructed_s = self._obstructed_s + step_s if obstacle else 0.0
         self.time = CanaryTime(

@@ -76,7 +76,7 @@ async def watch(
             evidence = {pair: pair.collect(reports, statuses.get(pair.function), clock.monotonic()) for pair in pairs}
             if trial is not None:
                 obstacles = (pair.find_obstacle(reports, statuses.get(pair.function)) for pair in pairs)
-                trial.update(next(filter(None, obstacles), ""), clock.monotonic())
+                trial.update(next(filter(None, obstacles), ""), clock.monotonic(), reports.reporting_s)
                 _note_evidence(trial, evidence)
                 behind = [own.canary for pair, own in evidence.items() if pair.due_offsets != {}]
                 has_caught_up = has_caught_up or all(map(trial.may_leave_backlog, behind))
