@@ -36,12 +36,16 @@ _KAFKA_SETTINGS = """\
 num.network.threads=1
 num.io.threads=2
 num.replica.fetchers=4
+replica.fetch.wait.max.ms=2000
 broker.heartbeat.interval.ms=2000
 broker.session.timeout.ms=9000
 log.retention.check.interval.ms=300000
 log.cleaner.backoff.ms=15000
 """
-"""Few threads, because the brokers share one machine, and Kafka's default intervals instead of those of the tests."""
+"""Few threads and few idle fetches, because the brokers share one machine.
+
+The other intervals are Kafka's defaults, instead of those of the tests.
+"""
 _JAVA_OPTIONS = "-XX:-UseG1GC -XX:+UseSerialGC -Xms512m"
 """On two cores, the threads of G1 would compete with the brokers' own."""
 _RELEASED = """\
@@ -164,6 +168,10 @@ class System:
         (project / "order_service/shared.py").write_text(_SHARED)
         _replace(project / "requirements.txt", "aiosqlite", "aiomysql")
         _replace(project / "order_service/web.py", "app.running()", "app.client()")
+        # The example writes to SQLite one event at a time. Here each commit waits for a quorum.
+        _replace(
+            project / "order_service/functions.py", '"shop.record",', '"shop.record", ordering="key", concurrency=12,'
+        )
         _replace(project / "carrier.py", "STOCK_PIECES = 1000", "STOCK_PIECES = 10**9")
 
         await self.shell.git("init", "--quiet", "--initial-branch", "main")
