@@ -124,7 +124,7 @@ class Operator:
 
     async def repair(self) -> str:
         """Exports the invoices, lets a bug write wrong ones for a minute, and repairs them."""
-        export = await self._system.export_invoices()
+        export = await self._system.export_tables("shop.invoice")
         self._system.bug_flag.touch()
         await asyncio.sleep(BUG_S)
         self._system.bug_flag.unlink()
@@ -163,7 +163,7 @@ class Operator:
             await asyncio.gather(
                 self._system.call("kms", "data-key", "--key", "alias/mysql"),
                 self._system.call("volume", "append", "--count=100"),
-                self._system.export_invoices(),
+                self._system.export_tables("shop.revenue"),  # a repair may be changing the invoices
             )
         finally:
             await start_brokers(self._system.directory)

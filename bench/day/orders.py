@@ -150,7 +150,7 @@ class Customers:
         return histories
 
     async def _count_wrong_invoices(self) -> int:
-        export = await self._system.export_invoices()
+        export = await self._system.export_tables("shop.invoice")
         lines = map(json.loads, export.read_text().splitlines())
         invoices = {line["key"]: line["value"] for line in lines if line.get("table") == "invoices"}
         expected = {order.order_id: int(order.total * 100) for order in self.orders}

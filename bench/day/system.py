@@ -104,10 +104,10 @@ class System:
         command = ("env", "-C", str(self.shell.repository), *self.shell.sixfold, "--app", _SHARED_APP, *arguments)
         return json.loads(await self.shell.run(*command, "--json", timeout_s=COMMAND_TIMEOUT_S))
 
-    async def export_invoices(self) -> Path:
-        """Exports the function with the bug to a new file."""
-        path = self.directory / f"invoices-{time.time_ns()}.jsonl"
-        await self.call_with_app("tables", "export", "shop.invoice", str(path))
+    async def export_tables(self, function: str) -> Path:
+        """Exports one of the functions that share a process to a new file."""
+        path = self.directory / f"{function}-{time.time_ns()}.jsonl"
+        await self.call_with_app("tables", "export", function, str(path))
         return path
 
     def query(self, statement: str) -> list[tuple[Any, ...]]:
