@@ -75,7 +75,8 @@ def read_pod_template(path: Path) -> str:
 def list_unpinned_images(pod_template: str) -> list[str]:
     """Returns the images in a result of `read_pod_template` that are named without a digest."""
     spec = msgspec.json.decode(pod_template, type=_Template).spec
-    images = {container.image for container in (*spec.containers, *spec.init_containers)}
+    images = {container.image for container in spec.containers}
+    images.update(container.image for container in spec.init_containers)
     return sorted(image for image in images if image and "@" not in image)
 
 
