@@ -284,6 +284,23 @@ def test_functions_continue_without_the_api_server_and_a_release_waits_for_it(
     assert app.probe() == list_labels("new")
 
 
+def test_a_release_survives_the_denials_of_an_api_server_that_starts(controller: Controller, app: Application) -> None:
+    """Until it has read the Roles, it responds as if the controller had none."""
+    app.release(app.format_source("old"))
+    denial_count = controller.read_logs().count("kubernetes.denied")
+    binding = controller.cluster.get(controller.namespace, "rolebinding/sixfold-controller")
+    image_options = controller.package(app.name, app.format_source("new"))
+    patch = ("patch", "rolebinding/sixfold-controller", "--type=merge")
+    controller.kubectl(*patch, '--patch={"subjects": []}')
+    try:
+        app.call("release", *image_options, "--no-canary", "--no-wait")
+        wait_for(lambda: controller.read_logs().count("kubernetes.denied") > denial_count, "a request is denied")
+    finally:
+        controller.kubectl(*patch, f"--patch={json.dumps({'subjects': binding['subjects']})}")
+    assert app.wait_for_end()["state"] == "released"
+    assert app.probe() == list_labels("new")
+
+
 def test_a_second_controller_takes_over_from_a_frozen_one_which_then_writes_nothing(
     controller: Controller, app: Application
 ) -> None:

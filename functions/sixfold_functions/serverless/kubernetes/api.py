@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import ssl
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Any, TypeVar
 
 import httpx2
 import lightkube
@@ -24,7 +25,13 @@ from sixfold_functions.serverless.kubernetes.pods import PodState
 _WATCH_S = 120.0
 """After this time, the objects are listed again, in case the watch has stalled."""
 _EVENTS_S = 3.0
+_DENIAL = re.compile(r'is forbidden: (User ".*" cannot |not yet ready to handle request)')
+"""An API server that starts responds like this until it has read the Roles, and its admission plugins are ready."""
+_DENIAL_S = 30.0
+"""How long such a request is retried before it counts as rejected."""
 _KINDS: Mapping[str, Any] = {"Deployment": apps_v1.Deployment, "Pod": core_v1.Pod}
+
+T = TypeVar("T")
 
 
 class ApiUnavailableError(errors.TemporaryError):
@@ -100,9 +107,24 @@ class Api:
     async def _patch(self, document: Mapping[str, Any], patch: Any, patch_type: PatchType) -> Any:
         resource = _KINDS[document["kind"]]
         name = document["metadata"]["name"]
-        with _translate_errors():
-            result = await self._client.patch(resource, name, patch, patch_type=patch_type, force=True)
+        result = await self._request(
+            lambda: self._client.patch(resource, name, patch, patch_type=patch_type, force=True)
+        )
         return result.to_dict()
+
+    async def _request(self, send: Callable[[], Awaitable[T]]) -> T:
+        """Returns the result of `send`, and retries it while the API server may be starting. Raises both errors."""
+        deadline_s = self._clock.monotonic() + _DENIAL_S
+        backoff = Backoff(0.2, 3.0)
+        while True:
+            try:
+                with _translate_errors():
+                    return await send()
+            except ApiRejectedError as error:
+                if not _DENIAL.search(str(error)) or self._clock.monotonic() >= deadline_s:
+                    raise
+            structlog.get_logger().info("the API server has denied a request; retrying", action="kubernetes.denied")
+            await self._clock.sleep(backoff.next_delay_s())
 
     async def retry_pods(self, deployment: str) -> None:
         """Makes a Deployment try again to create its pods. Raises both errors.
@@ -111,25 +133,29 @@ class Api:
         a change of its annotations, which it gets from its Deployment.
         """
         patch = {"metadata": {"annotations": {"sixfold/retried-at": f"{self._clock.now():.0f}"}}}
-        with _translate_errors():
-            await self._client.patch(apps_v1.Deployment, deployment, patch, patch_type=PatchType.MERGE)
+        await self._request(
+            lambda: self._client.patch(apps_v1.Deployment, deployment, patch, patch_type=PatchType.MERGE)
+        )
 
     async def delete(self, kind: str, name: str) -> None:
         """Deletes an object if it exists. Raises both errors."""
-        with _translate_errors():
+
+        async def send() -> None:
             try:
                 await self._client.delete(_KINDS[kind], name, cascade=CascadeType.BACKGROUND)
             except lightkube.ApiError as error:
                 if error.status.code != 404:
                     raise
 
+        await self._request(send)
+
     async def _follow(self, kind: str) -> None:
         backoff = Backoff(0.2, 3.0)
         while True:
             try:
+                version = await self._request(lambda: self._list(kind))
+                backoff.reset()
                 with _translate_errors():
-                    version = await self._list(kind)
-                    backoff.reset()
                     await self._watch(kind, version)
             except (ApiUnavailableError, ApiRejectedError) as error:
                 structlog.get_logger().warning(
