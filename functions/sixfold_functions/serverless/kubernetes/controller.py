@@ -18,7 +18,7 @@ from starlette.types import ASGIApp
 
 from sixfold import errors
 from sixfold.bus import has_changelogs
-from sixfold.bus.base import Placement
+from sixfold.bus.base import GroupConflictError, Placement
 from sixfold.catalog import SYSTEM, Catalog
 from sixfold.cli import base
 from sixfold.concurrency.tasks import race
@@ -83,7 +83,11 @@ async def _lead(process: Process, api: Api, leader: Leader) -> None:
         topics=CATALOG.topic_settings.values(),
         settings=worker_settings,
     )
-    await race(leader.serve(), workflow, platform.run(), _run_host(process, platform))
+    try:
+        await race(leader.serve(), workflow, platform.run(), _run_host(process, platform))
+    except GroupConflictError:  # the next leader joins with the same name, and the workflow can notice that first
+        await leader.require_leadership()
+        raise
 
 
 async def _run_host(process: Process, platform: KubernetesPlatform) -> None:

@@ -120,7 +120,12 @@ class Leader:
     async def serve(self) -> None:
         """Replies to requests until cancelled. Raises DeposedError."""
         await retry(self._process, self._serve)
-        raise DeposedError("another controller has taken over; this one ends, and stands by after its restart")
+        raise _deposed_error()
+
+    async def require_leadership(self) -> None:
+        """Raises DeposedError if another controller has taken over, and BusError."""
+        if not self._is_own(await STORE.read(self._process)):
+            raise _deposed_error()
 
     async def _serve(self) -> None:
         while self._is_own(await STORE.read(self._process, age_s_max=1.0)):
@@ -233,6 +238,10 @@ class Leader:
 class _Header(msgspec.Struct):
     type: str
     id: str
+
+
+def _deposed_error() -> DeposedError:
+    return DeposedError("another controller has taken over; this one ends, and stands by after its restart")
 
 
 def _not_leading_error() -> BusError:
