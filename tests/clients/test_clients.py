@@ -228,7 +228,7 @@ def test_the_encryption_sdks_own_integration_tests_pass(
     args = ["-q", "-p", "no:cacheprovider", *(f"--deselect={test_id}" for test_id in (*NOT_REACHED, *foreign))]
     keys = {VARIABLE: first, f"{VARIABLE}_2": second}
     command = (python_of(peers.ENCRYPTION_SDK), "-B", "-m", "pytest", "test/integration", *args)
-    assert f"\n{REACHED} passed" in run_client(*command, text=True, cwd=sdk_tests, **keys)
+    assert f"\n{REACHED} passed" in run_client(*command, text=True, cwd=sdk_tests, PYTEST_ADDOPTS="", **keys)
 
 
 INVALID = 355
