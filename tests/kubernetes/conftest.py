@@ -36,10 +36,13 @@ def controller(cluster: clusters.Cluster, tmp_path_factory: pytest.TempPathFacto
 
 
 @pytest.fixture
-def app(controller: controllers.Controller) -> Iterator[Application]:
+def app(controller: controllers.Controller, request: pytest.FixtureRequest) -> Iterator[Application]:
+    """Fails if the API server denies a request of the controller, unless the test has the marker `denials`."""
+    earlier_denials = set(controller.list_denials())
     with open_application(controller, f"shop{uuid.uuid4().hex[:6]}") as application:
         yield application
         logs = controller.read_logs()
         pods = controller.kubectl("get", "pods", "--output=wide")
         sys.stdout.write(pods + logs[-10_000:])  # pytest shows it after a failure
-    assert "serviceaccount" not in logs, "the controller's Role lacks a permission"
+    if not request.node.get_closest_marker("denials"):
+        assert not set(controller.list_denials()) - earlier_denials, "the controller's Role lacks a permission"

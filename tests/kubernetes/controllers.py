@@ -62,6 +62,10 @@ class Controller:
     def read_logs(self) -> str:
         return self.kubectl("logs", f"--selector={SELECTOR}", "--tail=-1", "--prefix", "--ignore-errors")
 
+    def list_denials(self) -> list[str]:
+        """Returns the log lines about requests that the controller's Role did not permit."""
+        return [line for line in self.read_logs().splitlines() if "system:serviceaccount:" in line]
+
     def package(self, application: str, source: str) -> list[str]:
         """Moves the tag `latest` of the application's repository."""
         images = self.cluster.images

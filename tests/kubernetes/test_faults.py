@@ -267,6 +267,7 @@ def test_functions_continue_without_the_controller_also_in_a_new_pod(controller:
     assert pod["status"]["containerStatuses"][0]["restartCount"] == 0, "the new controller has not kept the lead"
 
 
+@pytest.mark.denials
 def test_functions_continue_without_the_api_server_and_a_release_waits_for_it(
     controller: Controller, app: Application
 ) -> None:
@@ -284,20 +285,43 @@ def test_functions_continue_without_the_api_server_and_a_release_waits_for_it(
     assert app.probe() == list_labels("new")
 
 
-def test_a_release_survives_the_denials_of_an_api_server_that_starts(controller: Controller, app: Application) -> None:
-    """Until it has read the Roles, it responds as if the controller had none."""
-    app.release(app.format_source("old"))
-    denial_count = controller.read_logs().count("kubernetes.denied")
+@contextlib.contextmanager
+def revoke_role(controller: Controller) -> Iterator[None]:
+    """The API server denies each request of the controller during the block."""
     binding = controller.cluster.get(controller.namespace, "rolebinding/sixfold-controller")
-    image_options = controller.package(app.name, app.format_source("new"))
     patch = ("patch", "rolebinding/sixfold-controller", "--type=merge")
     controller.kubectl(*patch, '--patch={"subjects": []}')
     try:
-        app.call("release", *image_options, "--no-canary", "--no-wait")
-        wait_for(lambda: controller.read_logs().count("kubernetes.denied") > denial_count, "a request is denied")
+        yield
     finally:
         controller.kubectl(*patch, f"--patch={json.dumps({'subjects': binding['subjects']})}")
+
+
+@pytest.mark.denials
+def test_a_release_survives_the_denials_of_an_api_server_that_starts(controller: Controller, app: Application) -> None:
+    """Until it has read the Roles, it responds as if the controller had none."""
+    app.release(app.format_source("old"))
+    earlier_denials = set(controller.list_denials())
+    image_options = controller.package(app.name, app.format_source("new"))
+    with revoke_role(controller):
+        app.call("release", *image_options, "--no-canary", "--no-wait")
+        wait_for(lambda: set(controller.list_denials()) - earlier_denials, "a request is denied")
     assert app.wait_for_end()["state"] == "released"
+    assert app.probe() == list_labels("new")
+
+
+@pytest.mark.denials
+def test_a_lasting_denial_rejects_a_release_with_the_missing_permission(
+    controller: Controller, app: Application
+) -> None:
+    app.release(app.format_source("old"))
+    with revoke_role(controller):
+        reason = app.release(app.format_source("new"), "--no-canary", code=1)["reason"]
+        assert app.probe() == list_labels("old")
+    assert 'cannot patch resource "pods"' in reason
+    assert "sixfold generate controller" in reason
+
+    app.release(app.format_source("new"), "--no-canary")
     assert app.probe() == list_labels("new")
 
 

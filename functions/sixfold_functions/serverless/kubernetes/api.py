@@ -123,7 +123,9 @@ class Api:
             except ApiRejectedError as error:
                 if not _DENIAL.search(str(error)) or self._clock.monotonic() >= deadline_s:
                     raise
-            structlog.get_logger().info("the API server has denied a request; retrying", action="kubernetes.denied")
+                structlog.get_logger().info(
+                    "the API server has denied a request; retrying", action="kubernetes.denied", reason=str(error)
+                )
             await self._clock.sleep(backoff.next_delay_s())
 
     async def retry_pods(self, deployment: str) -> None:

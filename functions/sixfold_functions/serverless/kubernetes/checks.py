@@ -31,6 +31,9 @@ START_TIMEOUT_S = 600.0
 _POLL_INTERVAL_S = 0.1
 _QUOTA_RETRY_S = 1.0
 _ADVICE = {
+    'is forbidden: User ".*" cannot ': (
+        "apply the output of `sixfold generate controller` again, which has the controller's Role and RoleBinding"
+    ),
     "failed quota: .* must specify": (
         "give each container `resources` in --pod-template FILE, such as `spec: {containers: [{resources: "
         "{requests: {cpu: 200m, memory: 256Mi}, limits: {cpu: 1, memory: 512Mi}}}]}`"
