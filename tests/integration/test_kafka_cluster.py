@@ -20,11 +20,12 @@ from tests.support import brokers, buses, naming, waiting
 from tests.support.records import create_topic, publish_numbers, read_records, read_values
 
 from sixfold import Context, function
-from sixfold.bus import open_bus
+from sixfold.bus import changelog_topics, open_bus
 from sixfold.bus.base import Bus, BusError, NewRecord, Offsets, TopicPartition
 from sixfold.bus.kafka import offsets
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.state.tables import Tables
 from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold_events import Event
@@ -158,6 +159,37 @@ async def test_a_table_is_restored_wholly_although_a_former_leader_reports_an_ol
     async with open_bus(url, data_dir=tmp_path / "second") as bus, bus.subscribe(group, [partition.topic]) as successor:
         assert (await waiting.collect(successor, 1))[0].offset == 2
         assert await successor.scan_rows("table", 0) == [(b"count", b"2")]
+
+
+async def test_a_commit_after_an_unnoticed_election_is_not_reported_as_lost(
+    cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The local replica then has the former leader's epoch, and rows beyond its end, as after an unclean election."""
+    url = f"kafka://{cluster3.bootstrap}"
+    group = naming.Names()("g")
+    monkeypatch.setattr(Tables, "_on_topic_versions", lambda *_: None)
+
+    async def describe_changelog() -> Any:
+        async with brokers.administrator(url) as admin:
+            [description] = await admin.describe_topics([changelog_topics.format_topic_name(group, "table")])
+        return description["partitions"][0]
+
+    async def count_replicas_in_sync() -> int:
+        return len((await describe_changelog())["isr"])
+
+    async with open_bus(url, data_dir=tmp_path) as bus:
+        partition = TopicPartition(await create_topic(bus, naming.Names()("t")), 0)
+        await publish_numbers(bus, partition.topic, 0, 2, partition=0)
+        async with bus.assign([partition], group=group) as consumer:
+            await consumer.commit(state={("table", 0): {b"count": b"1"}}, offsets={partition: 1})
+            await asyncio.to_thread(brokers.stop_local, cluster3.directory, (await describe_changelog())["leader"])
+            await asyncio.to_thread(brokers.start_local, cluster3.directory, 3)
+            await waiting.wait_until_equal(count_replicas_in_sync, 3, MOVED_S)
+            await consumer.commit(state={("table", 0): {b"count": b"2"}}, offsets={partition: 2})
+
+    async with open_bus(url, data_dir=tmp_path) as bus, bus.assign([partition], group=group) as successor:
+        assert await successor.scan_rows("table", 0) == [(b"count", b"2")]
+    assert not (tmp_path / "tables" / "lost").exists()
 
 
 @pytest.mark.parametrize("name", ["gzip", "snappy", "lz4", "zstd"])

@@ -391,6 +391,7 @@ async def lose_rows_of_a_local_copy(disk: Disk) -> None:
             await consumer.commit(state={("totals", 0): {b"new": b""}}, offsets={payments.partition: 10})
     async with payments.open_bus() as bus, bus.subscribe(payments.name, [payments.partition.topic]) as consumer:
         assert [await consumer.get_row("totals", 0, key) for key in (b"lost", b"new")] == [None, b""]
+    assert list(payments.directory.glob("**/tables/lost/*.totals.changelog/0-*.jsonl")), "the local copy was saved"
 
 
 async def lose_records_of_a_channel(disk: Disk) -> None:

@@ -2,12 +2,13 @@
 
 A replica continues at its last offset. It is rebuilt if it may be wrong: the topic was created again, the log has
 lost records of the replica, or the replica is so old that compaction may have deleted tombstones that it never read.
-In the first two cases, `lost_rows.py` saves its rows first.
+In the first two cases, `lost_rows.py` saves its rows first, unless the changelog has the replica's last commit.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -254,9 +255,34 @@ class Restorer:
             await self._clock.sleep(offsets.RETRY_DELAY_S)
 
     async def _save_and_drop(self, log: TopicPartition) -> None:
-        if checkpoint := self._store.find(*log):
+        """Discards a replica that may be ahead of its changelog. Saves it, unless the changelog has its last commit."""
+        checkpoint = self._store.find(*log)
+        if checkpoint is not None and not await self._has_last_commit(log, checkpoint):
             await lost_rows.save(self._store, self._group, log, checkpoint)
         self._store.drop(*log)
+
+    async def _has_last_commit(self, log: TopicPartition, checkpoint: store.Checkpoint) -> bool:
+        """Whether the changelog is known to have all commits up to the replica's last one.
+
+        Offsets and epochs cannot prove a loss. A replica has the epoch that was last seen, but its rows or their
+        transaction marker may have reached the next leader.
+        """
+        progress_row = self._store.get_partition(*log).get(changelog.PROGRESS_KEY)
+        written = (await self._reader.fetch_written_ranges([log]))[log]
+        start = max(0, checkpoint.next_offset - BATCH_ROWS)
+        end = min(written.end, checkpoint.next_offset)
+        has_lost_first_rows = written.start > 0
+        if progress_row is None or has_lost_first_rows or start >= end:
+            return False
+
+        is_found = False
+        async with self._bus.assign([log]) as reader:
+            await reader.seek(log, start)
+            with contextlib.suppress(BusUnavailableError):  # a transaction whose marker was lost never ends
+                async for records in read_to_end(reader, {log: end}, stalled_s=self._settings.request_timeout_s):
+                    rows = [(record.key, record.value) for record in records]
+                    is_found |= (changelog.PROGRESS_KEY, progress_row) in rows
+        return is_found
 
     def _plan_range(
         self,
