@@ -575,7 +575,7 @@ class FunctionRunner:
                 if await self._wait_while_paused(stopping):
                     continue  # its topics may have changed meanwhile
                 self._set_state(WorkerState.JOINING)
-                await self._expiry_check.run()
+                await self._expiry_check.run(topics)
                 self.worker = Worker(
                     self.function,
                     self._process,
@@ -630,8 +630,8 @@ class FunctionRunner:
                 await race(clock.sleep(wait_s), stopping.wait())
 
     def _on_worker_change(self) -> None:
-        if self.worker is not None and self.worker.has_committed:
-            self._expiry_check.note_commit()
+        if self.worker is not None:
+            self._expiry_check.note_commits(self.worker.committed_partitions)
         self._on_change()
 
     def _set_state(self, state: WorkerState) -> None:
