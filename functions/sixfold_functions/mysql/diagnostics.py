@@ -176,26 +176,43 @@ async def _find_fulltext_with_virtual_columns(admin: protocol.Connection) -> lis
 
 
 async def _find_time_zone_columns(admin: protocol.Connection) -> list[str]:
-    generated_columns = await admin.query(
-        "SELECT table_schema, table_name, generation_expression FROM information_schema.columns "
+    with_stored_column = await admin.query(
+        "SELECT DISTINCT table_schema, table_name FROM information_schema.columns "
         f"WHERE {_USER_TABLES} AND extra LIKE 'STORED%'"
     )
-    names = set()
-    for column in generated_columns:
-        table = column["table_schema"], column["table_name"]
-        timestamps = await admin.query(
-            "SELECT column_name FROM information_schema.columns "
-            f"WHERE {catalog.match_name(table)} AND data_type = 'timestamp'"
+    names = []
+    for row in with_stored_column:
+        table = row["table_schema"], row["table_name"]
+        columns = await admin.query(
+            "SELECT column_name, data_type, extra, generation_expression FROM information_schema.columns "
+            f"WHERE {catalog.match_name(table)} ORDER BY ordinal_position"
         )
-        if _depends_on_time_zone(column["generation_expression"], [row["column_name"] for row in timestamps]):
-            names.add(".".join(table))
+        if _has_time_zone_column(columns):
+            names.append(".".join(table))
     return sorted(names)
 
 
-def _depends_on_time_zone(expression: str, timestamp_columns: Iterable[str]) -> bool:
+def _has_time_zone_column(columns: list[dict[str, str]]) -> bool:
+    """Whether a stored column depends on the time zone, also through generated columns before it."""
+    timestamps = [column["column_name"] for column in columns if column["data_type"] == "timestamp"]
+    dependent_names: list[str] = []
+    for column in columns:
+        if not column["extra"].startswith(("STORED", "VIRTUAL")):
+            continue
+        expression = column["generation_expression"]
+        has_dependent_source = any(name in expression for name in dependent_names)
+        if column["data_type"] == "timestamp" or has_dependent_source or _converts_time_zone(expression, timestamps):
+            if column["extra"].startswith("STORED"):
+                return True
+            dependent_names.append(catalog.quote_name(column["column_name"]))
+    return False
+
+
+def _converts_time_zone(expression: str, timestamp_columns: Iterable[str]) -> bool:
     """Whether `expression` converts between a TIMESTAMP and a local time. MariaDB rejects other uses of the session."""
     for name in map(catalog.quote_name, timestamp_columns):
-        expression = expression.replace(f"unix_timestamp({name})", "")
+        for independent_use in (f"unix_timestamp({name})", f"{name} is null", f"{name} is not null"):
+            expression = expression.replace(independent_use, "")
         if name in expression:
             return True
     return "unix_timestamp(" in expression

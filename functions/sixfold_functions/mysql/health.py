@@ -34,6 +34,7 @@ BLOCKED_URGENT_S_MAX = 1.0
 BLOCKER_SHOWN_S = 600.0
 """How long the status names a client that was disconnected."""
 TABLES_REPORTED_MAX = 5
+TABLES_LOGGED_MAX = 100
 _DISK_FULL = "its disk is full"
 
 
@@ -124,7 +125,7 @@ _TABLE_WARNINGS = (
         logging.WARNING,
         "mysql.server.time_zone_column",
         "a stored generated column depends on the session's time zone, and replicas of MariaDB 11.8 compute it in "
-        "their own; let no session change time_zone, or compute it from a DATETIME",
+        "their own; let no session change time_zone, or use DATETIME for it and its sources",
     ),
 )
 
@@ -135,9 +136,10 @@ async def watch_keys(member: Member, engine: Engine) -> None:
 
     def report(tables: ProblemTables) -> None:
         for warning in _TABLE_WARNINGS:
-            names = getattr(tables, warning.field)[:TABLES_REPORTED_MAX]
+            names = getattr(tables, warning.field)
             if new_names := sorted(set(names).difference(reported.get(warning.field, ()))):
-                member.logger.log(warning.level, warning.message, action=warning.action, tables=new_names)
+                logger = member.logger.bind(action=warning.action, count=len(new_names))
+                logger.log(warning.level, warning.message, tables=new_names[:TABLES_LOGGED_MAX])
             reported[warning.field] = names
         member.update(
             tables_without_key=tables.without_key[:TABLES_REPORTED_MAX],

@@ -175,14 +175,22 @@ def test_tables_that_can_give_wrong_results_are_logged(shop: Database) -> None:
         "CREATE TABLE by_day (id INT PRIMARY KEY, t DATETIME, u TIMESTAMP, day DATE AS (DATE(t)) STORED)",
         "CREATE TABLE daily (id INT PRIMARY KEY, t TIMESTAMP, day DATE AS (DATE(t)) STORED)",
         "CREATE TABLE epochs (id INT PRIMARY KEY, t DATETIME, n BIGINT AS (UNIX_TIMESTAMP(t)) STORED)",
+        "CREATE TABLE by_state (id INT PRIMARY KEY, t TIMESTAMP NULL, live INT AS (IF(t IS NULL, 1, NULL)) STORED)",
+        "CREATE TABLE by_view (id INT PRIMARY KEY, t TIMESTAMP, v DATE AS (DATE(t)), n INT AS (2 * id) STORED)",
+        "CREATE TABLE instants (id INT PRIMARY KEY, t DATETIME, u TIMESTAMP AS (t) STORED)",
+        "CREATE TABLE nested (id INT PRIMARY KEY, t TIMESTAMP, v DATE AS (DATE(t)), n INT AS (DAY(v)) STORED)",
+        "CREATE TABLE second_copy LIKE daily",
+        "CREATE TABLE third_copy LIKE daily",
     )
+    with_time_zone = ("daily", "epochs", "instants", "nested", "second_copy", "third_copy")
     lines = (
         *(r"other_engine.*shop\.volatile", r"history_limit.*shop\.limited", r"fulltext_virtual.*shop\.searched"),
-        *(r"time_zone_column.*shop\.daily", r"time_zone_column.*shop\.epochs"),
+        *(rf"time_zone_column.*shop\.{name}" for name in with_time_zone),
     )
     eventually_sync(lambda: all(re.search(line, log.read_text()) for line in lines), "the log names them")
     assert "shop.by_" not in log.read_text()
-    shop.run("DROP TABLE by_time, by_text, volatile, limited, searched, by_epoch, by_day, daily, epochs")
+    shop.run("DROP TABLE by_time, by_text, volatile, limited, searched, by_epoch, by_day, by_state, by_view")
+    shop.run(f"DROP TABLE {', '.join(with_time_zone)}")
 
 
 def test_doctor_names_the_versioned_tables_that_a_cascade_changes(shop: Database) -> None:
