@@ -583,6 +583,26 @@ def test_a_row_with_a_date_that_does_not_exist_is_reported_in_the_stream_and_in_
     assert sum(b"expected a date that exists" in value for value in rejected) == 2 * 4
 
 
+def test_a_rejected_change_names_each_whole_key_and_the_snapshot_that_publishes_a_corrected_row(shop: Database) -> None:
+    subscribe(shop, "visits", "(at DATETIME PRIMARY KEY)")
+    shop.run(
+        "SET sql_mode='ALLOW_INVALID_DATES'",
+        "INSERT INTO visits VALUES ('2026-06-31 09:00')",
+        "UPDATE visits SET at='2026-06-31 10:00'",
+        "UPDATE visits SET at='2026-07-01 10:00'",
+    )
+    assert summaries(shop, "visits") == []
+    records = read_records(shop.sixfold, "mysql.rejected-rows")
+    rejected = [record.value for record in records if record.value and b"shop.visits" in record.value]
+    counts = [sum(b"2026-06-31 %s" % time in value for value in rejected) for time in (b"09:00:00", b"10:00:00")]
+    assert counts == [2, 2]
+    assert b"column at before the change" in rejected[-1]
+    assert b"--snapshot" in rejected[-1]
+
+    subscribe(shop, "visits", "(id INT)", "--snapshot")
+    assert summaries(shop, "visits") == [("r", (datetime.datetime.fromisoformat("2026-07-01 10:00"),))]
+
+
 def test_add_warns_of_cascades_and_explains_what_it_rejects(shop: Database) -> None:
     shop.run("CREATE TABLE parents (id INT PRIMARY KEY)", "CREATE VIEW a_view AS SELECT 1")
     child = "(parent INT, CONSTRAINT owner FOREIGN KEY (parent) REFERENCES parents (id) ON DELETE SET NULL)"

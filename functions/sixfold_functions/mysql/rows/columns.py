@@ -38,6 +38,10 @@ class ColumnKind(enum.Enum):
     TIME = enum.auto()
 
 
+CORRECTION_ADVICE = "correct the row, and then subscribe the table again with --snapshot"
+"""The correction itself is rejected too, because its event has the old row."""
+
+
 class RowError(DatabaseError):
     """A change of a table row cannot be converted to an event. A retry does not help."""
 
@@ -109,7 +113,7 @@ def decode_text(data: bytes, charset: str) -> str | UnreadableValue:
     try:
         return data.decode(CHARSETS[charset][0])
     except UnicodeDecodeError:
-        return UnreadableValue(data, f"expected valid {charset}, found other bytes; correct the row")
+        return UnreadableValue(data, f"expected valid {charset}, found other bytes; {CORRECTION_ADVICE}")
 
 
 def build_text_decoder(collation: int) -> Callable[[bytes], str | UnreadableValue]:
@@ -121,6 +125,7 @@ def build_text_decoder(collation: int) -> Callable[[bytes], str | UnreadableValu
 # -- values in the binlog ---------------------------------------------------------------------------------------------
 
 _EPOCH_DAY = datetime.date(1970, 1, 1).toordinal()
+_MIDNIGHT = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _DAY_MICROS = 24 * 3600 * 10**6
 _DIGIT_BYTES = (0, 1, 1, 2, 2, 3, 3, 4, 4, 4)
 """Bytes for a group of up to nine decimal digits."""
@@ -190,19 +195,22 @@ def _to_epoch_days(year: int, month: int, day: int) -> int | UnreadableValue | N
     try:
         return datetime.date(year, month, day).toordinal() - _EPOCH_DAY
     except ValueError:
-        return _reject_date(year, month, day) if year or month or day else None
+        return _reject_date(f"{year:04}-{month:02}-{day:02}") if year or month or day else None
 
 
-def _reject_date(year: int, month: int, day: int) -> UnreadableValue:
-    text = f"{year:04}-{month:02}-{day:02}"
-    return UnreadableValue(text.encode(), "expected a date that exists, found one such as 2026-00-00; correct the row")
+def _reject_date(text: str) -> UnreadableValue:
+    reason = f"expected a date that exists, found one such as 2026-00-00; {CORRECTION_ADVICE}"
+    return UnreadableValue(text.encode(), reason)
 
 
 def _to_epoch_micros(year: int, month: int, day: int, micros_of_day: int) -> int | UnreadableValue | None:
     days = _to_epoch_days(year, month, day)
-    if days is None and micros_of_day:
-        return _reject_date(year, month, day)
-    return days * _DAY_MICROS + micros_of_day if isinstance(days, int) else days
+    if isinstance(days, int):
+        return days * _DAY_MICROS + micros_of_day
+    if days is None and not micros_of_day:
+        return None
+    time = (_MIDNIGHT + datetime.timedelta(microseconds=micros_of_day)).time()
+    return _reject_date(f"{year:04}-{month:02}-{day:02} {time}")
 
 
 def _to_micros(hours: int, minutes: int, seconds: int, micros: int) -> int:

@@ -23,7 +23,7 @@ from sixfold.bus.base import NewRecord
 from sixfold_events import avro, cloudevents
 from sixfold_events.types.mysql import RowSubscription
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.rows.columns import ColumnKind, RowError, UnreadableValue
+from sixfold_functions.mysql.rows.columns import CORRECTION_ADVICE, ColumnKind, RowError, UnreadableValue
 from sixfold_functions.mysql.rows.tables import Row, Table
 
 CREATE = "c"
@@ -256,11 +256,12 @@ class Envelope:
             imports=imports, cls=class_name, key=key if len(self._key) == 1 else f"({key})", **parts
         )
 
-    def format_key(self, change: RowChange) -> str:
-        """Returns the key of the changed row as JSON; empty if there is no key."""
-        row = change.after or change.before
-        if not row or not self._key:
-            return ""
+    def format_keys(self, change: RowChange) -> list[str]:
+        """Returns the row's key as JSON, and then its new key if the change has one. Without a key, the text is empty."""
+        keys = [self._format_key(row) for row in (change.before, change.after) if row and self._key]
+        return list(dict.fromkeys(keys)) or [""]
+
+    def _format_key(self, row: Row) -> str:
         key = {name: row[name] for name in self._key}
         for name, value in key.items():
             if isinstance(value, UnreadableValue):
@@ -272,8 +273,8 @@ class Envelope:
         return list(self._records(change, now_ms))
 
     def _records(self, change: RowChange, now_ms: int) -> Iterator[NewRecord]:
-        before = self._to_datum(change.before)
         after = self._to_datum(change.after)
+        before = self._to_datum(change.before, " before the change")
         old_key = self._encode_key(before)
         new_key = self._encode_key(after)
         event_id = f"{change.gtid}:{'' if change.snapshot == STREAMED else READ}{change.number}"
@@ -288,12 +289,12 @@ class Envelope:
         if change.op != DELETE:
             yield self._new_record(change, event_id, new_key, self._encode_value(change, op, before, after, now_ms))
 
-    def _to_datum(self, row: Row | None) -> Row | None:
+    def _to_datum(self, row: Row | None, error_context: str = "") -> Row | None:
         if row is None:
             return None
         for name, value in row.items():
             if isinstance(value, UnreadableValue):
-                raise RowError(f"column {name}: {value.reason}")
+                raise RowError(f"column {name}{error_context}: {value.reason}")
         for name in self._longs:
             if (row[name] or 0) > _LONG_MAX:
                 raise RowError(
@@ -307,7 +308,7 @@ class Envelope:
         if datum is None or not self._key:
             return None
         if any(datum[self._names[name]] is None for name in self._key):
-            raise RowError("expected a valid date in the primary key, found 0000-00-00; correct the row")
+            raise RowError(f"expected a valid date in the primary key, found 0000-00-00; {CORRECTION_ADVICE}")
         return self._encode("key", datum)
 
     def _encode_value(self, change: RowChange, op: str, before: Row | None, after: Row | None, now_ms: int) -> bytes:

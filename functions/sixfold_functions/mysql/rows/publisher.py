@@ -328,7 +328,8 @@ class Publisher:
             if spec.cleanup.is_compacted and records[0].key is None:
                 raise RowError(f"a change of the kind {change.op!r} has no key, but the topic is compacted by key")
         except RowError as error:
-            await self._reject(subscriber, change.gtid, str(error), table_envelope.format_key(change))
+            for key in table_envelope.format_keys(change):
+                await self._reject(subscriber, change.gtid, str(error), key)
             return []
         return records
 
