@@ -90,7 +90,7 @@ class RowEvents:
                     if not await catalog.find_cascades(primary, (schema, table)):  # the docs exclude their changes
                         schemas = envelope.Envelope(database.name, subscription, definition.table).schemas
                         self._schemas[schema, table] = schemas["value"]
-            await topics.define(process, msgspec.structs.replace(database, rows=subscriptions))
+            await topics.define(process, msgspec.structs.replace(database, rows=subscriptions), previous=database)
 
     async def _replay_tables(self, names: Sequence[Name]) -> dict[Name, Replay]:
         by_topic = {".".join((self._database.name, *name)): name for name in names}

@@ -19,6 +19,8 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
+from sixfold.concurrency.waits import Wait
+from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.event import get_key
@@ -30,6 +32,7 @@ from sixfold_events.types.mysql import (
     DatabaseServerReported,
     DatabaseSnapshotRequested,
 )
+from sixfold_functions.mysql.errors import DatabaseError
 
 DATABASES = TopicSpec(name="mysql.databases", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 BACKUPS = TopicSpec(name="mysql.backups", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
@@ -115,11 +118,42 @@ async def follow_definition(process: Process, database: DatabaseDefined) -> Asyn
         await process.clock.sleep(RETRY_S)
 
 
-async def define(process: Process, database: DatabaseDefined) -> None:
-    """Stores the settings of a database. Its processes read them when they start."""
+@contextlib.asynccontextmanager
+async def lock_database(process: Process, name: str) -> AsyncIterator[None]:
+    """Excludes this machine's other commands that change the database `name`. Load its definition inside the block.
+
+    The name may be empty if there is only one database. Raises UsageError if it can name none.
+    """
+    if not _NAME.fullmatch(name):
+        name = (await load_definition(process, name)).name
+    lock = FileLock(process.data_dir / f"{DATABASES.name}.{name}.lock")
+    async with contextlib.AsyncExitStack() as stack:
+        with Wait(f"waiting for another command that changes {name}"):
+            await stack.enter_async_context(lock.hold(process.clock))
+        yield
+
+
+async def define(process: Process, database: DatabaseDefined, *, previous: DatabaseDefined | None) -> None:
+    """Stores the settings of a database in place of `previous`. Its processes read them when they start.
+
+    `previous` is None for a name that no database has had. Raises DatabaseError if another command has replaced
+    `previous`, which `lock_database` prevents only on one machine.
+    """
     bus = process.require_bus()
-    await bus.create_topics([DATABASES, build_servers_topic(database.name)])
-    await bus.publish([publisher.create_record(database, source="/mysql", clock=process.clock)])
+    name = database.name
+    partition = TopicPartition(DATABASES.name, 0)
+    await bus.create_topics([DATABASES, build_servers_topic(name)])
+    async with FileLock(process.data_dir / f"{DATABASES.name}.lock").hold(process.clock):
+        offsets = await bus.written_offsets([partition])
+        stored = await load_definitions(bus, process.registry, deleted=True)
+        if stored.get(name) != previous:
+            raise DatabaseError(f"another command has changed {name} since this one started; repeat this one")
+        (position,) = await bus.publish([publisher.create_record(database, source="/mysql", clock=process.clock)])
+    if position.offset != offsets[partition].end:  # Kafka has no conditional write
+        raise DatabaseError(
+            f"a command on another machine changed a database at the same time. If that was {name}, its change may be "
+            "lost. Repeat both commands, one after the other"
+        )
 
 
 async def publish_to_servers(process: Process, name: str, event: Event) -> None:

@@ -143,7 +143,7 @@ async def test_doctor_reports_a_key_that_the_next_start_cannot_use(kms: System, 
         servers=["a"],
     )
     process = Process(name="doctor", data_dir=kms.data_dir, registry=load_catalog().events_only.registry, bus=kms.bus)
-    await database_topics.define(process, database)
+    await database_topics.define(process, database, previous=None)
     problem, *_ = [problem async for problem in database_checks.check_databases(process)]
     await process.resources.close()
     assert "of database shop no longer exists" in problem.description

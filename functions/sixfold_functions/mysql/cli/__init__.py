@@ -132,22 +132,19 @@ def create(
 async def _bring_up(
     ctx: typer.Context, name: str, changes: dict[str, Any], kms_key: str
 ) -> connection_files.ConnectionInfo:
-    async with base.process(ctx) as process:
+    async with base.process(ctx) as process, topics.lock_database(process, name):
         existing = await topics.load_definitions(process.require_bus(), process.registry, deleted=True)
         previous = existing.get(name)
         others = [other for other in existing.values() if other is not previous]
         if previous is None or previous.deleted:
             zones = await creation.choose_zones(process)
             _check_host(zones, changes)
-            changes["port"] = creation.find_free_port(
-                changes.get("host", "127.0.0.1"), existing.values(), changes.get("port")
-            )
             volume = creation.choose_volume_name(name, existing.values())
             arn, data_key, secrets = await creation.create_data_key(ctx, process, name, kms_key)
             servers = creation.generate_server_names(max(len(zones), 2))
             fields = {"name": name, "origin": name, "servers": servers, "zones": zones, **changes}
             database = DatabaseDefined(volume=volume, kms_key=arn, data_key=data_key, **fields)
-            creation.check_server_ports(database, None, others)
+            database = await creation.add(process, database, previous=previous, requested_port=changes.get("port"))
         elif previous.external:
             raise errors.UsageError(f"{name} protects a server of your own; change it with: sixfold mysql protect")
         else:
@@ -209,7 +206,7 @@ async def _apply_settings(
         except errors.UsageError:
             await creation.start(process, previous)
             raise
-    await topics.define(process, database)
+    await topics.define(process, database, previous=previous)
     if removed := [server for server in previous.servers if server not in database.servers]:
         await processes.remove(process, [processes.get_server_process(database, server) for server in removed])
         await instances.delete_removed_servers(process, database)
@@ -222,7 +219,7 @@ async def _apply_settings(
         except BaseException:
             # With the earlier settings stored, the same command finds the change again and completes it.
             applied = {field: getattr(database, field) for field in ("servers", "host", "port", "zones")}
-            await topics.define(process, msgspec.structs.replace(previous, **applied))
+            await topics.define(process, msgspec.structs.replace(previous, **applied), previous=database)
             raise
 
 
@@ -389,7 +386,7 @@ async def delete(
     """
     topics.check_name(name)  # an empty name would select the only database
     result = Result({"deleted": name}, f"database {name} is deleted")
-    async with base.process(ctx) as process:
+    async with base.process(ctx) as process, topics.lock_database(process, name):
         former = (await topics.load_definitions(process.require_bus(), process.registry, deleted=True)).get(name)
         if former and former.deleted and volumes.get_node_directory(process.data_dir, former.volume, "").exists():
             await creation.delete(process, former)  # an earlier command has not finished

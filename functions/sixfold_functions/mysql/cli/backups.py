@@ -247,17 +247,18 @@ async def retain(
 
     Example:  sixfold mysql retain shop --days 14
     """
-    previous = await topics.load_definition(process, name)
-    database = msgspec.structs.replace(
-        previous,
-        retention_days=days or previous.retention_days,
-        snapshot_every_s=every_s or previous.snapshot_every_s,
-    )
-    if database != previous:
-        await topics.define(process, database)
-        with Wait("restarting its backup"), contextlib.suppress(control.NoSystemError):
-            away = await processes.start(process, database, [f"mysql.backup.{database.name}"], restart=True)
-            processes.warn_about_away(away)
+    async with topics.lock_database(process, name):
+        previous = await topics.load_definition(process, name)
+        database = msgspec.structs.replace(
+            previous,
+            retention_days=days or previous.retention_days,
+            snapshot_every_s=every_s or previous.snapshot_every_s,
+        )
+        if database != previous:
+            await topics.define(process, database, previous=previous)
+            with Wait("restarting its backup"), contextlib.suppress(control.NoSystemError):
+                away = await processes.start(process, database, [f"mysql.backup.{database.name}"], restart=True)
+                processes.warn_about_away(away)
     status = await _load_backup_status(process, database)
     return Result(status, _render_status(status))
 
@@ -305,7 +306,7 @@ def _create_from_backup(
 ) -> Result:
     async def create() -> Result | None:
         """Returns None if the new database has found a gap in the log. The next attempt knows it."""
-        async with base.process(ctx) as process:
+        async with base.process(ctx) as process, topics.lock_database(process, new):
             bus = process.require_bus()
             source = await _load_definition(process, source_name)
             if new == source.name:
@@ -331,10 +332,12 @@ def _create_from_backup(
             if new in existing:  # what an interrupted command has left
                 await volumes.delete_volume(process, existing[new].volume)
             # After a crash from here on, the next database with this name gets another volume.
-            await topics.define(process, msgspec.structs.replace(database, deleted=True))
+            reservation = msgspec.structs.replace(database, deleted=True)
+            await topics.define(process, reservation, previous=existing.get(new))
             with Wait("making its volume"):
                 restored = await volumes.Backup(process, source.volume).restore(database.volume, at_ms, shared=shared)
             started_ms = clock.now_ms(process.clock)
+            database = await creation.add(process, database, previous=reservation, requested_port=port)
             try:
                 await creation.start(process, database)
             except DatabaseError:

@@ -20,6 +20,7 @@ from sixfold import clock as clocks
 from sixfold import errors, zones
 from sixfold.cli import base, output, progress
 from sixfold.concurrency.waits import Wait
+from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.supervisor import zone_client
 from sixfold_events.types.mysql import DatabaseDefined
@@ -187,13 +188,21 @@ def choose_volume_name(name: str, existing: Collection[DatabaseDefined]) -> str:
     return f"mysql{int(former.volume.partition('-')[0].removeprefix('mysql') or 1) + 1}-{name}"
 
 
+def _lock_creation(process: Process) -> contextlib.AbstractAsyncContextManager[None]:
+    """Keeps two new databases from choosing the same ports, and from both creating the default KMS key."""
+    return FileLock(process.data_dir / "mysql.creation.lock").hold(process.clock)
+
+
 async def create_data_key(ctx: typer.Context, process: Process, name: str, kms_key: str) -> tuple[str, bytes, Keys]:
     """Creates the data key of a new database with KMS.
 
     Returns the ARN of the KMS key, the encrypted data key, and the secrets that are derived from the data key.
     """
     credentials = await open_session(base.get_settings(ctx).data_dir)
-    async with kms.KmsClient(process.require_bus(), credentials, clock=process.clock) as service:
+    async with (
+        _lock_creation(process),
+        kms.KmsClient(process.require_bus(), credentials, clock=process.clock) as service,
+    ):
         try:
             response = await service.generate_data_key(kms_key, {"database": name})
         except kms.KmsError as error:
@@ -204,9 +213,23 @@ async def create_data_key(ctx: typer.Context, process: Process, name: str, kms_k
     return response.key_id, response.ciphertext_blob, Keys(response.plaintext)
 
 
+async def add(
+    process: Process, database: DatabaseDefined, *, previous: DatabaseDefined | None, requested_port: int | None
+) -> DatabaseDefined:
+    """Gives the new `database` free ports, stores it, and returns it. `previous` is a deleted one with its name.
+
+    Raises UsageError if its ports are in use, and DatabaseError if another command has taken its name.
+    """
+    async with _lock_creation(process):
+        others = (await topics.load_definitions(process.require_bus(), process.registry)).values()
+        database = msgspec.structs.replace(database, port=find_free_port(database.host, others, requested_port))
+        check_server_ports(database, None, others)
+        await topics.define(process, database, previous=previous)
+    return database
+
+
 async def start(process: Process, database: DatabaseDefined) -> None:
-    """Stores `database`, starts its processes in the running system, and waits for its primary."""
-    await topics.define(process, database)
+    """Starts the processes of the stored `database` in the running system, and waits for its primary."""
     started_at_ms = clocks.now_ms(process.clock)
     away = await processes.start(process, database, processes.list_prefixes(database))
     processes.warn_about_away(away)
@@ -240,7 +263,7 @@ async def _check_endpoint(process: Process, database: DatabaseDefined, zone: Zon
 
 async def delete(process: Process, database: DatabaseDefined) -> None:
     """Ends the processes of `database`, and deletes all but its backup. A zone that is away does its part later."""
-    await topics.define(process, msgspec.structs.replace(database, deleted=True))
+    await topics.define(process, msgspec.structs.replace(database, deleted=True), previous=database)
     if away := await processes.remove(process, processes.list_prefixes(database)):
         processes.warn_about_away(away)
     else:

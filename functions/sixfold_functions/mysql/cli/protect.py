@@ -231,12 +231,12 @@ async def _protect(
             )
         sealed = secrets.seal(protect.PASSWORD, password.encode())
         database = msgspec.structs.replace(database, external=msgspec.structs.replace(server, sealed_password=sealed))
+        await topics.define(process, database, previous=existing.get(database.name))
         if (
             former
             and former.external
             and _decrypt_login(former.external, secrets) != (server.user, password, server.ca_pem)
         ):
-            await topics.define(process, database)
             await processes.remove(process, [f"mysql.server.{former.name}"])
         await creation.start(process, database)
         await _wait_for_recorder(process, database, server, password)

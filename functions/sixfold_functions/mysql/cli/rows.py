@@ -88,7 +88,7 @@ async def add(
     """
     if file is not None and (file.exists() or not file.parent.is_dir()):
         raise errors.UsageError(f"--output {file}: expected a new file in an existing directory")
-    async with base.process(ctx) as process:
+    async with base.process(ctx) as process, topics.lock_database(process, database):
         definition = await topics.load_definition(process, database)
         with Wait(f"subscribing {table}"):
             table_name = _parse_table_name(definition, table)
@@ -212,7 +212,7 @@ async def _store(process: Process, database: DatabaseDefined, subscriptions: lis
     The restart also retries the tables whose publishing had stopped.
     """
     name = f"mysql.rows.{database.name}"
-    await topics.define(process, msgspec.structs.replace(database, rows=subscriptions))
+    await topics.define(process, msgspec.structs.replace(database, rows=subscriptions), previous=database)
     if not subscriptions:
         processes.warn_about_away(await processes.remove(process, [name]))
         return
@@ -270,9 +270,10 @@ async def remove(process: Process, table: TableName, database: Database = "") ->
 
     Example:  sixfold mysql rows remove orders
     """
-    definition = await topics.load_definition(process, database)
-    subscription = _find_subscription(definition, _parse_table_name(definition, table))
-    if subscription is None:
-        raise errors.UsageError(f"{table} is not subscribed; see: sixfold mysql rows list")
-    await _store(process, definition, [other for other in definition.rows if other is not subscription])
+    async with topics.lock_database(process, database):
+        definition = await topics.load_definition(process, database)
+        subscription = _find_subscription(definition, _parse_table_name(definition, table))
+        if subscription is None:
+            raise errors.UsageError(f"{table} is not subscribed; see: sixfold mysql rows list")
+        await _store(process, definition, [other for other in definition.rows if other is not subscription])
     return Result({"topic": subscription.topic}, f"nothing more goes to {subscription.topic}; its events stay")

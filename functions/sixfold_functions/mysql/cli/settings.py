@@ -110,15 +110,16 @@ async def _load_definition(process: Process, name: str) -> DatabaseDefined:
 
 async def _change(process: Process, name: str, changes: Mapping[str, str | None]) -> Result:
     """Stores changed settings, and waits until the running servers have them. None stands for the default."""
-    previous = await _load_definition(process, name)
-    values = {name: value for name, value in {**previous.settings, **changes}.items() if value is not None}
-    database = msgspec.structs.replace(previous, settings=values, settings_revision=previous.settings_revision + 1)
-    await topics.define(process, database)
-    differing = await _wait_for_servers(process, database)
-    if differing & changes.keys() & settings.STATIC.keys():
-        with contextlib.suppress(control.NoSystemError):  # the result shows which servers still differ
-            await restart.restart_servers(process, database)
-        await _wait_for_servers(process, database)
+    async with topics.lock_database(process, name):
+        previous = await _load_definition(process, name)
+        values = {name: value for name, value in {**previous.settings, **changes}.items() if value is not None}
+        database = msgspec.structs.replace(previous, settings=values, settings_revision=previous.settings_revision + 1)
+        await topics.define(process, database, previous=previous)
+        differing = await _wait_for_servers(process, database)
+        if differing & changes.keys() & settings.STATIC.keys():
+            with contextlib.suppress(control.NoSystemError):  # the result shows which servers still differ
+                await restart.restart_servers(process, database)
+            await _wait_for_servers(process, database)
     return await _build_result(process, database, {})
 
 

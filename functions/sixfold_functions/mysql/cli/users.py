@@ -296,17 +296,18 @@ async def rotate(
         secret = accounts.ADMIN
     if password_file:
         raise errors.UsageError("--password-file is for users of your own; this secret derives from the data key")
-    if secret == accounts.ADMIN:
-        async with access.open_session(process, name) as session:
-            database = await _store_next_version(process, session.database, session.keys, secret)
-            clause = accounts.format_password(session.keys.derive_password(secret))
-            await session.primary.execute(f"ALTER USER {Account(secret).sql} {clause}")
-            connection_info = connection_files.write(process, database, session.keys)
-    else:
-        database, database_keys = await access.load_database(process, name)
-        database = await _store_next_version(process, database, database_keys, secret)
-        connection_info = connection_files.write(process, database, database_keys)
-        await _wait_for_servers(process, database)
+    async with topics.lock_database(process, name):
+        if secret == accounts.ADMIN:
+            async with access.open_session(process, name) as session:
+                database = await _store_next_version(process, session.database, session.keys, secret)
+                clause = accounts.format_password(session.keys.derive_password(secret))
+                await session.primary.execute(f"ALTER USER {Account(secret).sql} {clause}")
+                connection_info = connection_files.write(process, database, session.keys)
+        else:
+            database, database_keys = await access.load_database(process, name)
+            database = await _store_next_version(process, database, database_keys, secret)
+            connection_info = connection_files.write(process, database, database_keys)
+            await _wait_for_servers(process, database)
     directory = Path(connection_info.ca_file).parent
     file = {keys.CERTIFICATES: "ca.pem", accounts.REPLICA: "replica.cnf"}.get(secret, "password")
     subject = "the certificates are" if certificates else f"the password of {secret} is"
@@ -314,11 +315,11 @@ async def rotate(
 
 
 async def _store_next_version(
-    process: Process, database: DatabaseDefined, database_keys: keys.Keys, secret: str
+    process: Process, previous: DatabaseDefined, database_keys: keys.Keys, secret: str
 ) -> DatabaseDefined:
-    versions = {**database.secret_versions, secret: database.secret_versions.get(secret, 0) + 1}
-    database = msgspec.structs.replace(database, secret_versions=versions)
-    await topics.define(process, database)
+    versions = {**previous.secret_versions, secret: previous.secret_versions.get(secret, 0) + 1}
+    database = msgspec.structs.replace(previous, secret_versions=versions)
+    await topics.define(process, database, previous=previous)
     database_keys.versions = versions
     return database
 
