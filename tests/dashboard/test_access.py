@@ -367,7 +367,7 @@ async def test_a_database_without_servers_shows_no_quorum_and_offers_no_promotio
     defined = DatabaseDefined(
         name="shop", volume="shop", kms_key="", data_key=b"", origin="shop", servers=["one", "two"]
     )
-    await databases.define(system.process, defined)
+    await databases.define(system.process, defined, previous=None)
     listed, page = await asyncio.gather(
         *(fetch_page(system, path, sign_token(system)) for path in ("databases", "databases?name=shop"))
     )

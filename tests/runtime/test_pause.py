@@ -24,7 +24,7 @@ from sixfold.bus.base import Bus, Cleanup, NewRecord, Offsets, PositionError, St
 from sixfold.declaration.functions import TIMERS_TABLE, AnyFunction
 from sixfold.operations import rewind
 from sixfold.operations.rewind import PartitionOffsets, Request
-from sixfold.operations.tables import exporting, importing
+from sixfold.operations.tables import exporting, importing, writer
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.release.checks import continuity
@@ -513,6 +513,53 @@ async def test_concurrent_commands_fail_or_keep_the_function_paused(tmp_path: Pa
         marked = pause.Pause(since_ms=1, rewind=marker)
         late_bus: Any = ConcurrentBus("list_members", lambda: pause.write(bus, shop.name, marked))
         assert (await pause.pause(late_bus, shop.name, CLOCK)).rewind == marker
+
+
+class PausingBus(wrapped.WrappedBus):
+    """Pauses a function, as another command would, before the call with the number `step`."""
+
+    def __init__(self, bus: Bus, name: str, step: int) -> None:
+        super().__init__(bus)
+        self.remaining_calls = step
+        self._name = name
+
+    async def _count_call(self) -> None:
+        self.remaining_calls -= 1
+        if self.remaining_calls == 0:
+            await pause.pause(self._bus, self._name, CLOCK)
+
+    async def publish(self, records: Sequence[NewRecord]) -> Any:
+        await self._count_call()
+        return await self._bus.publish(records)
+
+    async def count_partitions(self, *arguments: Any) -> Any:
+        await self._count_call()
+        return await self._bus.count_partitions(*arguments)
+
+
+@pytest.mark.parametrize("command", ["rewind", "import", "import without changes"])
+async def test_a_pause_at_any_step_of_a_command_outlasts_it(tmp_path: Path, names: naming.Names, command: str) -> None:
+    async def run_command(pausing_bus: Any) -> None:
+        if command == "rewind":
+            await shop.rewind(Request("committed", tables="keep"), pausing_bus)
+            return
+        async with writer.Interruption(pausing_bus, shop.name, CLOCK, command) as interruption:
+            if command == "import":
+                await interruption.write([], lambda: asyncio.sleep(0))
+
+    async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
+        shop = Shop(bus, names, tmp_path)
+        await shop.create_topics()
+        for step in itertools.count(1):
+            pausing_bus = PausingBus(bus, shop.name, step)
+            with contextlib.suppress(errors.UsageError):  # "another command has changed it"
+                await run_command(pausing_bus)
+            was_paused = await pause.resume(bus, shop.name) is not None
+            if pausing_bus.remaining_calls > 0:
+                assert not was_paused
+                break
+            assert was_paused, step
+        assert step > 5
 
 
 @pytest.mark.kafka

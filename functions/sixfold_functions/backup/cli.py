@@ -20,6 +20,7 @@ from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store
+from sixfold.files.lock import FileLock
 from sixfold.supervisor import control
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.errors import BackupError, OtherWriterError
@@ -85,17 +86,18 @@ async def start(
 async def _start(data_dir: Path, url: str, retention_days: int | None) -> BackupSummary:
     _require_home_zone()
     url = object_store.open_store(url).url
-    before = settings.read(data_dir)
-    if before is not None and before.url != url:
-        raise errors.UsageError(f"the backup goes to {before.url}; run `sixfold backup stop` first")
-    backup_settings = before or settings.SystemBackupSettings(url=url, started_ms=clocks.now_ms(_CLOCK))
-    retention_days = retention_days or backup_settings.retention_days
-    await asyncio.to_thread(_check_location, data_dir, url, is_new=before is None)
-    await control.remove(data_dir, _SERVICE)
-    settings.write(
-        data_dir, msgspec.structs.replace(settings.read(data_dir) or backup_settings, retention_days=retention_days)
-    )
-    settings.write_status(data_dir, msgspec.structs.replace(settings.read_status(data_dir), sequence=0, problem=""))
+    async with _lock_settings(data_dir):
+        before = settings.read(data_dir)
+        if before is not None and before.url != url:
+            raise errors.UsageError(f"the backup goes to {before.url}; run `sixfold backup stop` first")
+        backup_settings = before or settings.SystemBackupSettings(url=url, started_ms=clocks.now_ms(_CLOCK))
+        retention_days = retention_days or backup_settings.retention_days
+        await asyncio.to_thread(_check_location, data_dir, url, is_new=before is None)
+        await control.remove(data_dir, _SERVICE)
+        settings.write(
+            data_dir, msgspec.structs.replace(settings.read(data_dir) or backup_settings, retention_days=retention_days)
+        )
+        settings.write_status(data_dir, msgspec.structs.replace(settings.read_status(data_dir), sequence=0, problem=""))
     with contextlib.suppress(control.NoSystemError), Wait("starting the backup") as wait:
         await control.request(data_dir, "start", [_SERVICE])
         while not (backup_status := settings.read_status(data_dir)).sequence:
@@ -106,6 +108,14 @@ async def _start(data_dir: Path, url: str, retention_days: int | None) -> Backup
             wait.update(f"copying the system to {url}")
             await _CLOCK.sleep(_POLL_S)
     return _build_summary(data_dir)
+
+
+def _lock_settings(data_dir: Path) -> contextlib.AbstractAsyncContextManager[None]:
+    from sixfold_functions.shared.root_key import root_key
+
+    if not root_key.get_file_path(data_dir).exists():  # no backup can start, and a restore needs an empty directory
+        return contextlib.nullcontext()
+    return FileLock(data_dir / "backup.lock").hold(_CLOCK, activity="waiting for another `backup start` or `stop`")
 
 
 def _require_home_zone() -> None:
@@ -190,7 +200,9 @@ async def stop(
 
     Example:  sixfold backup stop
     """
-    url = await _stop(base.get_settings(ctx).data_dir, force=force)
+    data_dir = base.get_settings(ctx).data_dir
+    async with _lock_settings(data_dir):
+        url = await _stop(data_dir, force=force)
     needed = "volumes may need their snapshots there" if force else "clones that were made meanwhile read records there"
     message = f"The backup is off. Keys deleted later stay readable in {url}. Before you remove it: {needed}."
     if zones.is_multi_zone():

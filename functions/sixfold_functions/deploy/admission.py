@@ -60,9 +60,11 @@ async def ensure_group(request: DeploymentRequested, ctx: Context) -> str:
     """Returns the id of the request's group. Creates the group and its application if they do not exist."""
     if request.group_id:
         return request.group_id
-    deploy_catalog = await catalog.read(ctx.process)
-    group = deploy_catalog.find_group(request.application, request.group)
-    if group is None:
+    if group := (await catalog.read(ctx.process)).find_group(request.application, request.group):
+        return group.id
+    async with catalog.lock(ctx.process) as deploy_catalog:
+        if group := deploy_catalog.find_group(request.application, request.group):
+            return group.id
         changes: list[catalog.Change] = []
         application = deploy_catalog.find_application(request.application)
         if application is None:

@@ -30,23 +30,32 @@ async def register_issuer(
 ) -> None:
     """Registers an issuer whose tokens for `audiences` are accepted if a key in `jwks` signed them.
 
-    An existing issuer gets these audiences and keys, and keeps its other tags. Raises UsageError for invalid values.
+    An existing issuer gets these audiences and keys, and keeps its other tags. Raises UsageError for invalid values,
+    and if another machine has changed the issuer at the same time.
     """
-    existing = (await load_directory(process)).registrations.get(url)
-    now_ms = clocks.now_ms(process.clock)
-    event = IssuerRegistered(
-        entry=f"issuer/{url}",
-        url=url,
-        audiences=list(audiences),
-        jwks=jwks,
-        registered_at_ms=now_ms,
-        tags={**(existing.tags if existing else {}), **(tags or {})},
-    )
-    try:
-        directory.parse_issuer(event)
-    except directory.InvalidEntryError as error:
-        raise errors.UsageError(str(error)) from error
-    await api_call.publish_change(process, _SOURCE, "CreateOpenIDConnectProvider", url, event)
+    async with directory.create_change_lock(process).hold(process.clock):
+        before = await load_directory(process)
+        existing = before.registrations.get(url)
+        now_ms = clocks.now_ms(process.clock)
+        event = IssuerRegistered(
+            entry=f"issuer/{url}",
+            url=url,
+            audiences=list(audiences),
+            jwks=jwks,
+            registered_at_ms=now_ms,
+            tags={**(existing.tags if existing else {}), **(tags or {})},
+        )
+        version = before.versions[event.entry]
+        try:
+            directory.parse_issuer(event)
+        except directory.InvalidEntryError as error:
+            raise errors.UsageError(str(error)) from error
+        await api_call.publish_change(process, _SOURCE, "CreateOpenIDConnectProvider", url, event)
+        if (await read_directory(process)).versions[event.entry] > version + 1:
+            raise errors.UsageError(
+                f"another machine changed the issuer {url} at the same time, so one change may be lost; "
+                f"check it with: sixfold iam issuers show {url}"
+            )
 
 
 _INSTANCES_SOURCE = "/identity/instances"

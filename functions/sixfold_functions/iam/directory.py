@@ -16,9 +16,11 @@ from urllib.parse import urlsplit
 
 import structlog
 
+from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold.publisher import Publisher
+from sixfold.supervisor import control
 from sixfold_events import Event
 from sixfold_events.types.iam import (
     AccessKeyChanged,
@@ -500,6 +502,11 @@ async def read_directory(process: Process, *, age_s_max: float = 0.0) -> Directo
     """Returns the IAM users, roles and policies, at most `age_s_max` seconds old. Raises BusError."""
     directory_view = await process.resources.get(open_directory)
     return await directory_view.read_current(age_s_max=age_s_max)
+
+
+def create_change_lock(process: Process) -> FileLock:
+    """Returns the lock that orders the changes of users, roles and policies on this machine."""
+    return FileLock(process.data_dir / control.DIRECTORY / "identity.iam.lock")
 
 
 async def publish_changes(

@@ -13,16 +13,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sixfold.files.lock import FileLock
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold.supervisor import control
 from sixfold_events import Event
 from sixfold_events.types.kms import KeyChanged
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.iam import admin, authorization
-from sixfold_functions.iam.directory import ACCOUNT, Directory, Role, User, publish_changes
+from sixfold_functions.iam.directory import ACCOUNT, Directory, Role, User, create_change_lock, publish_changes
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.shared.policy import condition_keys, denies, document, trust_policy
 from sixfold_functions.shared.policy.conditions import Context
@@ -157,11 +155,6 @@ def _describe(entity: Role | User) -> Context:
     if isinstance(entity, User):
         context |= {"aws:username": (entity.name,), "aws:userid": (entity.unique_id,)}
     return context
-
-
-def create_change_lock(process: Process) -> FileLock:
-    """Returns the lock that orders the changes of users, roles and policies on this machine."""
-    return FileLock(process.data_dir / control.DIRECTORY / "identity.iam.lock")
 
 
 async def bind_pipeline_name(process: Process, name: str, pipeline_id: PipelineId, *, overwrite: bool = False) -> None:

@@ -19,7 +19,6 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.concurrency.waits import Wait
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold_events import Event
@@ -127,9 +126,7 @@ async def lock_database(process: Process, name: str) -> AsyncIterator[None]:
     if not _NAME.fullmatch(name):
         name = (await load_definition(process, name)).name
     lock = FileLock(process.data_dir / f"{DATABASES.name}.{name}.lock")
-    async with contextlib.AsyncExitStack() as stack:
-        with Wait(f"waiting for another command that changes {name}"):
-            await stack.enter_async_context(lock.hold(process.clock))
+    async with lock.hold(process.clock, activity=f"waiting for another command that changes {name}"):
         yield
 
 

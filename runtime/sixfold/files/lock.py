@@ -11,6 +11,7 @@ from pathlib import Path
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.concurrency.waits import Wait
 
 _POLL_INTERVAL_S = 0.005
 _POLL_INTERVAL_MAX_S = 0.1
@@ -75,24 +76,29 @@ class FileLock:
             self.descriptor = -1
 
     @contextlib.asynccontextmanager
-    async def hold(self, clock: clocks.Clock, *, timeout_s: float | None = None) -> AsyncIterator[None]:
+    async def hold(
+        self, clock: clocks.Clock, *, timeout_s: float | None = None, activity: str = ""
+    ) -> AsyncIterator[None]:
         """Holds the lock in the `async with` block. Waits for it without blocking the event loop.
 
         Several tasks may share the object. Raises LockHeldError if another process still holds the lock after
-        `timeout_s`; None waits forever.
+        `timeout_s`; None waits forever. While it waits, a command shows `activity` with the holder's process id.
         """
         async with self._tasks:
             deadline_s = float("inf") if timeout_s is None else clock.monotonic() + timeout_s
             poll_s = _POLL_INTERVAL_S
-            while True:
-                try:
-                    self.acquire()
-                    break
-                except LockHeldError:
-                    if clock.monotonic() >= deadline_s:
-                        raise
-                await clock.sleep(poll_s)
-                poll_s = min(poll_s * 1.1, _POLL_INTERVAL_MAX_S)
+            wait = Wait(activity)
+            with wait if activity else contextlib.nullcontext():
+                while True:
+                    try:
+                        self.acquire()
+                        break
+                    except LockHeldError as error:
+                        if clock.monotonic() >= deadline_s:
+                            raise
+                        wait.update(f"process {error.holder}")
+                    await clock.sleep(poll_s)
+                    poll_s = min(poll_s * 1.1, _POLL_INTERVAL_MAX_S)
             try:
                 yield
             finally:

@@ -558,6 +558,7 @@ async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
     for step in plan.state:  # raises for a changelog that this user may not see, which would otherwise keep its rows
         await bus.count_table_partitions(name, step.table)
     await _check_unchanged(bus, plan, clock)
+    version = await pause.read_version(bus, name)
     state = await pause.read(bus, name)
     unfinished = state and state.rewind
     if unfinished and not plan.is_forced and not set(unfinished.emptied_partitions) <= set(plan.emptied_partitions):
@@ -566,7 +567,7 @@ async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
         )
     resumes = state is None or bool(unfinished and unfinished.resumes)
     marker = pause.UnfinishedRewind(command=plan.command, emptied_partitions=plan.emptied_partitions, resumes=resumes)
-    await writer.run_paused(bus, name, clock, marker, lambda: _reset(bus, plan, clock))
+    await writer.run_paused(bus, name, clock, marker, lambda: _reset(bus, plan, clock), version=version)
     return await pause.read(bus, name) is not None
 
 

@@ -28,6 +28,8 @@ from sixfold.topics import build_pause_spec
 TIMEOUT_S = 120.0
 """How long `pause` waits for the workers. Kafka keeps a killed worker in its group until its session ends."""
 POLL_INTERVAL_S = 0.1
+WRITES_MAX = 2
+"""The number of records that `pause` writes for a function that is not paused."""
 _KEY = b"pause"
 
 
@@ -68,6 +70,15 @@ async def read(bus: Bus, name: str) -> Pause | None:
             f"topic {topic} has a record that this version of `sixfold pause` did not write ({error}), so {name} stays "
             f"paused. If a newer version wrote it, use that version. Otherwise run `sixfold topics delete {topic}`"
         ) from error
+
+
+async def read_version(bus: Bus, name: str) -> int:
+    """Returns a number that increases by one with each `write` for the function `name`."""
+    topic = build_pause_spec(name).name
+    if not await bus.count_partitions([topic]):
+        return 0
+    partition = TopicPartition(topic, 0)
+    return (await bus.written_offsets([partition]))[partition].end
 
 
 async def _read_value(bus: Bus, partition: TopicPartition, offsets: Offsets) -> bytes | None:
@@ -119,9 +130,17 @@ async def pause(bus: Bus, name: str, clock: clocks.Clock, *, timeout_s: float = 
     await bus.restore_offsets(name, state.saved_offsets)
     rewind = state.rewind and msgspec.structs.replace(state.rewind, resumes=False)
     confirmed = Pause(since_ms=state.since_ms, saved_offsets=await bus.save_offsets(name), rewind=rewind)
-    if confirmed != state:
-        await write(bus, name, confirmed)
+    await write(bus, name, confirmed)  # also if unchanged: a command that has paused the function must not resume it
     return confirmed
+
+
+async def restore_if_overwritten(bus: Bus, name: str, clock: clocks.Clock, version: int) -> None:
+    """Pauses the function `name` if the caller's one `write` since `version` may have replaced another command's pause.
+
+    Kafka has no conditional write, so a command that resumes the function by itself checks afterwards.
+    """
+    if await read_version(bus, name) > version + 1:
+        await pause(bus, name, clock)
 
 
 async def wait_for_workers(bus: Bus, name: str, clock: clocks.Clock, timeout_s: float = TIMEOUT_S) -> None:

@@ -555,3 +555,17 @@ async def test_a_released_version_is_installed_again_after_a_restore(system: Sys
     installed = await installation.install(restored, version)
     child = await asyncio.create_subprocess_exec(*installed.python, "-B", "-c", "import app, greeting")
     assert await child.wait() == 0
+
+
+async def test_only_one_of_two_concurrent_starts_chooses_the_location(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data_dir = set_up(tmp_path, monkeypatch)
+    settings.remove(data_dir)
+    starts = [cli._start(data_dir, (tmp_path / store).as_uri(), None) for store in "ab"]
+
+    first, second = await asyncio.gather(*starts, return_exceptions=True)
+
+    assert not isinstance(first, BaseException)
+    assert isinstance(second, errors.UsageError)
+    assert f"the backup goes to {first.url}" in str(second)

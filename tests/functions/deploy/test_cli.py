@@ -7,6 +7,7 @@ import io
 import json
 import re
 import subprocess
+import types
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +15,14 @@ import msgspec
 import pytest
 from rich.console import Console
 from structlog.testing import capture_logs
-from tests.functions.deploy.local_system import System, hooks, wait_for_pid, write_files
+from tests.functions.deploy.local_system import System, build_request, hooks, wait_for_pid, write_files
 from tests.runtime.cli.commands import Sixfold, running
 from tests.support.checkout import Checkout
 from tests.support.waiting import eventually
 
 from sixfold.auth import credentials
 from sixfold_events.types.deploy import DeploymentFinished
-from sixfold_functions.deploy import catalog, registration
+from sixfold_functions.deploy import admission, catalog, registration
 from sixfold_functions.deploy.cli import progress
 from sixfold_functions.deploy.revision import sources
 from sixfold_functions.deploy.signed_command import Command
@@ -301,3 +302,13 @@ async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a
     await progress.follow_changes(system.process, deployment, draw)
     assert any(re.search(r"l-1 +│ InProgress +│ \S*▸·+ +│ AfterInstall", frame) for frame in frames)
     assert re.search(r"l-1 +│ Failed .*✗.*\[stdout\]no disk.*l-2 +│ Skipped", frames[-1], re.DOTALL)
+
+
+async def test_groups_that_are_created_concurrently_share_one_application(system: System) -> None:
+    ctx: Any = types.SimpleNamespace(process=system.process, clock=system.process.clock)
+    requests = [build_request(group, "", application="shared", group=group) for group in ("blue", "green")]
+
+    group_ids = await asyncio.gather(*(admission.ensure_group(request, ctx) for request in requests))
+
+    groups = (await catalog.read(system.process)).groups
+    assert len({groups[group_id].application_id for group_id in group_ids}) == 1

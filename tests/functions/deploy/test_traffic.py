@@ -284,7 +284,9 @@ async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site
 async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_request(site: Site) -> None:
     instances = await site.set_up()
     async with site.load() as revisions:
-        [new] = set((await site.sixfold("fleets scale NAME --size 3"))["instances"]) - set(instances)
+        first, second = await asyncio.gather(*(site.sixfold("fleets scale NAME --size 3") for _ in range(2)))
+        assert first["instances"] == second["instances"], "concurrent commands start one instance"
+        [new] = set(first["instances"]) - set(instances)
         await site.wait_for_servers({new: ("UP", 100)})
         assert new in await site.count_responses(60, header="Instance")
         assert sorted((await site.sixfold("fleets scale NAME --size 2"))["instances"]) == instances

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -121,6 +122,16 @@ async def test_registering_an_issuer_is_recorded(tmp_path: Path) -> None:
         await admin.register_issuer(process, issuer, audiences=["sixfold"], jwks=jwks)
         records = [(record.service, record.action, record.principal) for record in await read_calls(process)]
     assert records == [("iam", "CreateOpenIDConnectProvider", "operator")]
+
+
+async def test_concurrent_registrations_of_an_issuer_keep_all_tags(tmp_path: Path) -> None:
+    issuer = development_issuer.format_issuer_url("local")
+    async with open_process(tmp_path) as process:
+        jwks = development_issuer.create(tmp_path, "local")
+        await asyncio.gather(
+            *(admin.register_issuer(process, issuer, audiences=["sixfold"], jwks=jwks, tags={tag: ""}) for tag in "ab")
+        )
+        assert (await admin.load_directory(process)).registrations[issuer].tags == {"a": "", "b": ""}
 
 
 async def test_a_call_that_ends_in_a_fault_is_recorded(tmp_path: Path) -> None:

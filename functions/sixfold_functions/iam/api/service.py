@@ -26,7 +26,7 @@ from sixfold_functions.iam.api import groups, instance_profiles, oidc_providers,
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult, check_arns
 from sixfold_functions.iam.api_call import CallRecorder, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
-from sixfold_functions.iam.directory import FRESH_S, Directory, publish_changes, read_directory
+from sixfold_functions.iam.directory import FRESH_S, Directory, create_change_lock, publish_changes, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE
 from sixfold_functions.shared.policy.document import Verdict
@@ -61,7 +61,7 @@ class IamService:
         self._entropy = entropy
         self._recorder = CallRecorder(process, "/identity/iam")
         self._publisher = Publisher(process.require_bus(), source="/identity/iam", clock=process.clock)
-        self._change_lock = renames.create_change_lock(process)
+        self._change_lock = create_change_lock(process)
 
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""

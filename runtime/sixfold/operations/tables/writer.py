@@ -20,7 +20,6 @@ from sixfold.operations.tables.row_store import Change, RowStore
 from sixfold.operations.tables.snapshot import Revision, Snapshot
 from sixfold.state import rows, timers
 from sixfold.state.timer_store import TimerStore
-from sixfold.topics import build_pause_spec
 from sixfold.worker import pause
 
 PAGE_ROWS = 2_000
@@ -93,17 +92,25 @@ def _take_page(changes: Iterator[Change]) -> dict[bytes, bytes | None]:
 
 
 async def run_paused(
-    bus: Bus, name: str, clock: clocks.Clock, marker: pause.UnfinishedRewind, write: Callable[[], Awaitable[None]]
+    bus: Bus,
+    name: str,
+    clock: clocks.Clock,
+    marker: pause.UnfinishedRewind,
+    write: Callable[[], Awaitable[None]],
+    *,
+    version: int,
 ) -> None:
     """Awaits `write`, which must be idempotent, while the pause of the function `name` has `marker`.
 
-    Raises SixfoldError, after which the function stays paused.
+    `version` is that of the pause from which `marker` was decided. Raises SixfoldError, after which the function stays paused.
     """
     state = await pause.read(bus, name) or pause.Pause(since_ms=clocks.now_ms(clock))
     marked = msgspec.structs.replace(state, rewind=marker)
     await pause.write(bus, name, marked)
     try:
+        await pause.restore_if_overwritten(bus, name, clock, version)
         await _write_with_retries(bus, name, clock, write)
+        version = await pause.read_version(bus, name)
         marker = await _check_marker(bus, name, marked, marker)
     except errors.SixfoldError as error:
         raise errors.SixfoldError(
@@ -113,6 +120,7 @@ async def run_paused(
         None if marker.resumes else pause.Pause(since_ms=state.since_ms, saved_offsets=await bus.save_offsets(name))
     )
     await pause.write(bus, name, finished)
+    await pause.restore_if_overwritten(bus, name, clock, version)
 
 
 async def _check_marker(
@@ -157,6 +165,7 @@ class Interruption:
         self._version = 0
 
     async def __aenter__(self) -> Interruption:
+        version = await self._read_version()
         state = await pause.read(self._bus, self._name)
         self._has_marker = bool(state and state.rewind)
         self.resumes = state is None or bool(state.rewind and state.rewind.resumes)
@@ -168,16 +177,18 @@ class Interruption:
             if state is None:  # a repeated command would take this pause for the user's, and keep it
                 await pause.resume(self._bus, self._name)
             raise
+        own_writes = 0 if self._has_marker else pause.WRITES_MAX
+        if self._version > version + own_writes:  # another command has paused it too
+            self.resumes = False
         return self
 
     async def _read_version(self) -> int:
-        """Returns a number that changes with each pause and resume."""
-        partition = TopicPartition(build_pause_spec(self._name).name, 0)
-        return (await self._bus.written_offsets([partition]))[partition].end
+        return await pause.read_version(self._bus, self._name)
 
     async def __aexit__(self, *_: object) -> None:
         if self.resumes and not self._has_marker and await self._read_version() == self._version:
             await pause.resume(self._bus, self._name)
+            await pause.restore_if_overwritten(self._bus, self._name, self._clock, self._version)
 
     async def write(self, numbers: Collection[int], write: Callable[[], Awaitable[None]]) -> None:
         """Does the same as `run_paused`, for a `write` that changes the partitions `numbers`."""
@@ -186,4 +197,4 @@ class Interruption:
                 f"another command has resumed or changed {self._name} meanwhile; run this one again"
             )
         marker = pause.UnfinishedRewind(command=self._command, emptied_partitions=sorted(numbers), resumes=self.resumes)
-        await run_paused(self._bus, self._name, self._clock, marker, write)
+        await run_paused(self._bus, self._name, self._clock, marker, write, version=self._version)

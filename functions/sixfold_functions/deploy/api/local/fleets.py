@@ -5,9 +5,12 @@ They do not hold the catalog's lock while instances start, because an agent need
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import uuid
 
 from sixfold.errors import UsageError
+from sixfold.files.lock import FileLock
 from sixfold_functions.deploy import catalog, fleet
 from sixfold_functions.deploy.api.request import Request
 from sixfold_functions.deploy.entries import Fleet
@@ -22,16 +25,17 @@ async def create(request: Request, *, name: str, size: int, start: str, stop: st
         raise UsageError(f"the name is {name[:120]!r}; expected 1 to 100 letters, digits or . _ -")
     if bool(start) != bool(stop):
         raise UsageError("found only one of --start and --stop; give both, or neither for instances on this machine")
-    async with catalog.lock(request.process) as deploy_catalog:
-        if name in deploy_catalog.fleets or _has_launched_instances(deploy_catalog, name):
-            raise UsageError(f"fleet {name!r} exists; change its size with `sixfold deploy fleets scale`")
-        await request.commit(catalog.FLEETS.put(name, Fleet(name, start, stop, timeout_s)))
-    try:
-        await _resize(request, name, max(size, len(fleet.list_instances(deploy_catalog, name))))
-    except fleet.FleetError:
-        if not _has_launched_instances(deploy_catalog, name):
-            await request.commit(catalog.FLEETS.delete(name))
-        raise
+    async with _lock_fleet(request, name):
+        async with catalog.lock(request.process) as deploy_catalog:
+            if name in deploy_catalog.fleets or _has_launched_instances(deploy_catalog, name):
+                raise UsageError(f"fleet {name!r} exists; change its size with `sixfold deploy fleets scale`")
+            await request.commit(catalog.FLEETS.put(name, Fleet(name, start, stop, timeout_s)))
+        try:
+            await _resize(request, name, max(size, len(fleet.list_instances(deploy_catalog, name))))
+        except fleet.FleetError:
+            if not _has_launched_instances(deploy_catalog, name):
+                await request.commit(catalog.FLEETS.delete(name))
+            raise
 
 
 def _has_launched_instances(deploy_catalog: catalog.Catalog, name: str) -> bool:
@@ -41,22 +45,32 @@ def _has_launched_instances(deploy_catalog: catalog.Catalog, name: str) -> bool:
 @local_operation("ScaleFleet", Access.WRITE)
 async def scale(request: Request, *, name: str, size: int) -> None:
     """Starts instances, or terminates the newest ones, until a fleet has `size` instances."""
-    await _resize(request, name, size)
+    async with _lock_fleet(request, name):
+        await _resize(request, name, size)
 
 
 @local_operation("DeleteFleet", Access.WRITE)
 async def delete(request: Request, *, name: str) -> None:
     """Terminates all instances of a fleet, and deletes it."""
-    await _resize(request, name, 0)
-    await request.commit(catalog.FLEETS.delete(name))
+    async with _lock_fleet(request, name):
+        await _resize(request, name, 0)
+        await request.commit(catalog.FLEETS.delete(name))
+
+
+def _lock_fleet(request: Request, name: str) -> contextlib.AbstractAsyncContextManager[None]:
+    """Excludes other calls that resize the fleet. They would take its starting instances for interrupted ones."""
+    digest = hashlib.sha256(name.encode(errors="replace")).hexdigest()  # the name is not validated yet
+    lock = FileLock(request.process.data_dir / "deploy.locks" / f"fleet-{digest}.lock")
+    return lock.hold(request.process.clock, activity=f"waiting for another command that resizes {name}")
 
 
 async def _resize(request: Request, name: str, size: int) -> None:
     """Records the call and resizes a fleet. Rejects a size that would terminate an instance that Sixfold did not start."""
-    names = fleet.list_names(request.catalog)
+    deploy_catalog = await catalog.read(request.process)
+    names = fleet.list_names(deploy_catalog)
     if name not in names:
         raise UsageError(f"there is no fleet {name!r}; expected one of: {', '.join(names) or 'none'}")
-    instances = fleet.list_instances(request.catalog, name)
+    instances = fleet.list_instances(deploy_catalog, name)
     interrupted = [instance.name for instance in instances if not instance.fleet]  # their start did not finish
     members = [instance for instance in instances if instance.fleet]
     launched = [instance.name for instance in reversed(members) if instance.launched_for]
@@ -71,5 +85,5 @@ async def _resize(request: Request, name: str, size: int) -> None:
     await fleet.terminate(request.process, [*interrupted, *surplus])
     zones = [instance.zone for instance in members]
     emptiest_first = sorted(set(zones), key=zones.count)
-    settings = fleet.get_fleet(request.catalog, name)
+    settings = fleet.get_fleet(deploy_catalog, name)
     await fleet.launch(request.process, settings, size - len(members), seed=uuid.uuid4().hex, zones=emptiest_first)
