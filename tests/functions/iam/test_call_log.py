@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -14,6 +14,7 @@ from tests.support import buses
 from tests.support.records import read_all
 
 from sixfold import clock as clocks
+from sixfold import errors
 from sixfold.auth import credentials
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
@@ -24,7 +25,7 @@ from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold.testing import ManualClock
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.iam import admin, api_call, development_issuer
+from sixfold_functions.iam import admin, api_call, development_issuer, directory
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.sts.service import StsService
 from sixfold_functions.iam.topics import TOPICS
@@ -124,14 +125,22 @@ async def test_registering_an_issuer_is_recorded(tmp_path: Path) -> None:
     assert records == [("iam", "CreateOpenIDConnectProvider", "operator")]
 
 
-async def test_concurrent_registrations_of_an_issuer_keep_all_tags(tmp_path: Path) -> None:
+async def test_registering_an_issuer_excludes_or_reports_a_concurrent_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     issuer = development_issuer.format_issuer_url("local")
+    jwks = development_issuer.create(tmp_path, "local")
+
+    async def publish_second(*arguments: Any) -> None:
+        monkeypatch.undo()
+        assert not directory.create_change_lock(process).try_acquire(), "this machine's other commands wait"
+        await api_call.publish_change(*arguments)  # another machine's change
+        await api_call.publish_change(*arguments)
+
+    monkeypatch.setattr(api_call, "publish_change", publish_second)
     async with open_process(tmp_path) as process:
-        jwks = development_issuer.create(tmp_path, "local")
-        await asyncio.gather(
-            *(admin.register_issuer(process, issuer, audiences=["sixfold"], jwks=jwks, tags={tag: ""}) for tag in "ab")
-        )
-        assert (await admin.load_directory(process)).registrations[issuer].tags == {"a": "", "b": ""}
+        with pytest.raises(errors.UsageError, match="another machine changed the issuer"):
+            await admin.register_issuer(process, issuer, audiences=["sixfold"], jwks=jwks)
 
 
 async def test_a_call_that_ends_in_a_fault_is_recorded(tmp_path: Path) -> None:
