@@ -430,7 +430,7 @@ async def has_waiting_letters(bus: Bus, topic: str, names: Collection[str]) -> b
 class DeadLetters:
     """Lists, redrives and discards the dead letters of one function.
 
-    Use it as an async context manager. Only one instance may be open at a time.
+    Use it as an async context manager. `HandledLetters.open_writer` says how concurrent changes exclude each other.
     """
 
     def __init__(self, bus: Bus, function: AnyFunction, *, clock: clocks.Clock | None = None) -> None:
@@ -580,7 +580,7 @@ class DeadLetters:
         if not self._exists:
             yield []
             return
-        async with self._handled.open_writer():
+        async with self._handled.open_writer(self._clock):
             marks = []
             waiting = set[bytes]()
             selected: dict[bytes, ListedDeadLetter] = {}  # a mirror may have copied a letter twice

@@ -16,9 +16,11 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 
 import msgspec
 
+from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus import reader
-from sixfold.bus.base import Bus, Consumer, NewRecord, Record, TopicPartition
+from sixfold.bus.base import Bus, Consumer, FencedError, NewRecord, Record, TopicPartition
+from sixfold.files.lock import FileLock
 from sixfold.worker import pause
 
 _CHECKPOINT_KEY = b"checkpoint"
@@ -43,6 +45,7 @@ class HandledLetters:
 
     def __init__(self, bus: Bus, name: str) -> None:
         self._bus = bus
+        self._name = name
         self._spec = topics.build_handled_spec(name)
         self._partition = TopicPartition(self._spec.name, 0)
         self._timestamps_ms: dict[bytes, int] = {}
@@ -91,23 +94,40 @@ class HandledLetters:
         return record.offset + 1 if record is not None and Mark.from_record(record) == self._checkpoint else 0
 
     @contextlib.asynccontextmanager
-    async def open_writer(self) -> AsyncIterator[None]:
-        """Creates the topic if necessary, loads the newest marks, and allows `add` and `clean_up` within the block."""
+    async def open_writer(self, clock: clocks.Clock) -> AsyncIterator[None]:
+        """Creates the topic if necessary, loads the newest marks, and allows `add` and `clean_up` within the block.
+
+        There is one writer at a time. On the embedded bus, a new one waits. On Kafka, the old one gets FencedError.
+        """
         await pause.create_compacted_topic(self._bus, self._spec)
-        # A transaction needs a group and an offset. Nothing depends on the offset later, so it may expire.
-        await self._bus.reset_offsets(self._spec.name, {self._partition: 0})
-        async with self._bus.assign([self._partition], group=self._spec.name) as self._writer:
-            await self.add([])  # on Kafka, this aborts the transaction of any other writer, and rejects its later ones
-            await self.load()
-            yield
+        async with self._lock(clock):
+            # A transaction needs a group and an offset. Nothing depends on the offset later, so it may expire.
+            await self._bus.reset_offsets(self._spec.name, {self._partition: 0})
+            async with self._bus.assign([self._partition], group=self._spec.name) as self._writer:
+                await self.add([])  # on Kafka, this aborts the transaction of any other writer, and fences that writer
+                await self.load()
+                yield
+
+    def _lock(self, clock: clocks.Clock) -> contextlib.AbstractAsyncContextManager[None]:
+        shared_path = self._bus.get_socket_path(self._spec.name)
+        if shared_path is None:
+            return contextlib.nullcontext()
+        activity = f"waiting for another redrive or deletion of the dead letters of {self._name}"
+        return FileLock(shared_path.with_suffix(".lock")).hold(clock, activity=activity)
 
     async def add(self, marks: Sequence[Mark], records: Sequence[NewRecord] = ()) -> None:
         """Marks letters as handled, and publishes `records` in the same transaction."""
         assert self._writer is not None
         changes = {mark.letter_id: b"%d" % mark.timestamp_ms for mark in marks}
-        await self._writer.commit(
-            records=[*records, *self._to_records(changes)], offsets={self._partition: 0}, atomic=True
-        )
+        try:
+            await self._writer.commit(
+                records=[*records, *self._to_records(changes)], offsets={self._partition: 0}, atomic=True
+            )
+        except FencedError as error:
+            raise FencedError(
+                f"another command has started to redrive or delete the dead letters of {self._name}, so this one has "
+                f"stopped; `sixfold dlq list {self._name}` shows those that still wait"
+            ) from error
         self._timestamps_ms.update({mark.letter_id: mark.timestamp_ms for mark in marks})
 
     async def clean_up(self, existing: Collection[Mark], checkpoint: Mark | None) -> None:

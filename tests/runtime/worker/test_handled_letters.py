@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 
 import pytest
@@ -102,6 +103,21 @@ async def test_a_mark_belongs_to_its_letter_and_is_deleted_after_it(bus: Bus, na
     assert not await dead_letters.has_waiting_letters(bus, queue.topic, ())
 
 
+@pytest.mark.parametrize("bus_location", ["embedded"], indirect=True)
+@pytest.mark.integrity
+async def test_concurrent_redrives_and_deletions_handle_each_letter_once(bus: Bus, names: naming.Names) -> None:
+    queue = Queue(bus, names)
+    await queue.fill(range(20))
+
+    async def redrive() -> list[int]:
+        async with queue.open() as letters:
+            return (await letters.redrive(None, rate_per_s=100)).sent
+
+    results = await asyncio.gather(redrive(), redrive(), queue.drop(set(range(10, 20))))
+
+    assert sorted(number for numbers in results for number in numbers) == list(range(20))
+
+
 @pytest.mark.kafka
 @pytest.mark.slow
 @pytest.mark.long
@@ -117,5 +133,5 @@ async def test_of_two_concurrent_redrives_on_kafka_the_first_one_fails(bus: Bus,
                 assert (await second.redrive(None)).sent == [1, 2]
 
     async with dead_letters.DeadLetters(bus, queue.function, clock=InterruptingClock()) as first:
-        with pytest.raises(FencedError):
+        with pytest.raises(FencedError, match="another command has started to redrive"):
             await first.redrive(None, rate_per_s=1)
