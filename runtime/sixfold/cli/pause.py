@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 from typing import Annotated
 
@@ -19,6 +20,7 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.operations import grow, rewind
+from sixfold.operations.tables import writer
 from sixfold.process import Process
 from sixfold.user_code import load_catalog_topology
 from sixfold.worker import dead_letters, pause
@@ -142,26 +144,27 @@ async def rewind_function(
     declared = application.get(function) or await _find_function(process, catalog, function, dry_run=dry_run)
     if not force:
         await _check_unforced(bus, catalog, declared, request, dry_run=dry_run)
-    if not dry_run:
-        await rewind.check_stopped(bus, function, process.clock)
-        if state := await pause.read(bus, function):
-            await bus.restore_offsets(function, state.saved_offsets)
-    offsets = await rewind.read_offsets(bus, declared, request.target)
-    apps = base.get_settings(ctx).apps
-    topology = Topology(application.values()) if application else load_catalog_topology(catalog, apps)
-    plan = await rewind.add_state_losses(bus, rewind.build_plan(declared, request, offsets, topology))
-    if plan.losses and not (force or dry_run):
-        raise errors.UsageError(rewind.describe_losses(plan))
-    if not dry_run:
-        plan = await rewind.save_state(bus, declared, plan, process.data_dir, process.clock)
-    if not as_json:
-        Result(plan, _render_plan(plan, is_dry_run=dry_run)).print(as_json=False)
-    if dry_run:
-        outcome = "dry run: nothing was changed"
-    elif await rewind.apply(bus, plan, process.clock):
-        outcome = f"{function} was rewound and is still paused; continue with `sixfold resume {function}`"
-    else:
-        outcome = f"{function} was rewound, and continues there when you start it"
+    async with contextlib.nullcontext() if dry_run else writer.lock_function(process, function):
+        if not dry_run:
+            await rewind.check_stopped(bus, function, process.clock)
+            if state := await pause.read(bus, function):
+                await bus.restore_offsets(function, state.saved_offsets)
+        offsets = await rewind.read_offsets(bus, declared, request.target)
+        apps = base.get_settings(ctx).apps
+        topology = Topology(application.values()) if application else load_catalog_topology(catalog, apps)
+        plan = await rewind.add_state_losses(bus, rewind.build_plan(declared, request, offsets, topology))
+        if plan.losses and not (force or dry_run):
+            raise errors.UsageError(rewind.describe_losses(plan))
+        if not dry_run:
+            plan = await rewind.save_state(bus, declared, plan, process.data_dir, process.clock)
+        if not as_json:
+            Result(plan, _render_plan(plan, is_dry_run=dry_run)).print(as_json=False)
+        if dry_run:
+            outcome = "dry run: nothing was changed"
+        elif await rewind.apply(bus, plan, process.clock):
+            outcome = f"{function} was rewound and is still paused; continue with `sixfold resume {function}`"
+        else:
+            outcome = f"{function} was rewound, and continues there when you start it"
     return Result({**msgspec.structs.asdict(plan), "dry_run": dry_run}, outcome)
 
 
@@ -188,7 +191,8 @@ async def grow_function(
     catalog = base.get_catalog(ctx)
     declared = base.get_function(ctx, function)
     process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
-    growth = await grow.keep_state(process, declared)
+    async with writer.lock_function(process, function):
+        growth = await grow.keep_state(process, declared)
     pairs = ", ".join(f'{name}: "{field}"' for name, field in growth.key_by.items())
     lines: list[View] = [
         f"{function} keeps its state in {growth.partitions} partitions, and will read {declared.by_key_topic}.",

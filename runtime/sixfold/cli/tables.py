@@ -18,7 +18,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.devtools.repair import session
 from sixfold.devtools.repair.corrections import LISTED_MAX
-from sixfold.operations.tables import exporting, importing, kept_exports
+from sixfold.operations.tables import exporting, importing, kept_exports, writer
 from sixfold.process import Process
 from sixfold.search.rows import search_rows
 from sixfold.search.scan import Budget
@@ -197,11 +197,12 @@ async def import_state(
 
     kept_paths = kept_exports.list_paths(process.data_dir, function)
     declared = base.get_function(ctx, function)
-    async with _mention_pause(process, function):
+    lock = contextlib.nullcontext() if dry_run else writer.lock_function(process, function)
+    async with lock, _mention_pause(process, function):
         await importing.import_file(
             bus, declared, file, process.clock, on_plan=on_plan, dry_run=dry_run, force=force, kept_paths=kept_paths
         )
-    is_paused = await pause.read(bus, function) is not None
+        is_paused = await pause.read(bus, function) is not None
     advice = f"; {function} is paused, continue with `sixfold resume {function}`" if is_paused else ""
     outcome = "dry run: nothing was changed" if dry_run else f"{file} was imported{advice}"
     return Result({**msgspec.structs.asdict(plans[-1]), "dry_run": dry_run, "paused": is_paused}, outcome)
@@ -257,9 +258,10 @@ async def repair_state(
         if not as_json:
             Result(report, _render_report(report)).print(as_json=False)
 
-    async with _mention_pause(process, function):
+    lock = writer.lock_function(process, function) if apply else contextlib.nullcontext()
+    async with lock, _mention_pause(process, function):
         await session.repair(process, declared, file, apply=apply, on_report=on_report, force=force)
-    is_paused = await pause.read(process.require_bus(), function) is not None
+        is_paused = await pause.read(process.require_bus(), function) is not None
     advice = f"; continue with `sixfold resume {function}`" if is_paused else ""
     if not apply:
         outcome = "nothing was changed; --apply writes the rows"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
@@ -99,6 +101,23 @@ def test_emptied_state_is_saved_so_that_an_import_undoes_the_rewind(sixfold: Six
 
     sixfold.run_ok(*app, "pause", "accept")
     assert "resume accept" in sixfold.run_failing(*app, "tables", "import", "accept", "missing.jsonl", code=2)
+
+
+@pytest.mark.slow
+def test_concurrent_imports_write_all_rows_and_leave_no_pause(sixfold: Sixfold, app: list[str]) -> None:
+    def import_row(key: str) -> None:
+        path = sixfold.app.with_name(f"{key}.jsonl")
+        path.write_text(json.dumps({"table": "totals", "key": key, "value": 1}))
+        result = sixfold.spawn(*app, "tables", "import", "accept", str(path))
+        assert result.returncode == 0, result.stderr
+
+    keys = ["ada", "bob", "eve"]
+    sixfold.rewrite(ORDERS.replace("on=OrderPlaced,", 'on=OrderPlaced, tables="totals",'))
+    with running(sixfold, "run", str(sixfold.app), ready="assigned"), ThreadPoolExecutor(len(keys)) as pool:
+        list(pool.map(import_row, keys))
+
+        assert not sixfold.json("resume", "accept")["was_paused"]
+        assert [sixfold.json(*app, "tables", "get", "accept", "totals", key)["value"] for key in keys] == [1, 1, 1]
 
 
 def test_services_need_force_and_mappings_have_their_own_switch(sixfold: Sixfold) -> None:

@@ -7,8 +7,10 @@ repeated. Rows are written with ordinary commits, which all replicas read from t
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import hashlib
 import itertools
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -16,8 +18,10 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus, BusError, BusRejectedError, OffsetAndMetadata, State, TopicPartition
 from sixfold.concurrency.waits import Wait
+from sixfold.files.lock import FileLock
 from sixfold.operations.tables.row_store import Change, RowStore
 from sixfold.operations.tables.snapshot import Revision, Snapshot
+from sixfold.process import Process
 from sixfold.state import rows, timers
 from sixfold.state.timer_store import TimerStore
 from sixfold.worker import pause
@@ -89,6 +93,22 @@ def _take_page(changes: Iterator[Change]) -> dict[bytes, bytes | None]:
         if size_bytes >= PAGE_BYTES:
             break
     return page
+
+
+@contextlib.asynccontextmanager
+async def lock_function(process: Process, name: str) -> AsyncIterator[None]:
+    """Excludes the data directory's other commands that change the function `name`.
+
+    Without the lock, as in a read-only directory or on another machine, they take each other's pause for the user's.
+    """
+    digest = hashlib.sha256(name.encode(errors="replace")).hexdigest()  # a mapping's group can have any name
+    lock = FileLock(process.data_dir / "run" / f"function-{digest}.lock")
+    activity = f"waiting for another command that changes {name}"
+    async with contextlib.AsyncExitStack() as stack:
+        with contextlib.suppress(OSError):
+            process.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+            await stack.enter_async_context(lock.hold(process.clock, activity=activity))
+        yield
 
 
 async def run_paused(
