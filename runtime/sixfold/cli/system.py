@@ -31,6 +31,7 @@ from sixfold.cli.command import Markup, Result, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
 from sixfold.files import system_file
+from sixfold.files.lock import FileLock
 from sixfold.schema_registry import settings as registry_settings
 from sixfold.supervisor import control, entrypoint, formats, function_processes, plan, spawn, supervisor
 from sixfold.supervisor.control import SystemStatus
@@ -542,6 +543,9 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
     If the child ends before it prints the line, the parent shows the child's error. The exit code is also 1 if one of
     the user's functions fails to start; the system then continues to run, and restarts it.
     """
+    lock = FileLock(settings.data_dir / control.DIRECTORY / "up.lock")  # for the log, which has the child's error
+    with progress.report_waits(), Wait("waiting for another `sixfold up --detach`"):
+        lock.acquire(wait=True)
     log = settings.data_dir / logs.DIRECTORY / "up.log"
     log.parent.mkdir(exist_ok=True, mode=0o700)
     log_descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -573,8 +577,10 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         text = log.read_text().removeprefix(_HEAD.decode()).strip()
         text = text or f"the system ended with exit code {code}"
+        lock.release()
         output.errors.print(text, markup=False, highlight=False, soft_wrap=True)
         raise typer.Exit(code if code > 0 else 1)
+    lock.release()
     status = msgspec.json.decode(line, type=SystemStatus)
     Result(status, render_table(status)).print(as_json=as_json)
     if not as_json:

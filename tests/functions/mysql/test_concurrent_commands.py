@@ -11,13 +11,15 @@ from typing import Any
 import msgspec
 import pytest
 from tests.functions.mysql.databases import Database
-from tests.runtime.cli.commands import Sixfold
+from tests.runtime.cli.commands import Sixfold, read_until
 
 from sixfold import bus
 from sixfold.catalog import load_catalog
+from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import topics
+from sixfold_functions.mysql.cli import creation
 from sixfold_functions.mysql.errors import DatabaseError
 
 SHOP = DatabaseDefined(name="shop", volume="mysql-shop", kms_key="", data_key=b"", origin="shop", servers=["a"])
@@ -66,6 +68,21 @@ def test_new_databases_get_one_key_each_and_ports_of_their_own(sixfold: Sixfold)
     results = run_together(sixfold, *(f"create {name} --replicas 0 --buffer-pool-mb 32" for name in names))
 
     assert [Database(sixfold, access).run("SELECT DATABASE()") for access in results] == [[(name,)] for name in names]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("mariadb")
+def test_create_starts_no_system_while_another_command_starts_one(tmp_path: Path) -> None:
+    cli = Sixfold(tmp_path / "data")
+    cli.data_dir.mkdir()
+    lock = FileLock(cli.data_dir / creation.START_LOCK)
+    lock.acquire()
+    try:
+        read_until(cli.start("mysql", "create", "shop"), "waiting for another command that starts the system")
+        assert not (cli.data_dir / "logs").exists()
+    finally:
+        cli.kill()
+        lock.release()
 
 
 async def test_definition_that_another_command_has_replaced_is_not_overwritten(tmp_path: Path) -> None:

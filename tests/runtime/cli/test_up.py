@@ -251,6 +251,26 @@ def test_up_reports_a_used_port_and_a_missing_sandbox(sixfold: Sixfold, bubblewr
 
 
 @pytest.mark.slow
+@pytest.mark.long
+def test_of_two_detached_starts_the_second_waits_and_shows_only_its_own_error(sixfold: Sixfold) -> None:
+    def start() -> subprocess.CompletedProcess[str]:
+        result = sixfold.spawn("up", "--detach", "--only", "iam", "--port", "0")
+        assert list((sixfold.data_dir / "run").glob("gateway*.ready"))
+        return result
+
+    sixfold.may_fork = False
+    try:
+        with ThreadPoolExecutor(2) as pool:
+            results = [future.result() for future in [pool.submit(start), pool.submit(start)]]
+    finally:
+        sixfold.run("down")
+
+    [failed] = [result for result in results if result.returncode]
+    assert "error: Sixfold is already running" in failed.stderr
+    assert "gateway starting" not in failed.stderr
+
+
+@pytest.mark.slow
 def test_a_detached_system_keeps_no_pipe_and_no_colour_of_its_caller(sixfold: Sixfold) -> None:
     """A tool such as make waits until all have closed its pipes."""
     (reading, writing) = os.pipe()

@@ -38,6 +38,7 @@ from sixfold_functions.volume import client as volumes
 KMS_KEY = "alias/mysql"
 FIRST_PORT = 3306
 ENDPOINT_TIMEOUT_S = 30.0
+START_LOCK = "run/mysql-start.lock"
 
 Name = Annotated[str, typer.Argument(help="Name of the database; not needed if there is only one.", metavar="[NAME]")]
 Database = Annotated[str, typer.Option("--database", help="Name of the database; not needed if there is only one.")]
@@ -55,16 +56,27 @@ def prepare(ctx: typer.Context) -> None:
     """Makes sure that MariaDB is installed and that Sixfold is running. Raises SixfoldError or `typer.Exit`."""
     with progress.report_waits():
         engine.find_programs()
-    if base.find_running_system(ctx) is None:
-        if zones.is_multi_zone():
-            raise errors.UsageError(f"zone {zones.get_name()} is not running; start it: sixfold up --host 0.0.0.0")
-        settings = base.get_settings(ctx)
-        location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
-        apps = [arg for app in settings.apps for arg in ("--app", app)]
-        command = (sys.executable, "-P", "-m", "sixfold", *location_args, *apps, "up", "--detach", "--json")
-        if code := subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
-            raise typer.Exit(code)
-        output.errors.print("started the system; stop it with: sixfold down")
+    settings = base.get_settings(ctx)
+    settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    lock = FileLock(settings.data_dir / START_LOCK)
+    with progress.report_waits(), Wait("waiting for another command that starts the system"):
+        lock.acquire(wait=True)
+    try:
+        if base.find_running_system(ctx) is None:
+            _start_system(settings)
+    finally:
+        lock.release()
+
+
+def _start_system(settings: base.Settings) -> None:
+    if zones.is_multi_zone():
+        raise errors.UsageError(f"zone {zones.get_name()} is not running; start it: sixfold up --host 0.0.0.0")
+    location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
+    apps = [arg for app in settings.apps for arg in ("--app", app)]
+    command = (sys.executable, "-P", "-m", "sixfold", *location_args, *apps, "up", "--detach", "--json")
+    if code := subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
+        raise typer.Exit(code)
+    output.errors.print("started the system; stop it with: sixfold down")
 
 
 def generate_server_names(count: int) -> list[str]:
