@@ -262,7 +262,7 @@ async def test_nothing_is_written_if_the_function_was_resumed_after_its_state_wa
         await harness.stop()
         async with writer.Interruption(harness.bus, track.name, CLOCK, "a command") as interruption:
             await pause.resume(harness.bus, track.name)
-            with pytest.raises(errors.UsageError, match="another command has resumed"):
+            with pytest.raises(errors.UsageError, match="another command has paused, resumed"):
                 await interruption.write([0], write)
 
 

@@ -214,7 +214,7 @@ class Interruption:
         """Does the same as `run_paused`, for a `write` that changes the partitions `numbers`."""
         if await self._read_version() != self._version:
             raise errors.UsageError(
-                f"another command has resumed or changed {self._name} meanwhile; run this one again"
+                f"another command has paused, resumed or changed {self._name} meanwhile; run this one again"
             )
         marker = pause.UnfinishedRewind(command=self._command, emptied_partitions=sorted(numbers), resumes=self.resumes)
         await run_paused(self._bus, self._name, self._clock, marker, write, version=self._version)
