@@ -324,6 +324,7 @@ class StartupProgress:
             self._live = None
 
 
+START_LOCK = "up.lock"
 _STDERR = 2
 _HEAD = b"what `sixfold up --detach` says:\n"
 
@@ -536,6 +537,39 @@ def _to_absolute(app: str) -> str:
     return f"{Path(module_path).absolute()}{colon}{attribute}" if module_path.endswith(".py") else app
 
 
+def ensure_running(ctx: typer.Context) -> None:
+    """Runs `sixfold up --detach` unless the system is running. Waits for another start. Raises `typer.Exit`."""
+    settings = base.get_settings(ctx)
+    lock = _acquire_start_lock(settings.data_dir)
+    try:
+        if base.find_running_system(ctx) is not None:
+            return
+        location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
+        apps = [arg for app in settings.apps for arg in ("--app", app)]
+        command = (sys.executable, "-P", "-m", "sixfold", *location_args, *apps, "up", "--detach", "--json")
+        environment = {**os.environ, entrypoint.START_LOCK_VARIABLE: str(lock.descriptor)}
+        result = subprocess.run(
+            command, stdout=subprocess.DEVNULL, env=environment, pass_fds=[lock.descriptor], check=False
+        )
+    finally:
+        lock.release()
+    if result.returncode:
+        raise typer.Exit(result.returncode)
+    output.errors.print("started the system; stop it with: sixfold down")
+
+
+def _acquire_start_lock(data_dir: Path) -> FileLock:
+    """Waits until no other command starts the system in the background, unless the parent has passed the lock."""
+    lock = FileLock(data_dir / control.DIRECTORY / START_LOCK)
+    if descriptor := os.environ.pop(entrypoint.START_LOCK_VARIABLE, None):
+        lock.descriptor = int(descriptor)
+        return lock
+    data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with progress.report_waits(), Wait("waiting for another command that starts the system"):
+        lock.acquire(wait=True)
+    return lock
+
+
 def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
     """Forks, so that the system runs in the background. Returns only in the child, which has its own session.
 
@@ -543,9 +577,7 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
     If the child ends before it prints the line, the parent shows the child's error. The exit code is also 1 if one of
     the user's functions fails to start; the system then continues to run, and restarts it.
     """
-    lock = FileLock(settings.data_dir / control.DIRECTORY / "up.lock")  # for the log, which has the child's error
-    with progress.report_waits(), Wait("waiting for another `sixfold up --detach`"):
-        lock.acquire(wait=True)
+    lock = _acquire_start_lock(settings.data_dir)  # also protects the log, which has the child's error
     log = settings.data_dir / logs.DIRECTORY / "up.log"
     log.parent.mkdir(exist_ok=True, mode=0o700)
     log_descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)

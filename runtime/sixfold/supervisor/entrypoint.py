@@ -36,6 +36,8 @@ TERMINAL_VARIABLE = "SIXFOLD_TERMINAL"
 """Set if the process logs to the supervisor's terminal instead of a file."""
 RELOADER_VARIABLE = "SIXFOLD_RELOADER_PID"
 """Pid of `sixfold run --reload`. Its child ends with that process, also after a SIGKILL."""
+START_LOCK_VARIABLE = "SIXFOLD_START_LOCK_FD"
+"""Lock that a command passes to the `sixfold up --detach` that it runs, so that no other start comes between them."""
 FINISHED_CODE = 79
 """Exit code of a process that has completed its work. Not used by Python, shells and sysexits.h (64 to 78)."""
 

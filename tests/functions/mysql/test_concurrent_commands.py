@@ -15,11 +15,12 @@ from tests.runtime.cli.commands import Sixfold, read_until
 
 from sixfold import bus
 from sixfold.catalog import load_catalog
+from sixfold.cli import system
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
+from sixfold.supervisor import control
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import topics
-from sixfold_functions.mysql.cli import creation
 from sixfold_functions.mysql.errors import DatabaseError
 
 SHOP = DatabaseDefined(name="shop", volume="mysql-shop", kms_key="", data_key=b"", origin="shop", servers=["a"])
@@ -75,7 +76,7 @@ def test_new_databases_get_one_key_each_and_ports_of_their_own(sixfold: Sixfold)
 def test_create_starts_no_system_while_another_command_starts_one(tmp_path: Path) -> None:
     cli = Sixfold(tmp_path / "data")
     cli.data_dir.mkdir()
-    lock = FileLock(cli.data_dir / creation.START_LOCK)
+    lock = FileLock(cli.data_dir / control.DIRECTORY / system.START_LOCK)
     lock.acquire()
     try:
         read_until(cli.start("mysql", "create", "shop"), "waiting for another command that starts the system")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import string
-import subprocess
-import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -18,7 +16,7 @@ from rich.text import Text
 
 from sixfold import clock as clocks
 from sixfold import errors, zones
-from sixfold.cli import base, output, progress
+from sixfold.cli import base, output, progress, system
 from sixfold.concurrency.waits import Wait
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
@@ -38,7 +36,6 @@ from sixfold_functions.volume import client as volumes
 KMS_KEY = "alias/mysql"
 FIRST_PORT = 3306
 ENDPOINT_TIMEOUT_S = 30.0
-START_LOCK = "run/mysql-start.lock"
 
 Name = Annotated[str, typer.Argument(help="Name of the database; not needed if there is only one.", metavar="[NAME]")]
 Database = Annotated[str, typer.Option("--database", help="Name of the database; not needed if there is only one.")]
@@ -56,27 +53,9 @@ def prepare(ctx: typer.Context) -> None:
     """Makes sure that MariaDB is installed and that Sixfold is running. Raises SixfoldError or `typer.Exit`."""
     with progress.report_waits():
         engine.find_programs()
-    settings = base.get_settings(ctx)
-    settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-    lock = FileLock(settings.data_dir / START_LOCK)
-    with progress.report_waits(), Wait("waiting for another command that starts the system"):
-        lock.acquire(wait=True)
-    try:
-        if base.find_running_system(ctx) is None:
-            _start_system(settings)
-    finally:
-        lock.release()
-
-
-def _start_system(settings: base.Settings) -> None:
-    if zones.is_multi_zone():
+    if zones.is_multi_zone() and base.find_running_system(ctx) is None:
         raise errors.UsageError(f"zone {zones.get_name()} is not running; start it: sixfold up --host 0.0.0.0")
-    location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
-    apps = [arg for app in settings.apps for arg in ("--app", app)]
-    command = (sys.executable, "-P", "-m", "sixfold", *location_args, *apps, "up", "--detach", "--json")
-    if code := subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
-        raise typer.Exit(code)
-    output.errors.print("started the system; stop it with: sixfold down")
+    system.ensure_running(ctx)
 
 
 def generate_server_names(count: int) -> list[str]:
