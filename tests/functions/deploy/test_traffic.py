@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
+import json
 import os
 import shlex
 import signal
@@ -282,9 +283,15 @@ async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site
 
 
 async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_request(site: Site) -> None:
+    def scale() -> Any:
+        """Runs in another process, because commands in this one share its standard output."""
+        result = Sixfold(site.tree.data_dir).spawn("deploy", "fleets", "scale", site.name, "--size", "3", "--json")
+        assert result.returncode == 0, result.stderr
+        return json.loads(result.stdout)
+
     instances = await site.set_up()
     async with site.load() as revisions:
-        first, second = await asyncio.gather(*(site.sixfold("fleets scale NAME --size 3") for _ in range(2)))
+        first, second = await asyncio.gather(asyncio.to_thread(scale), asyncio.to_thread(scale))
         assert first["instances"] == second["instances"], "concurrent commands start one instance"
         [new] = set(first["instances"]) - set(instances)
         await site.wait_for_servers({new: ("UP", 100)})
