@@ -362,6 +362,16 @@ def test_functions_are_found_by_file_module_and_attribute(sixfold: Sixfold, monk
             user_code.load_functions(str(broken))
 
 
+def test_a_changed_file_is_not_loaded_from_old_bytecode(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    path = sixfold.app
+    for name in ("accept", "reject"):
+        path.write_text(ORDERS.replace("accept(", f"{name}("))
+        os.utime(path, (1, 1))  # as two changes within one second, or two reproducible archives
+        sys.modules.pop("orders", None)
+        assert [function.name for function in user_code.load_functions(str(path))] == [name]
+
+
 def test_two_files_cannot_be_one_module(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "orders.py").write_text(ORDERS.replace("accept(", "take("))
