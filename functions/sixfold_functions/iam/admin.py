@@ -33,7 +33,7 @@ async def register_issuer(
     An existing issuer gets these audiences and keys, and keeps its other tags. Raises UsageError for invalid values,
     and if another machine has changed the issuer at the same time.
     """
-    async with directory.create_change_lock(process).hold(process.clock):
+    async with directory.create_change_lock(process).hold(process.clock, activity="waiting for another change of IAM"):
         before = await load_directory(process)
         existing = before.registrations.get(url)
         now_ms = clocks.now_ms(process.clock)

@@ -140,7 +140,8 @@ async def define(process: Process, database: DatabaseDefined, *, previous: Datab
     name = database.name
     partition = TopicPartition(DATABASES.name, 0)
     await bus.create_topics([DATABASES, build_servers_topic(name)])
-    async with FileLock(process.data_dir / f"{DATABASES.name}.lock").hold(process.clock):
+    lock = FileLock(process.data_dir / f"{DATABASES.name}.lock")
+    async with lock.hold(process.clock, activity="waiting for another command that stores a database's settings"):
         offsets = await bus.written_offsets([partition])
         stored = await load_definitions(bus, process.registry, deleted=True)
         if stored.get(name) != previous:

@@ -181,7 +181,8 @@ def choose_volume_name(name: str, existing: Collection[DatabaseDefined]) -> str:
 
 def _lock_creation(process: Process) -> contextlib.AbstractAsyncContextManager[None]:
     """Keeps two new databases from choosing the same ports, and from both creating the default KMS key."""
-    return FileLock(process.data_dir / "mysql.creation.lock").hold(process.clock)
+    lock = FileLock(process.data_dir / "mysql.creation.lock")
+    return lock.hold(process.clock, activity="waiting for another command that creates a database")
 
 
 async def create_data_key(ctx: typer.Context, process: Process, name: str, kms_key: str) -> tuple[str, bytes, Keys]:
