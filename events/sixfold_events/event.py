@@ -14,11 +14,12 @@ import typing
 import urllib.parse
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeAlias, TypeGuard, dataclass_transform
+from typing import Any, ClassVar, Literal, NamedTuple, Never, Protocol, TypeAlias, TypeGuard, dataclass_transform
 
 import msgspec
 
 from sixfold_events import type_hints
+from sixfold_events.options import unknown_option_error
 
 _WORD = re.compile(r"[A-Z]+(?=[A-Z][a-z])|[A-Z]?[a-z0-9]+|[A-Z]+")
 
@@ -182,7 +183,10 @@ class EventMeta(msgspec.StructMeta):
         retention: datetime.timedelta | Literal["forever"] | None = None,
         compact: bool | None = None,
         rows: bool = False,
+        **unknown: Never,
     ) -> EventMeta:
+        if unknown:
+            raise unknown_option_error(name, next(iter(unknown)), EventMeta.__new__, EventDefinitionError)
         cls = super().__new__(mcls, name, bases, namespace, frozen=True, kw_only=True, rename=rename)
         options = TopicOptions(partitions, retention, compact)
         cls.__event__ = build_declaration(  # type: ignore[attr-defined]
@@ -272,9 +276,9 @@ def require_event(value: AnyEvent) -> Event:
 class Tombstone(msgspec.Struct, frozen=True):
     """The deletion of a key: a record without a value.
 
-    A function gets it in place of an event of a class with `rows=True`, or if it has `tombstones=True`.
-    `ctx.emit(Tombstone(CustomerChanged, "c-1"))` writes
-    one. A topic with compaction then forgets the key.
+    A function gets it in place of an event of a class with `rows=True`, or if its handler is annotated as
+    `CustomerChanged | Tombstone`. `ctx.emit(Tombstone(CustomerChanged, "c-1"))` writes one.
+    A topic with compaction then forgets the key.
     """
 
     type: builtins.type[Any]  # the field hides the built-in name

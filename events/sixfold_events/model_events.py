@@ -9,10 +9,12 @@ from typing import Any, Literal, TypeVar
 
 from sixfold_events import avro, json_format, models
 from sixfold_events.event import EventDefinitionError, Format, Key, TopicOptions, build_declaration
+from sixfold_events.options import reject_unknown
 
 T = TypeVar("T", bound=type)
 
 
+@reject_unknown(EventDefinitionError)
 def event_type(
     *,
     topic: str | None = None,

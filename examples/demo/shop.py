@@ -25,7 +25,7 @@ class RevenueChanged(Event, key="product"):
     revenue_cents: int
 
 
-@function(on=[PriceSet, OrderPlaced], emits=RevenueChanged, tables=["prices", "revenue"])
+@function(on=(PriceSet, OrderPlaced), emits=RevenueChanged, tables=["prices", "revenue"])
 async def add_revenue(event: PriceSet | OrderPlaced, ctx: Context) -> None:
     """Store prices, and add each order to the revenue of its product."""
     prices = ctx.table("prices")

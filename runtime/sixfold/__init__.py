@@ -12,7 +12,19 @@ if TYPE_CHECKING:
     from sixfold.app import App
     from sixfold.client.async_client import Client, FunctionStoppedError
     from sixfold.client.sync_client import SyncClient
-    from sixfold.declaration.functions import ALL, PER_PARTITION, Batch, Breaker, Function, Retry, function
+    from sixfold.declaration.functions import (
+        ALL,
+        PER_PARTITION,
+        Batch,
+        Breaker,
+        EffectivelyOnce,
+        ExactlyOnce,
+        Function,
+        Retry,
+        TableSpec,
+        TimeOrder,
+        function,
+    )
     from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Tumbling
     from sixfold.errors import PermanentError, SixfoldError, TemporaryError
     from sixfold.invocation.context import BatchContext, Context
@@ -50,8 +62,10 @@ __all__ = [
     "Client",
     "ClosedWindow",
     "Context",
+    "EffectivelyOnce",
     "EncryptedValue",
     "Event",
+    "ExactlyOnce",
     "Field",
     "Function",
     "FunctionStoppedError",
@@ -81,7 +95,9 @@ __all__ = [
     "SyncContext",
     "SyncStepContext",
     "Table",
+    "TableSpec",
     "TemporaryError",
+    "TimeOrder",
     "Tombstone",
     "Tumbling",
     "Workflow",
@@ -96,7 +112,19 @@ _EXPORTS = {
     "sixfold.app": ("App",),
     "sixfold.invocation.context": ("BatchContext", "Context"),
     "sixfold.errors": ("PermanentError", "SixfoldError", "TemporaryError"),
-    "sixfold.declaration.functions": ("ALL", "PER_PARTITION", "Batch", "Breaker", "Function", "Retry", "function"),
+    "sixfold.declaration.functions": (
+        "ALL",
+        "PER_PARTITION",
+        "Batch",
+        "Breaker",
+        "EffectivelyOnce",
+        "ExactlyOnce",
+        "Function",
+        "Retry",
+        "TableSpec",
+        "TimeOrder",
+        "function",
+    ),
     "sixfold.publisher": ("Publisher",),
     "sixfold.client.async_client": ("Client", "FunctionStoppedError"),
     "sixfold.client.sync_client": ("SyncClient",),

@@ -44,7 +44,7 @@ def list_functions(targets: Iterable[AnyFunction | AnyWorkflow]) -> tuple[AnyFun
             functions += [function for function in target.list_functions() if function not in functions]
         else:
             raise errors.UsageError(
-                f"expected a function or a workflow, found {format_callable(target)}; decorate it with @function() or "
+                f"expected a function or a workflow, found {format_callable(target)}; decorate it with @function or "
                 "@workflow(…)"
             )
     return tuple(functions)

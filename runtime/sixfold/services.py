@@ -11,6 +11,7 @@ from sixfold import errors
 from sixfold.bus import validation
 from sixfold.declaration import handler_types
 from sixfold_events import AnyEvent, is_event_class
+from sixfold_events.options import reject_unknown
 
 if TYPE_CHECKING:
     from sixfold.bus.base import Bus
@@ -74,6 +75,7 @@ class Service:
         return tuple(name for name in self.options if all(name in instance for instance in self.instances))
 
 
+@reject_unknown(ServiceDefinitionError)
 def service(
     *positional: Never,
     name: str = "",

@@ -18,7 +18,7 @@ from tests.support.records import create_topic
 from tests.support.system import run_workers
 from tests.support.waiting import eventually
 
-from sixfold import Context, Event, PermanentError, Publisher, Tumbling, function
+from sixfold import Context, Event, PermanentError, Publisher, TimeOrder, Tumbling, function
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
 from sixfold.dashboard import panels, records
 from sixfold.declaration.functions import AnyFunction, Function
@@ -101,7 +101,7 @@ async def book(sold: Sold, ctx: Context) -> None:
 DAYS = Tumbling(name="days", size_s=86400, grace_s=0, initial=0, add=operator.add)
 
 
-@function(on=Booked, windows=DAYS, delay_s=0.05)
+@function(on=Booked, windows=DAYS, ordering=TimeOrder(delay_s=0.05))
 async def total(booked: Booked, ctx: Context) -> None:
     await ctx.window(DAYS).add(booked.shop, 0, 4711)
 

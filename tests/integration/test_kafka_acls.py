@@ -122,7 +122,7 @@ async def read_keys(bus: Bus, topic: str) -> set[bytes | None]:
 
 
 def test_the_cases_cover_every_option() -> None:
-    assert set(inspect.signature(function).parameters) - {"positional"} == acl_app.OPTIONS
+    assert set(inspect.signature(function).parameters) == acl_app.OPTIONS
 
 
 @pytest.mark.kafka

@@ -20,7 +20,7 @@ from tests.support import brokers, buses, lambda_handlers, naming
 from tests.support.handler_messages import FILE, read_messages
 from tests.support.waiting import CLOCK, eventually
 
-from sixfold import Context, Event, Publisher, function
+from sixfold import Context, Event, Publisher, TableSpec, function
 from sixfold.aws_lambda import lambda_function
 from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec
 from sixfold.declaration.functions import AnyFunction, Delivery
@@ -183,7 +183,9 @@ async def test_records_in_an_open_transaction_are_lag(kafka: Bus, cluster: buses
 
 
 async def test_a_function_with_standby_gets_standby_copies(kafka: Bus, tmp_path: Path) -> None:
-    async with running(kafka, tmp_path, recording_function("warm", [], tables=["sums"], standby=True)) as (run,):
+    async with running(kafka, tmp_path, recording_function("warm", [], tables=TableSpec("sums", standby=True))) as (
+        run,
+    ):
 
         def lag() -> int | None:
             if run.worker is not None:
@@ -211,7 +213,7 @@ async def test_a_recreated_topic_is_read_from_its_beginning(kafka: Bus, tmp_path
     """Although the old offsets would fit it, both the committed ones and those that the table reflects."""
     handled: list[int] = []
 
-    @function(on=Order, name=f"lag-{RUN}.again-{is_running}", shared_tables=["last"])
+    @function(on=Order, name=f"lag-{RUN}.again-{is_running}", tables=TableSpec("last", shared=True))
     async def take(order: Order, ctx: Context) -> None:
         ctx.table("last").put("number", order.number)
         handled.append(order.number)

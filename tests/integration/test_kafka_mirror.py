@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from tests.support import brokers, waiting
 from tests.support.payments import Payments
 
-from sixfold import times
+from sixfold import TableSpec, times
 from sixfold.bus import TopicPartition
 from sixfold.bus.reader import read_to_end
 
@@ -88,8 +88,10 @@ async def fail_over(payments: Payments, url: str, *topics: str) -> int:
 async def test_a_failover_to_a_mirror_loses_no_event_and_counts_none_twice(java: None, tmp_path: Path) -> None:
     with brokers.local() as source, brokers.local() as target, capture_logs() as logs:
         retrying = Payments(f"kafka://{source}", tmp_path, ordering="key")
-        keeping = Payments(f"kafka://{source}", tmp_path, shared_tables=["totals"], delivery="exactly-once")
-        rebuilding = Payments(f"kafka://{source}", tmp_path, shared_tables=["totals"])
+        keeping = Payments(
+            f"kafka://{source}", tmp_path, tables=TableSpec("totals", shared=True), delivery="exactly-once"
+        )
+        rebuilding = Payments(f"kafka://{source}", tmp_path, tables=TableSpec("totals", shared=True))
         retrying.app.FAILING.add(437)
         await asyncio.gather(*(payments.handle(range(1000)) for payments in (retrying, keeping, rebuilding)))
         stopped_ms = await waiting.wait_for_next_ms() + 1

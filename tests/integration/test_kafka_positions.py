@@ -22,7 +22,7 @@ from tests.support import brokers, buses, naming, waiting
 from tests.support.payments import DEADLINE_S, Payments
 from tests.support.records import build_changelog_records, create_topic, publish_numbers, values
 
-from sixfold import Publisher, times
+from sixfold import Publisher, TableSpec, times
 from sixfold.aws_lambda import event_source_mappings
 from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.bus import Bus, Consumer, Record, TopicPartition, open_bus, reader
@@ -64,7 +64,7 @@ async def delete_topics(payments: Payments) -> None:
 async def test_after_a_reset_the_function_says_that_its_tables_are_ahead(
     cluster: buses.BusLocation, logs: Logs
 ) -> None:
-    payments = Payments(cluster.url, cluster.data_dir, shared_tables=["totals"])
+    payments = Payments(cluster.url, cluster.data_dir, tables=TableSpec("totals", shared=True))
     await payments.handle(range(40))
     await move_offset(payments, 0, keeps_metadata=False)
     async with payments.running():
@@ -97,13 +97,15 @@ async def test_metadata_that_was_moved_to_another_offset_is_not_used(cluster: bu
 async def test_a_table_can_be_removed_from_a_function_but_not_from_the_cluster(
     kafka: Bus, cluster: buses.BusLocation
 ) -> None:
-    payments = Payments(cluster.url, cluster.data_dir, shared_tables=["a", "b"])
+    payments = Payments(
+        cluster.url, cluster.data_dir, tables=[TableSpec("a", shared=True), TableSpec("b", shared=True)]
+    )
     await payments.handle([0])
     await kafka.delete_topic(f"{payments.name}.a.changelog")
     await payments.publish([1])
     async with payments.running() as task:
         assert f"{payments.name}.a.changelog" in await payments.wait_for_error(task, 1)
-    payments.declare(shared_tables=["b"])
+    payments.declare(tables=TableSpec("b", shared=True))
     await payments.handle([2])
     assert payments.total == 3
     await delete_topics(payments)
@@ -218,7 +220,7 @@ async def test_a_reset_of_one_input_keeps_what_the_tables_reflect_of_another(kaf
 async def test_tables_do_not_count_a_partition_again_because_an_offset_is_beyond_its_end(
     cluster: buses.BusLocation, repair: str
 ) -> None:
-    payments = Payments(cluster.url, cluster.data_dir, shared_tables=["totals"])
+    payments = Payments(cluster.url, cluster.data_dir, tables=TableSpec("totals", shared=True))
     await payments.handle(range(5))
     stopped_ms = await waiting.wait_for_next_ms() + 1
     await move_offset(payments, 50, keeps_metadata=False)
@@ -283,7 +285,7 @@ class Disk:
 
 def lose_input(new_count: int, *, is_running: bool, **options: Any) -> Callable[[Disk], Coroutine[Any, Any, None]]:
     async def case(disk: Disk) -> None:
-        payments = disk.create(shared_tables=["totals"], **options)
+        payments = disk.create(tables=TableSpec("totals", shared=True), **options)
         await payments.publish(range(100))
         disk.copy(payments.partition.topic)
         async with contextlib.AsyncExitStack() as stack:
@@ -323,7 +325,7 @@ async def lose_input_behind_a_failing_event(disk: Disk) -> None:
 
 async def lose_input_behind_a_waiting_event(disk: Disk) -> None:
     """The checkpoint of time order also describes lost records, and the new ones are earlier than its frontier."""
-    payments = disk.create(shared_tables=["totals"], ordering="time")
+    payments = disk.create(tables=TableSpec("totals", shared=True), ordering="time")
     now_ms = await waiting.wait_for_next_ms()
     await payments.publish(range(10), now_ms - 3000)
     disk.copy(payments.partition.topic)
@@ -339,7 +341,7 @@ async def lose_input_behind_a_waiting_event(disk: Disk) -> None:
 
 async def keep_everything(disk: Disk) -> None:
     """An election alone is no truncation."""
-    payments = disk.create(shared_tables=["totals"])
+    payments = disk.create(tables=TableSpec("totals", shared=True))
     await payments.publish(range(10))
     async with payments.running():
         await payments.wait_for_commit(10)
@@ -353,7 +355,7 @@ async def keep_everything(disk: Disk) -> None:
 
 def lose_changelog(repair: str, total: int, *, is_running: bool) -> Callable[[Disk], Coroutine[Any, Any, None]]:
     async def case(disk: Disk) -> None:
-        payments = disk.create(shared_tables=["totals"])
+        payments = disk.create(tables=TableSpec("totals", shared=True))
         await payments.handle(range(10))
         await disk.copy_changelog(payments)
         async with contextlib.AsyncExitStack() as stack:
@@ -379,7 +381,7 @@ def lose_changelog(repair: str, total: int, *, is_running: bool) -> Callable[[Di
 
 async def lose_rows_of_a_local_copy(disk: Disk) -> None:
     """Another machine makes the changelog longer again than this machine's copy."""
-    payments = disk.create(shared_tables=["totals"])
+    payments = disk.create(tables=TableSpec("totals", shared=True))
     await payments.handle(range(10))
     await disk.copy_changelog(payments)
     async with payments.open_bus() as bus, bus.assign([payments.partition], group=payments.name) as consumer:
@@ -477,7 +479,7 @@ async def test_readers_continue_where_a_restored_partition_diverges(java: None, 
 @pytest.mark.integrity
 async def test_no_event_is_skipped_after_an_unclean_election(java: None, tmp_path: Path, logs: Logs) -> None:
     with brokers.local_directory(3) as (bootstrap, directory):
-        payments = Payments(f"kafka://{bootstrap}", tmp_path, shared_tables=["totals"])
+        payments = Payments(f"kafka://{bootstrap}", tmp_path, tables=TableSpec("totals", shared=True))
         settings = {"min.insync.replicas": "1", "unclean.leader.election.enable": "true"}
         async with brokers.administrator(payments.url) as admin:
             await admin.create_topics([NewTopic(payments.partition.topic, -1, -1, {0: [1, 2]}, settings)])

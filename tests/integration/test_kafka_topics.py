@@ -28,7 +28,7 @@ from tests.support import brokers, buses, naming, waiting
 from tests.support.records import create_topic, read_records
 from tests.support.waiting import eventually_sync
 
-from sixfold import Context, Event, function
+from sixfold import Context, Event, TableSpec, function
 from sixfold.bus import Bus, NewRecord, TopicPartition, open_bus, reader
 from sixfold.bus.kafka.topic_versions import TopicVersionsRequest
 from sixfold.errors import DeclarationError
@@ -305,7 +305,8 @@ async def start(bus: Bus, directory: Path, names: naming.Names, **options: Any) 
     """Starts a function with a table and timers, and waits until it has emitted an event."""
     source = define(await create_topic(bus, names("in")))
     output = define(await create_topic(bus, names("out")))
-    declared = function(name=names("f"), on=source, emits=output, timers=True, tables="totals", **options)(count_later)
+    options.setdefault("tables", "totals")
+    declared = function(name=names("f"), on=source, emits=output, timers=True, **options)(count_later)
     process = Process(name=names("f"), data_dir=directory, registry=TypeRegistry([source, output]), bus=bus)
     settings = dataclasses.replace(DEFAULT, topics_s=0.05)
     task = asyncio.create_task(runner.run_functions(process, [declared], stopping=process.stopping, settings=settings))
@@ -381,7 +382,9 @@ async def test_a_function_requests_nothing_about_foreign_topics(
     monkeypatch.setattr(AIOKafkaClient, "__init__", refresh_often)
     async with buses.open_bus(cluster) as bus:
         patterns = [f"{names('in')}*"] if has_pattern else []
-        process, task = await start(bus, cluster.data_dir, names, standby=True, topics=patterns)
+        process, task = await start(
+            bus, cluster.data_dir, names, tables=TableSpec("totals", standby=True), topics=patterns
+        )
         try:
             await bus.delete_topic(f"{names('f')}.dlq")  # the function must then look at its topics
             await bus.publish([NewRecord(names("in"), b"invalid", b"a")])

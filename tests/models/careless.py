@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold import ALL, Context, Event, Tumbling, errors, function
+from sixfold import ALL, Context, EffectivelyOnce, Event, ExactlyOnce, TableSpec, Tumbling, errors, function
 from sixfold import clock as clocks
 from sixfold.bus.base import NewRecord
 from sixfold.declaration.functions import AnyFunction
@@ -189,12 +189,15 @@ class Application:
     def _declare_main(self) -> None:
         program = self._program
         options = dict(program.options)
+        if dedupe_s := options.pop("dedupe_s", None):
+            delivery = ExactlyOnce if options.get("delivery") == "exactly-once" else EffectivelyOnce
+            options["delivery"] = delivery(dedupe_s=dedupe_s)
         key_by: dict[Any, Any] = {
             self._consumed[name]: "customer" for name, item in program.inputs.items() if item.has_key_by
         }
         if program.kind == "broadcast":
             key_by[self._consumed["Change"]] = ALL
-            options["shared_tables"] = "rows"
+            options["tables"] = TableSpec("rows", shared=True)
         elif program.kind == "window":
             grace: dict[str, Any] = {"grace_s": 2, "idle_s": 2} if program.has_grace else {}
             self._spec = options["windows"] = Tumbling(

@@ -12,7 +12,7 @@ from typing import Any
 from tests.models import event_time_history as history
 from tests.models.event_time_history import Call, Kind, Options, Outcome, Payload
 
-from sixfold import ALL, Context, Event, TemporaryError, Tumbling, function, origin
+from sixfold import ALL, Context, Event, TableSpec, TemporaryError, TimeOrder, Tumbling, function, origin
 from sixfold.bus.base import NewRecord
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
@@ -81,15 +81,16 @@ class Application:
         concurrent: dict[str, Any] = {"concurrency": options.upstream_concurrency}
         if options.upstream_concurrency > 1:
             concurrent["ordering"] = "none"
-        stateful: dict[str, Any] = {"shared_tables": "calls"} if options.kind is Kind.TABLES else concurrent
-        ordered: dict[str, Any] = {"delay_s": history.DELAY_MS / 1000}
+        calls = TableSpec("calls", shared=True)
+        stateful: dict[str, Any] = {"tables": calls} if options.kind is Kind.TABLES else concurrent
+        ordered: dict[str, Any] = {"ordering": TimeOrder(delay_s=history.DELAY_MS / 1000)}
         if options.is_exactly_once:  # all or none, because such a function does not skip the duplicates of others
             for declaration in (concurrent, stateful, ordered):
                 declaration["delivery"] = "exactly-once"
-        joined: dict[str, Any] = {"tables": "rates", "shared_tables": "calls"}
+        joined: dict[str, Any] = {"tables": ["rates", calls]}
         if options.has_key_by:
             keys = {classes["regional"]: "region", classes["rates"]: ALL}
-            joined = {"key_by": keys, "shared_tables": ["calls", "rates"]}
+            joined = {"key_by": keys, "tables": [calls, TableSpec("rates", shared=True)]}
         reminders = [classes["reminders"]] if options.has_timers else []
         prefix = self._prefix
         clean = function(name=f"{prefix}clean", on=classes["sales"], emits=classes["cleaned"], **concurrent)
@@ -108,7 +109,7 @@ class Application:
             on=classes["totals"],
             emits=classes["grand"],
             windows=self._grand,
-            shared_tables="calls",
+            tables=calls,
             **ordered,
         )
         return clean(self._clean), rekey(self._rekey), total(self._total), grand(self._add_total)

@@ -17,7 +17,20 @@ from typing import Any, NamedTuple
 from tests.models.runner import EMBEDDED
 from tests.models.worker_mutations import MUTATIONS as MUTATIONS
 
-from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function, publisher
+from sixfold import (
+    Batch,
+    BatchContext,
+    Context,
+    EffectivelyOnce,
+    Event,
+    ExactlyOnce,
+    PermanentError,
+    Retry,
+    TableSpec,
+    TemporaryError,
+    function,
+    publisher,
+)
 from sixfold.bus import NewRecord, Record, TopicSpec, binding
 from sixfold.bus.partitioner import select_partition
 from sixfold.declaration.functions import AnyFunction, Delivery, Ordering
@@ -307,17 +320,19 @@ class Run:
         name = "model" if bus == EMBEDDED else f"model-{uuid.uuid4().hex[:12]}"
         self._types = define_events(name)
         self._runner: FunctionRunner | None = None
+        deliveries: dict[str, Any] = {
+            "effectively-once": EffectivelyOnce(dedupe_s=LATER.total_seconds()),
+            "exactly-once": ExactlyOnce(dedupe_s=LATER.total_seconds()),
+        }
         self._function: AnyFunction = function(
             name=name,
             on=self._types.inputs[: program.topics],
             emits=[self._types.handled, self._types.reminder],
             timers=True,
-            tables="totals" if program.has_tables else (),
+            tables=TableSpec("totals", standby=program.standby) if program.has_tables else (),
             key_by={self._types.inputs[0]: "key"} if program.has_key_by else {},
-            standby=program.standby,
             ordering=program.ordering,
-            delivery=program.delivery,
-            dedupe_s=None if program.delivery == "at-least-once" else LATER.total_seconds(),
+            delivery=deliveries.get(program.delivery, program.delivery),
             concurrency=program.concurrency,
             retry=program.retry,
             batch=program.batch,

@@ -238,7 +238,8 @@ def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
 
 def test_a_dead_letter_topic_keeps_its_settings_if_functions_share_and_read_it() -> None:
     small, large = (
-        function(name=cls.__name__.lower(), on=cls, on_failure="shop.bills")(note) for cls in (Payment, Order)
+        function(name=cls.__name__.lower(), on=cls, retry=Retry(on_failure="shop.bills"))(note)
+        for cls in (Payment, Order)
     )
     source = {"shop.orders": spec("shop.orders", record_bytes_max=5_000_000)}
     required = topics.collect_required_topics([function(name="alert", on=Bill)(note), small, large], source, {})

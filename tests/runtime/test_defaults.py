@@ -22,9 +22,12 @@ from sixfold import (
     Breaker,
     ClosedWindow,
     Context,
+    EffectivelyOnce,
     Event,
     PermanentError,
     Retry,
+    TableSpec,
+    Tombstone,
     Tumbling,
     function,
 )
@@ -146,7 +149,7 @@ async def test_a_client_finds_the_rows_of_a_percent_encoded_key() -> None:
 
 @pytest.mark.parametrize("key", [ALL, PER_PARTITION])
 async def test_each_partition_emits_its_rows_only_if_the_declaration_says_so(key: Any) -> None:
-    @function(key_by={Left: key}, shared_tables="counts", emits=Counted)
+    @function(key_by={Left: key}, tables=TableSpec("counts", shared=True), emits=Counted)
     async def report(event: Visit | Left, ctx: Context) -> None:
         if isinstance(event, Visit):
             await count(event, ctx)
@@ -233,13 +236,10 @@ async def test_one_bad_event_of_a_batch_fails_alone() -> None:
 @pytest.mark.parametrize(
     "options",
     [
-        {"dedupe_s": 300},
-        {"dedupe_s": 60, "tables": "counts", "delivery": "at-least-once"},
-        {"delay_s": 1},
         {"filter": {"attributes": {"type": ["Visit"]}}},
         {"filter": {"topic": [{"anything-but": "defaults.visits"}]}},
         {"on_decrypt_error": "keep"},
-        {"breaker": Breaker(on=())},
+        {"retry": Retry(breaker=Breaker(on=()))},
         {"filter": {"key": ["a"]}, "on": (), "every": "* * * * *"},
     ],
 )
@@ -248,13 +248,17 @@ def test_an_option_without_effect_is_rejected(options: dict[str, Any]) -> None:
         function(**{"on": Visit, **options})(count)
 
 
+async def count_or_delete(event: Visit | Tombstone, ctx: Context) -> None:
+    await count(event, ctx)
+
+
 @pytest.mark.parametrize(
     ("change", "warning"),
     [
         ({"on": [Visit, Left]}, "the new type defaults.left"),
         ({"tables": ["counts", "users"]}, "the new table 'users'"),
         ({"filter": ()}, "the change of filter="),
-        ({"tombstones": True}, "tombstones=True"),
+        ({"handler": count_or_delete}, "Tombstone in the annotation"),
         ({"filter": {"key": ["a"]}}, None),
     ],
 )
@@ -263,7 +267,8 @@ async def test_a_change_that_leaves_events_out_of_the_state_is_reported(
 ) -> None:
     def declare(**change: Any) -> AnyFunction:
         options: dict[str, Any] = {"on": Visit, "tables": "counts", "filter": [{"key": ["a"]}, {"key": ["b"]}]}
-        return function(**options | change)(count)
+        handler = change.pop("handler", count)
+        return function(name="count", **options | change)(handler)
 
     async with Harness(declare(), events=[Left], topics=ONE_PARTITION, data_dir=tmp_path) as harness:
         await harness.publish(Visit(page="a"), Left(page="a"))
@@ -372,7 +377,7 @@ async def test_shared_tables_do_not_miss_a_duplicate_without_a_key() -> None:
     class Pinged(Event, type="defaults.pinged"):
         page: str
 
-    async with Harness(function(on=Pinged, shared_tables="counts")(count)) as harness:
+    async with Harness(function(on=Pinged, tables=TableSpec("counts", shared=True))(count)) as harness:
         await harness.publish(Pinged(page="a"))
         with pytest.raises(DeclarationError, match=r'its duplicates.*delivery="at-least-once"'):
             await harness.until_idle()
@@ -490,7 +495,9 @@ async def test_a_duplicate_is_skipped_after_an_outage(path: str, ordering: Any) 
 
 
 def test_traffic_on_one_topic_does_not_expire_the_ids_of_another() -> None:
-    counter = function(on=[Visit, Counted], tables="counts", ordering="partition", dedupe_s=4)(count)
+    counter = function(
+        on=[Visit, Counted], tables="counts", ordering="partition", delivery=EffectivelyOnce(dedupe_s=4)
+    )(count)
 
     async def scenario() -> None:
         async with Harness(counter) as harness:

@@ -16,7 +16,7 @@ from tests.runtime.test_pause import BOTH_BUSES, SETTINGS
 from tests.support import buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms
 
-from sixfold import Context, Event, Retry, errors, function
+from sixfold import Context, Event, Retry, TimeOrder, errors, function
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.declaration.functions import AnyFunction
@@ -99,7 +99,7 @@ async def test_state_is_kept_after_partitions_were_added(
     async with buses.open_bus(bus_location) as bus:
         shop = Shop(bus, names, tmp_path)
         before = shop.declare(ordering="key", concurrency=4)
-        after = shop.declare(key_by={shop.sale: "shop"}, delay_s=0.1)
+        after = shop.declare(key_by={shop.sale: "shop"}, ordering=TimeOrder(delay_s=0.1))
         await bus.create_topics([TopicSpec(name=shop.topic, partitions=2)])
         shop.failing_number = 0  # later events finish, and only the metadata of an offset says so
         for number in (0, 1):
@@ -137,7 +137,7 @@ async def test_a_growth_that_ends_after_any_step_is_repeated(step: str, tmp_path
 
     async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
         shop = Shop(bus, names, tmp_path)
-        after = shop.declare(key_by={shop.sale: "shop"}, delay_s=0.01)
+        after = shop.declare(key_by={shop.sale: "shop"}, ordering=TimeOrder(delay_s=0.01))
         await bus.create_topics([TopicSpec(name=shop.topic, partitions=2)])
         await shop.publish(0, 2)
         async with shop.run(shop.declare()):

@@ -62,7 +62,7 @@ def test_consumed_types_follow_the_annotation(style: str) -> None:
         *(("(batch=Batch())", event, (A, B)) for event in ("list[A | B]", "Sequence[Either]")),
         *(("(on=A | B)", event, (A, B)) for event in ("", "B | A", "Event", "Any", "object", "Named", "'Unknown'")),
         ("(on=Union[A, B], batch=Batch())", "list", (A, B)),
-        ("(tombstones=True)", "A | Tombstone", (A,)),
+        ("", "A | Tombstone", (A,)),
         ("(every='* * * * *')", "A | ScheduleFired", (A, ScheduleFired)),
         ("(every='* * * * *')", "", (ScheduleFired,)),
     ]
@@ -95,7 +95,6 @@ def test_a_contradiction_is_rejected(style: str) -> None:
         ("", "list[A]", "", "add batch="),
         ("(batch=Batch())", "A", "", "gets a list of events"),
         ("(batch=Batch())", "list[A]", "list[B]", "cannot return events"),
-        ("", "A | Tombstone", "", "add tombstones=True"),
         ("(A)", "A", "", "only keyword arguments"),
         ("(on='a')", "", "", "on= contains 'a', expected an event class"),
     ]:

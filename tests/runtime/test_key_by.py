@@ -23,6 +23,7 @@ from sixfold import (
     Field,
     PermanentError,
     Publisher,
+    TimeOrder,
     Tombstone,
     function,
     topics,
@@ -142,7 +143,7 @@ async def test_start_applies_to_the_original_records(bus_location: BusLocation, 
 
     sales: list[str] = []
 
-    @function(name=names("total"), on=Sale, key_by={Sale: "region"}, start="latest", delay_s=0.1)
+    @function(name=names("total"), on=Sale, key_by={Sale: "region"}, start="latest", ordering=TimeOrder(delay_s=0.1))
     async def total(sale: Sale, ctx: Context) -> None:
         sales.append(sale.sale)
 
@@ -249,7 +250,7 @@ async def test_a_shared_topic_delivers_each_event_once_and_copies_stay_encrypted
 
 
 async def test_each_partition_gets_a_broadcast_and_emits_with_its_own_id() -> None:
-    @function(on=Rate, key_by={Rate: PER_PARTITION}, emits=Note, tombstones=True, delivery="effectively-once")
+    @function(on=Rate, key_by={Rate: PER_PARTITION}, emits=Note, delivery="effectively-once")
     async def announce(event: Rate | Tombstone, ctx: Context) -> None:
         ctx.emit(Note(text=f"{type(event).__name__} {get_key(event)!r} {ctx.record.partition}"))
 

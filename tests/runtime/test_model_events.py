@@ -214,14 +214,11 @@ async def test_a_window_aggregates_into_a_model_and_emits_one() -> None:
 async def test_an_invalid_record_becomes_a_dead_letter_with_the_field(is_batch: bool) -> None:
     handled: list[Any] = []
 
-    async def take(orders: Any, ctx: Context | BatchContext) -> None:
-        handled.extend(orders if is_batch else [orders])
+    async def take(orders: Any | Tombstone, ctx: Context | BatchContext) -> None:
+        handled.extend(orders if isinstance(orders, list) else [orders])
 
     consumer = function(
-        on=Order,
-        batch=Batch(size=10, window_s=0) if is_batch else None,
-        filter=[{"value": {"orderId": ["o-1"]}}],
-        tombstones=True,
+        on=Order, batch=Batch(size=10, window_s=0) if is_batch else None, filter=[{"value": {"orderId": ["o-1"]}}]
     )(take)
     values = [b'{"orderId": "o-1", "count": 0}', b'{"orderId": "o-2"}', b'{"orderId": "o-1"}']
     async with Harness(consumer) as harness:

@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 from tests.support import brokers, buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms, wait_until_equal
 
-from sixfold import Context, Event, Tumbling, errors, function
+from sixfold import Context, Event, TableSpec, TimeOrder, Tumbling, errors, function
 from sixfold.bus import changelog_topics, reader
 from sixfold.bus.base import Bus, Cleanup, NewRecord, Offsets, PositionError, State, TopicPartition, TopicSpec
 from sixfold.declaration.functions import TIMERS_TABLE, AnyFunction
@@ -58,7 +58,9 @@ class Shop:
         class Paid(Event, topic=names("paid"), key="key", format="json"):
             key: str
 
-        @function(on=(Pay, *inputs), emits=Paid, timers=True, name=names("count"), tables="totals", **options)
+        options.setdefault("tables", "totals")
+
+        @function(on=(Pay, *inputs), emits=Paid, timers=True, name=names("count"), **options)
         async def count(event: Any, ctx: Context) -> None:
             totals = ctx.table("totals")
             total = await totals.get(event.key, 0) + 1
@@ -239,9 +241,9 @@ async def test_a_rewind_rebuilds_or_keeps_the_state_on_every_machine(
     options: dict[str, dict[str, Any]] = {
         "default": {},
         "exactly-once": {"delivery": "exactly-once"},
-        "windows": {"windows": [window], "delay_s": 0.01},
+        "windows": {"windows": [window], "ordering": TimeOrder(delay_s=0.01)},
     }
-    shop = Shop(bus, names, tmp_path, standby=True, **options[kind])
+    shop = Shop(bus, names, tmp_path, tables=TableSpec("totals", standby=True), **options[kind])
     other_place = dataclasses.replace(bus_location, data_dir=tmp_path / "b") if bus_location.is_kafka else bus_location
     async with buses.open_bus(other_place) as other:
         async with shop.run("b", other):
@@ -389,7 +391,8 @@ async def test_only_a_first_start_on_a_compacted_input_is_reported_unless_the_fu
     tmp_path: Path, names: naming.Names, tombstones: bool
 ) -> None:
     async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
-        shop = Shop(bus, names, tmp_path, tombstones=tombstones)
+        shop = Shop(bus, names, tmp_path)
+        shop.function = dataclasses.replace(shop.function, tombstones=tombstones)
         await bus.create_topics([TopicSpec(name=shop.topic, partitions=2, cleanup=Cleanup.COMPACT)])
         assert not await truncated_inputs.list_warnings(bus, shop.function), "an empty topic has lost nothing"
         await shop.publish(1)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from sixfold import App, Context, Event, Hopping, Sliding, Tumbling, errors, function
+from sixfold import App, Context, Event, Hopping, Sliding, TableSpec, Tumbling, errors, function
 from sixfold import clock as clocks
 from sixfold.bus import UnknownTopicError
 from sixfold.bus.partitioner import select_partition
@@ -34,14 +34,17 @@ class Paid(Event, topic="queries.paid", key="owner"):
     ttl_s: float | None = None
 
 
-@function(on=Paid, tables={"totals": Decimal}, shared_tables="last", ordering="partition")
+@function(on=Paid, tables=[TableSpec("totals", Decimal), TableSpec("last", shared=True)], ordering="partition")
 async def store(event: Any, ctx: Context) -> None:
     ctx.table("totals").put(event.row, Decimal(event.cents) / 100, ttl_s=event.ttl_s)
     ctx.table("last").put("cents", event.cents)
 
 
 store_without_key = function(
-    on=Written, name="store-without-key", tables={"totals": Decimal}, shared_tables="last", ordering="partition"
+    on=Written,
+    name="store-without-key",
+    tables=[TableSpec("totals", Decimal), TableSpec("last", shared=True)],
+    ordering="partition",
 )(store.handler)
 
 HOURS = Tumbling(name="hours", size_s=3600, grace_s=86400, idle_s=0, initial=Decimal(0), add=operator.add)
@@ -102,9 +105,12 @@ async def test_a_row_of_an_event_without_a_key_is_found_in_any_partition() -> No
 
 
 async def test_a_row_is_found_by_the_key_of_key_by() -> None:
-    by_row = function(on=Paid, name="by-row", key_by={Paid: "row"}, tables={"totals": Decimal}, shared_tables="last")(
-        store.handler
-    )
+    by_row = function(
+        on=Paid,
+        name="by-row",
+        key_by={Paid: "row"},
+        tables=[TableSpec("totals", Decimal), TableSpec("last", shared=True)],
+    )(store.handler)
     async with Harness(by_row) as harness:
         await harness.publish(*(Paid(owner="ada", row=str(number), cents=100 * number) for number in range(12)))
         await harness.until_idle()

@@ -161,7 +161,7 @@ async def test_several_types_share_a_topic_without_cloudevents() -> None:
 
 
 async def test_a_deleted_key_reaches_the_handler_and_can_be_passed_on() -> None:
-    @function(on=Order, emits=Bill, tables="texts", tombstones=True)
+    @function(on=Order, emits=Bill, tables="texts")
     async def keep(event: Order | Tombstone, ctx: Context) -> None:
         if isinstance(event, Tombstone):
             assert event.type is Order

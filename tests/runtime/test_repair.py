@@ -25,7 +25,19 @@ from tests.runtime.test_table_files import import_lines
 from tests.support import naming
 from tests.support.waiting import CLOCK, deliver
 
-from sixfold import Batch, BatchContext, Context, Event, Field, PermanentError, Tumbling, errors, function, times
+from sixfold import (
+    Batch,
+    BatchContext,
+    Context,
+    EffectivelyOnce,
+    Event,
+    Field,
+    PermanentError,
+    Tumbling,
+    errors,
+    function,
+    times,
+)
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.clock import now_ms
@@ -288,7 +300,7 @@ async def test_an_idle_window_that_is_due_after_the_last_checkpoint_is_closed() 
 
 
 async def test_a_duplicate_shares_the_dead_letter_of_its_batch_unless_it_was_published_later() -> None:
-    @function(on=Fee, tables="totals", batch=Batch(size=10), dedupe_s=60)
+    @function(on=Fee, tables="totals", batch=Batch(size=10), delivery=EffectivelyOnce(dedupe_s=60))
     async def total(fees: list[Fee], ctx: BatchContext) -> None:
         for index, fee in enumerate(fees):
             totals = ctx[index].table("totals")

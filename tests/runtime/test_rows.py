@@ -65,7 +65,7 @@ def decode_case(cls: Any, case: str, index: int = 0) -> Any:
 
 def declare_keeper(cls: Any, **options: Any) -> AnyFunction:
     @function(on=cls, tables="rows", **options)
-    async def keep(change: Any, ctx: Context) -> None:
+    async def keep(change: Any | Tombstone, ctx: Context) -> None:
         name = f"{ctx.key}/{ctx.row_key}"
         if isinstance(change, Tombstone):
             ctx.table("rows").delete(name)
@@ -199,7 +199,7 @@ def test_a_new_schema_of_the_key_stops_the_function() -> None:
 @pytest.mark.parametrize("key", [b"7", b'{"id":7}', struct.pack(">i", 7), struct.pack(">q", 7), b"\0\0\0\0\x0b\x0e"])
 def test_a_tombstone_deletes_its_row_in_each_form_of_the_key(key: bytes) -> None:
     cls = declare({"id": int}, topic="products", key="id", format="json")
-    keep = declare_keeper(cls, key_by={cls: "id"}, tombstones=True)
+    keep = declare_keeper(cls, key_by={cls: "id"})
     row = NewRecord("products", b'{"id":7}', key)
     assert apply_records(keep, [row]) == {"7/7": {"id": 7}}
     assert apply_records(keep, [row, NewRecord("products", None, key)]) == {}
@@ -295,7 +295,6 @@ def test_declarations_that_would_lose_changes_are_rejected() -> None:
     cures: dict[str, Any] = {
         "no longer matches": {"on": row, "filter": {"value": {"id": [1]}}},
         "in its order": {"on": row, "ordering": "none"},
-        "rows=True": {"on": fact, "key_by": {fact: "group"}, "tombstones": True},
         "its own with type=": {"on": [row, fact]},
         "one class of rows": {"on": [row, declare({"id": int}, topic="row", type="other", key="id", rows=True)]},
         "name them": {"on": Paid, "key_by": {Paid: "card"}},
@@ -303,6 +302,8 @@ def test_declarations_that_would_lose_changes_are_rejected() -> None:
     for cure, options in cures.items():
         with pytest.raises(FunctionDefinitionError, match=cure):
             function(**options)(ignore)
+    with pytest.raises(FunctionDefinitionError, match="rows=True"):
+        declare_keeper(fact, key_by={fact: "group"})
     with pytest.raises(EventDefinitionError, match="name them"):
         TypeRegistry([declare({"card": Card}, key="card")])
 
@@ -327,7 +328,12 @@ def test_a_class_of_envelopes_does_not_hide_the_rows_of_its_topic() -> None:
 
 async def test_a_function_with_state_cannot_begin_to_read_its_events_as_rows(tmp_path: Path) -> None:
     fact, row = (declare({"id": int, "group": int}, key="id", format="json", rows=rows) for rows in (False, True))
-    async with Harness(declare_keeper(fact, key_by={fact: "group"}), data_dir=tmp_path) as harness:
+
+    @function(on=fact, tables="rows", key_by={fact: "group"})
+    async def keep(event: Any, ctx: Context) -> None:
+        ctx.table("rows").put(f"{ctx.key}/{ctx.row_key}", msgspec.to_builtins(event))
+
+    async with Harness(keep, data_dir=tmp_path) as harness:
         await harness.publish(fact(id=1, group=2))
         await harness.until_idle()
     with pytest.raises(DeclarationError, match="new name="):

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tests.runtime.sample_events import StoredRows
 from tests.support.examples import examples, seeds
 
-from sixfold import Batch, BatchContext, Context, Event, function, publisher
+from sixfold import Batch, BatchContext, Context, Event, TableSpec, TimeOrder, function, publisher
 from sixfold.bus.base import Record
 from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.errors import DeclarationError
@@ -334,7 +334,7 @@ async def test_expired_rows_are_deleted_without_an_event() -> None:
 async def test_with_time_order_rows_expire_by_origin() -> None:
     """Each event waits longer than a row lives. Deleting by the clock would remove the row that the next one needs."""
 
-    @function(on=Sale, tables={"recent": int, "counts": int}, ordering="time", delay_s=500)
+    @function(on=Sale, tables={"recent": int, "counts": int}, ordering=TimeOrder(delay_s=500))
     async def count(sale: Sale, ctx: Context) -> None:
         recent = ctx.table("recent", int)
         in_a_row = await recent.get(sale.shop, 0) + 1
@@ -362,7 +362,7 @@ async def test_an_event_gets_only_the_rows_of_its_key() -> None:
     assert [key for key, _ in await table.scan("a", after="a", limit=2)] == ["a/", "a/1"]
     for key in ("", "ab", "b", "b/a"):
         for call in (table.get, table.scan, table.delete, lambda key: table.put(key, 1)):
-            with pytest.raises(RowKeyError, match=r"key_by=.*shared_tables="):
+            with pytest.raises(RowKeyError, match=r"key_by=.*shared=True"):
                 await call(key)  # type: ignore[misc]
 
 
@@ -377,7 +377,7 @@ async def test_a_wrong_row_stops_the_function_and_a_wrong_record_does_not(*, is_
 
     batch = Batch(size=1, window_s=0) if is_batch else None
     handler: Any = count_batch if is_batch else count
-    counter = function(on=Sale, tables="counts", shared_tables="seen", batch=batch)(handler)
+    counter = function(on=Sale, tables=["counts", TableSpec("seen", shared=True)], batch=batch)(handler)
     async with Harness(counter) as harness:
         await harness.publish(Sale(shop=""), Sale(shop="a/b"), Sale(shop="/"))
         for key in (b"\xff", b"", b"b", b"a"):

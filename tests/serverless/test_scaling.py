@@ -167,7 +167,7 @@ SLEEPS = (0, 6)
         pytest.param([function(workers=SLEEPS, concurrency=6)(work)], MANY * 3, False, id="a slot for each"),
         pytest.param([function(workers=SLEEPS, rate="1/s")(work)], MANY, False, id="rate limit"),
         pytest.param([function(workers=SLEEPS, retry=Retry(backoff_s=3))(fail)], MANY, False, id="retry"),
-        pytest.param([function(workers=SLEEPS, breaker=Breaker())(fail)], MANY, False, id="breaker"),
+        pytest.param([function(workers=SLEEPS, retry=Retry(breaker=Breaker()))(fail)], MANY, False, id="breaker"),
         pytest.param([function(workers=SLEEPS, batch=Batch(window_s=60))(work_on_all)], MANY, False, id="batch"),
     ],
 )

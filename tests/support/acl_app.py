@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import datetime
 import operator
 import types
@@ -17,10 +18,14 @@ from sixfold import (
     BatchContext,
     Breaker,
     Context,
+    EffectivelyOnce,
     Event,
     Retry,
     Run,
+    TableSpec,
     TemporaryError,
+    TimeOrder,
+    Tombstone,
     Tumbling,
     function,
     workflow,
@@ -78,7 +83,8 @@ async def count(event: Any, ctx: Context) -> None:
     await emit(event, ctx)
 
 
-async def set_timer(event: Any, ctx: Context) -> None:
+async def set_timer(event: Any | Tombstone, ctx: Context) -> None:
+    assert not isinstance(event, Tombstone)
     ctx.schedule(datetime.timedelta(milliseconds=1), build_done(event, ctx), name=event.order_id)
 
 
@@ -133,18 +139,22 @@ for format_name in ("avro", "json", "json-schema", "cloudevents"):
 add("resources", emit, resources=[dict], around=[run_handler])
 add("rate", emit, rate="50/s", workers=(0, 6))
 add("protobuf", emit, orders_pb2.OrderCancelled)
-add("tables", count, tables="totals", shared_tables="shared", standby=True, dedupe_s=60)
+add(
+    "tables",
+    count,
+    tables=[TableSpec("totals", standby=True), TableSpec("shared", shared=True)],
+    delivery=EffectivelyOnce(dedupe_s=60),
+)
 add("exactly-once", emit, delivery="exactly-once", ordering="key", concurrency=2, timeout_s=30)
 add(
     "timers",
     set_timer,
     timers=True,
     start=datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC),
-    tombstones=True,
     ordering="partition",
     delivery="at-least-once",
 )
-add("retry-topic", fail_once, retry=Retry(mode="topic", backoff_s=0.01), breaker=Breaker(), on_failure="failures")
+add("retry-topic", fail_once, retry=Retry(mode="topic", backoff_s=0.01, breaker=Breaker(), on_failure="failures"))
 add(
     "batch",
     emit_all,
@@ -156,13 +166,20 @@ add("schedule", emit, every=datetime.timedelta(seconds=1), on_decrypt_error="err
 add("patterns", emit, topics=["patterns.i*", "patterns.other"])
 add("replies", reply, replies=[define("replies.answer", "avro")])
 add("reads", read_other_topic, reads=[CASES["avro"].request])
-add("deletes", delete_records, deletes=[CASES["json"].request])
-add("windows", add_to_window, windows=[WINDOW], key_by=lambda request: {request: "order_id"}, delay_s=0.1)
+_deleter = dataclasses.replace(add("deletes", delete_records), deletes=(CASES["json"].request,))
+CASES["deletes"] = CASES["deletes"]._replace(functions=(_deleter,))
+add(
+    "windows",
+    add_to_window,
+    windows=[WINDOW],
+    key_by=lambda request: {request: "order_id"},
+    ordering=TimeOrder(delay_s=0.1),
+)
 cpu_bound = add("cpu-bound", compute, cpu_bound=True)
 
 _first = add("upstream", count, tables="totals")
 _done = define("awaiting.done")
-_second = function(name="awaiting", on=_first.emits, emits=_done, ordering="time", delay_s=0.1)(emit)
+_second = function(name="awaiting", on=_first.emits, emits=_done, ordering=TimeOrder(delay_s=0.1))(emit)
 CASES["upstream"] = CASES["upstream"]._replace(functions=(_first, _second), done=_done)
 _start = define("workflow.in")
 _signal = define("workflow.signal")

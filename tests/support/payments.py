@@ -21,7 +21,8 @@ from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry
 
 SOURCE = """
-from sixfold import Context, Event, TemporaryError, function
+import typing
+from sixfold import Context, Event, TableSpec, TemporaryError, function
 
 HANDLED, ATTEMPTS, FAILING, TOTALS = [], {{}}, set(), [0]
 

@@ -82,7 +82,7 @@ def audit(event: Placed | Accepted, ctx: SyncContext) -> int:
     raise TemporaryError("later", delay_s=3.0)
 
 
-@function(on=Placed, ordering="sideways")  # type: ignore[arg-type]
+@function(on=Placed, ordering="sideways")  # type: ignore[call-overload, untyped-decorator]
 async def sideways(order: Placed, ctx: Context) -> None:
     """An order that does not exist."""
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from sixfold import Batch, BatchContext, Context, TemporaryError, function, service
+from sixfold import Batch, BatchContext, Context, TableSpec, TemporaryError, function, service
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded, RoleDefined
@@ -52,7 +52,7 @@ SEGMENTS_MAX = 200
     emits=(AuditRecordAppended, KeyChanged, AliasChanged, GrantChanged, KeyReplied),
     reads=(KeyChanged, RoleDefined),
     concurrency=REQUEST_PARTITIONS,
-    shared_tables=uncommitted_changes.STATE,
+    tables=TableSpec(uncommitted_changes.STATE, shared=True),
 )
 async def serve(request: KeyRequested, ctx: Context) -> None:
     """Handles a KMS request and records it in the audit trail, whether it is allowed or not."""
@@ -146,7 +146,7 @@ async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
     emits=(AuditCheckpointed, KeyUsed),
     batch=Batch(size=1000, window_s=60.0, bisect=False),
     # Shared, so that a record with a wrong key cannot fail the batch of audit entries around it.
-    shared_tables={trees.TREES: trees.TreeRow},
+    tables=TableSpec(trees.TREES, trees.TreeRow, shared=True),
     # If the topic contains an entry twice with the same id, the tree has two leaves, because readers of the topic also
     # see two entries. A record that is only delivered twice is detected by its offset, which is stored with the tree.
     delivery="at-least-once",
@@ -168,7 +168,6 @@ async def checkpoint(events: list[AuditRecordAppended | AuditRecordsAppended], c
     every="* * * * *",
     emits=(AuditArchiveChanged,),
     reads=(AuditRecordAppended, AuditCheckpointed, AuditArchiveChanged),
-    deletes=(AuditRecordAppended, AuditCheckpointed),
     timeout_s=600,
 )
 async def archive(tick: ScheduleFired, ctx: Context) -> None:
@@ -186,6 +185,9 @@ async def archive(tick: ScheduleFired, ctx: Context) -> None:
         if header is None:
             return
         ctx.log.info("archived a segment of the audit trail", action="kms.archive.written", segment=header.number)
+
+
+archive = dataclasses.replace(archive, deletes=(AuditRecordAppended, AuditCheckpointed))
 
 
 @service(name="kms.sync", bus=False, outside_home=True)

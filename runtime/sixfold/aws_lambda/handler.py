@@ -38,6 +38,7 @@ from sixfold.declaration.functions import (
     parse_start,
     parse_workers,
 )
+from sixfold_events.options import reject_unknown
 
 if TYPE_CHECKING:
     from sixfold.aws_lambda.execution_environment import ExecutionEnvironments
@@ -220,6 +221,7 @@ class LambdaFunction(Function[Any, Any]):
         return self.code(event, context)
 
 
+@reject_unknown(FunctionDefinitionError)
 def lambda_function(
     handler: Code | HandlerReference,
     *,
@@ -233,7 +235,6 @@ def lambda_function(
     ordering: Ordering = "partition",
     concurrency: int = 1,
     workers: WorkerCount | None = None,
-    on_failure: str | None = None,
     report_failures: bool = True,
     memory_mb: int = MEMORY_MB,
 ) -> LambdaFunction:
@@ -283,7 +284,6 @@ def lambda_function(
         ordering=ordering,
         concurrency=concurrency,
         workers=parse_workers(function_name, workers, STATELESS_WORKERS),
-        on_failure=on_failure,
         summary=_extract_summary(handler),
     )
     check(function)
@@ -304,7 +304,6 @@ def with_event_source(
     filter: tuple[filters.Pattern, ...],  # noqa: A002 (Lambda's word for it)
     retry: Retry,
     start: Start,
-    on_failure: str,
     report_failures: bool,
     concurrency: int,
     event_source_arn: str,
@@ -321,7 +320,6 @@ def with_event_source(
         filter=filter,
         retry=retry,
         start=start,
-        on_failure=on_failure,
         report_failures=report_failures,
         concurrency=concurrency,
         event_source_arn=event_source_arn,

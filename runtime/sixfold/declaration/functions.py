@@ -2,7 +2,7 @@
 
 A `Function` is frozen data and can still be called like its handler. `@function` registers it nowhere: `app.py` groups
 functions, `worker/worker.py` runs them, and `worker/retry.py` decides about failed records. This module also defines
-the options `Batch`, `Breaker` and `Retry`, and rejects declarations that contradict themselves.
+the classes of the options, such as `Batch` and `Retry`, and rejects declarations that contradict themselves.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import itertools
 import re
 import types
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any, Final, Generic, Literal, NamedTuple, Never, ParamSpec, TypeVar, cast, get_args
+from dataclasses import KW_ONLY, dataclass, field, replace
+from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, Protocol, TypeVar, cast, get_args, overload
 
 from sixfold import errors, row_codec
 from sixfold.bus import own_events
@@ -36,6 +36,7 @@ from sixfold_events.event import (
     list_outer_fields,
     list_paths,
 )
+from sixfold_events.options import reject_unknown
 from sixfold_events.types.system import ScheduleFired
 
 
@@ -102,6 +103,10 @@ class Retry:
     age_max_s: float | None = None
     """A record older than this, by its timestamp, goes to the dead-letter topic instead of being tried. None: no
     limit."""
+    breaker: Breaker | None = None
+    """Pauses the function while a dependency is down."""
+    on_failure: str | None = None
+    """The dead-letter topic. None: `NAME.dlq`."""
 
     @property
     def validation_error(self) -> str:
@@ -119,6 +124,50 @@ class Retry:
         if self.age_max_s is not None and self.age_max_s <= 0:
             return f"age_max_s is {self.age_max_s:g}, expected more than 0 seconds, or None"
         return ""
+
+
+@dataclass(frozen=True)
+class TableSpec:
+    """A table with its options, as an item of `tables=`: `TableSpec("rates", Decimal, shared=True)`."""
+
+    name: str
+    type: Any = Any
+    """The type of its values."""
+    _: KW_ONLY
+    shared: bool = False
+    """Whether its rows belong to no key: each partition has its own copy, which all its events share. In other tables,
+    a row's key must be the event's key, or begin with it and `/`."""
+    standby: bool = False
+    """Keep standby replicas on Kafka: each worker copies the rows of partitions that other workers own. A takeover needs
+    all state of a partition, so this includes the function's other tables, its windows and its timers."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TimeOrder:
+    """`ordering="time"` with options."""
+
+    delay_s: float = 1.0
+    """How long an event waits for earlier events that have not reached the log yet."""
+
+
+DEDUPE_S = 300.0
+"""Five minutes, the deduplication interval of SQS FIFO queues."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class EffectivelyOnce:
+    """`delivery="effectively-once"` with options."""
+
+    dedupe_s: float = DEDUPE_S
+    """How long the id of a handled event is remembered, to skip its duplicates."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExactlyOnce:
+    """`delivery="exactly-once"` with options."""
+
+    dedupe_s: float = DEDUPE_S
+    """How long the id of a handled event is remembered, to skip its duplicates."""
 
 
 class Workers(NamedTuple):
@@ -180,8 +229,6 @@ HANDLED_SUFFIX = ".dlq-handled"
 RATE_SUFFIX = ".sixfold-rate"
 INTERNAL_TOPIC_SUFFIXES = (".dlq", ".retry", ".changelog", BY_KEY_SUFFIX, PAUSE_SUFFIX, HANDLED_SUFFIX, RATE_SUFFIX)
 """Suffixes of topics that belong to a function. Topic patterns do not match them."""
-DEDUPE_S = 300.0
-"""Five minutes, the deduplication interval of SQS FIFO queues."""
 TIMERS_TABLE = "sixfold-timers"
 """Table in which `state/timers.py` stores scheduled events. Functions cannot declare it."""
 SEEN_TABLE = "sixfold-seen"
@@ -194,6 +241,7 @@ GROUPS_TABLE = "sixfold-groups"
 """Table in which `NAME.key-by` stores the key under which it has last copied each row. Functions cannot declare it."""
 INTERNAL_TABLES = (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE, PROGRESS_TABLE, GROUPS_TABLE)
 P = ParamSpec("P")
+Options = ParamSpec("Options")
 R = TypeVar("R")
 T = TypeVar("T")
 
@@ -206,7 +254,7 @@ Opener = Callable[..., Any]
 Hook = Callable[[Any, Any], Any]
 """A generator function `hook(event, ctx)`, async or plain. The handler runs at its `yield`."""
 EventTypes = type[AnyEvent] | types.UnionType | Sequence[type[AnyEvent]]
-TableDeclaration = str | Sequence[str] | Mapping[str, Any]
+TableDeclaration = str | TableSpec | Sequence[str | TableSpec] | Mapping[str, Any]
 
 
 class Broadcast(enum.Enum):
@@ -252,7 +300,7 @@ class Function(Generic[P, R]):
     access."""
     deletes: tuple[type[Event], ...] = ()
     """Event types from whose topics the handler deletes records. `sixfold generate acls` grants that, and access to the
-    progress of the functions that consume them."""
+    progress of the functions that consume them. Only Sixfold's own functions set it."""
     topic_patterns: tuple[str, ...] = ()
     """Patterns of topic names, with `*` for any text. If set, the event types are read from all matching topics instead
     of their own topics."""
@@ -263,7 +311,7 @@ class Function(Generic[P, R]):
     """What is handled in order: the records of a partition, the records of a key, or nothing."""
     has_default_ordering: bool = False
     """Whether `ordering=` was left out. `topology.py` rejects that if the state would depend on a lag."""
-    delay_s: float = 1.0
+    delay_s: float = TimeOrder.delay_s
     """With `ordering="time"`: how long an event waits for earlier events that have not reached the log yet."""
     concurrency: int = 1
     """Maximum number of handlers that run at once in a worker, over all partitions. With `ordering="partition"`, at
@@ -298,13 +346,9 @@ class Function(Generic[P, R]):
     """If set, the handler is called as `handler(events, ctx)` with several events; see `sixfold.BatchContext`."""
     filter: tuple[filters.Pattern, ...] = ()
     """Event filters; see `filters.py`. A record is handled if it matches at least one of them, or if there are none."""
-    breaker: Breaker | None = None
-    """Pauses the function while a dependency is down; see `Breaker`."""
     rate: rates.Rate | None = None
     """Limit on the calls of the handler over all workers. Each attempt counts, and a batch is one call. See
     docs/guides/rate-limits.md."""
-    on_failure: str | None = None
-    """Topic for records that could not be handled. None: `NAME.dlq`."""
     cpu_bound: bool = False
     """Run a sync handler in `concurrency` separate processes instead of threads. A timeout kills the process."""
     delivery: Delivery = "at-least-once"
@@ -359,6 +403,16 @@ class Function(Generic[P, R]):
     def module(self) -> str:
         """Name of the module that defines the handler."""
         return self.handler.__module__
+
+    @property
+    def breaker(self) -> Breaker | None:
+        """Its circuit breaker, if it has one."""
+        return self.retry.breaker
+
+    @property
+    def on_failure(self) -> str | None:
+        """The dead-letter topic that it declares, if any."""
+        return self.retry.on_failure
 
     @property
     def calls_user_code(self) -> bool:
@@ -508,40 +562,59 @@ class Function(Generic[P, R]):
         return self.on_failure or f"{self.name}.dlq"
 
 
+class _FunctionDecorator(Protocol[Options]):
+    """The type of `function`: it takes a handler, or options."""
+
+    @overload
+    def __call__(self, handler: Callable[P, R], /) -> Function[P, R]: ...  # type: ignore[overload-overlap]
+
+    @overload
+    def __call__(self, *args: Options.args, **kwargs: Options.kwargs) -> Callable[[Callable[P, R]], Function[P, R]]: ...
+
+
+def _allow_no_parentheses(with_options: Callable[Options, Any]) -> _FunctionDecorator[Options]:
+    @functools.wraps(with_options)
+    def call(*arguments: Any, **options: Any) -> Any:
+        if not arguments:
+            return with_options(**options)  # type: ignore[call-arg]
+        handler = arguments[0]
+        if options or len(arguments) > 1 or isinstance(handler, type) or not callable(handler):
+            raise FunctionDefinitionError(
+                "expected only keyword arguments; write @function or @function(on=OrderPlaced)"
+            )
+        return with_options()(handler)  # type: ignore[call-arg]
+
+    return cast("_FunctionDecorator[Options]", call)
+
+
+@_allow_no_parentheses
+@reject_unknown(FunctionDefinitionError)
 def function(
-    *positional: Never,
+    *,
     on: EventTypes = (),
     emits: EventTypes = (),
     replies: EventTypes = (),
     reads: EventTypes = (),
-    deletes: EventTypes = (),
     topics: str | Sequence[str] = (),
     name: str | None = None,
     key_by: KeyBy | None = None,
-    ordering: Ordering | None = None,
-    delay_s: float | None = None,
+    ordering: Ordering | TimeOrder | None = None,
     concurrency: int = 1,
     workers: WorkerCount | None = None,
     retry: Retry | None = None,
     timeout_s: float = 60.0,
     start: Start | StartName | datetime.datetime | None = None,
     tables: TableDeclaration = (),
-    shared_tables: TableDeclaration = (),
     windows: Spec | Sequence[Spec] = (),
     timers: bool = False,
     resources: Opener | Sequence[Opener] = (),
     around: Hook | Sequence[Hook] = (),
-    standby: bool = False,
     batch: Batch | None = None,
     filter: filters.Pattern | Sequence[filters.Pattern] = (),  # noqa: A002 (Lambda's word for it)
-    breaker: Breaker | None = None,
     rate: str | None = None,
-    on_failure: str | None = None,
     cpu_bound: bool = False,
-    delivery: Delivery | None = None,
-    dedupe_s: float | None = None,
+    delivery: Delivery | EffectivelyOnce | ExactlyOnce | None = None,
     on_decrypt_error: DecryptErrorPolicy = "error",
-    tombstones: bool = False,
     every: str | datetime.timedelta | schedule.Schedule | None = None,
 ) -> Callable[[Callable[P, R]], Function[P, R]]:
     """Declares a handler `handler(event, ctx)`, async or sync. Sync handlers run in a thread::
@@ -553,33 +626,33 @@ def function(
     Options are explained at the fields of `Function`. In addition:
 
     - `on`: by default the annotation of the handler's first parameter: a type, a union, or a list of them for `batch`.
-      Without options, write `@function()`.
+      With `Tombstone` in the annotation, the handler also gets deletions. Without options, write `@function`.
     - `emits`: the event types of the return annotation are added. A returned event or list of events is emitted.
     - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
       created later.
     - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others. A function
       with state must set it if the order of its input depends on another function, or if it uses `ttl_s` or named
-      timers; see docs/guides/order-and-time.md.
-    - `delay_s`, `dedupe_s`: by default 1 and 300 seconds.
+      timers; see docs/guides/order-and-time.md. `TimeOrder(delay_s=5)` is "time" with another delay than one second.
     - `workers`: `(min, max)`, or one number for both. By default `(1, 6)`, but 1 with `tables`, `windows` or a
       `delivery` that skips duplicates. See docs/guides/scaling.md.
     - `key_by`: for example `{Order: "customer", Rate: ALL}`; see docs/guides/co-partitioning.md.
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
-    - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
+    - `tables`: a name or a `TableSpec`, several of them, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
     - `delivery`: by default "effectively-once" for functions with `tables`, `windows` or `ordering="time"`, because
       handling an event twice would corrupt their rows or timers, and "at-least-once" for others. A function with both
-      `batch` and `emits` has no default.
+      `batch` and `emits` has no default. `EffectivelyOnce` and `ExactlyOnce` set another `dedupe_s` than 300 seconds.
     - `every`: a cron expression in UTC, a `timedelta`, or a `Cron` with a time zone.
     - `rate`: for example "50/s", "100/10s", "600/m", "1/h" or "1000/d".
     - `start`: "earliest" (the default), "latest" or a time with a zone.
 
     Raises FunctionDefinitionError if the declaration contradicts itself.
     """
-    if positional:
-        raise FunctionDefinitionError("expected only keyword arguments; write @function() or @function(on=OrderPlaced)")
     specs = _to_specs(windows)
-    has_state = tables or shared_tables or specs or ordering == "time"  # without tables, time order is for timers
+    table_specs = _to_table_specs(tables)
+    ordering_name, delay_s = _parse_ordering(ordering)
+    delivery_name, dedupe_s = _parse_delivery(delivery)
+    has_state = table_specs or specs or ordering_name == "time"  # without tables, time order is for timers
 
     def declare(handler: Callable[P, R]) -> Function[P, R]:
         function_name = name or format_callable(handler).replace("_", "-")
@@ -597,20 +670,19 @@ def function(
             emits=_add_returned(_to_types(emits), _to_types(replies), result),
             replies=_to_types(replies),
             reads=_to_types(reads),
-            deletes=_to_types(deletes),
             topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
-            ordering=ordering or ("time" if specs or new_keys else "partition"),
+            ordering=ordering_name or ("time" if specs or new_keys else "partition"),
             key_by=new_keys,
             has_default_ordering=ordering is None,
-            delay_s=Function.delay_s if delay_s is None else delay_s,
+            delay_s=delay_s,
             concurrency=concurrency,
             retry=retry or Retry(),
             timeout_s=timeout_s,
             start=EARLIEST if start is None else parse_start(start),
             has_default_start=start is None,
-            tables=(*_to_names(tables), *_to_names(shared_tables), *(spec.name for spec in specs)),
-            table_types=_to_table_types(tables) | _to_table_types(shared_tables),
-            shared_tables=_to_names(shared_tables),
+            tables=(*(table.name for table in table_specs), *(spec.name for spec in specs)),
+            table_types={table.name: table.type for table in table_specs if table.type is not Any},
+            shared_tables=tuple(table.name for table in table_specs if table.shared),
             windows=specs,
             timers=timers,
             resources=to_tuple(resources),
@@ -618,18 +690,16 @@ def function(
             returns_value=any(
                 not is_event_class(member) and member not in (Event, Tombstone) for member in result.members
             ),
-            standby=standby,
+            standby=any(table.standby for table in table_specs),
             batch=batch,
             filter=(filter,) if isinstance(filter, Mapping) else tuple(filter),
-            breaker=breaker,
             rate=_parse_rate(rate),
-            on_failure=on_failure,
             cpu_bound=cpu_bound,
-            delivery=delivery or ("effectively-once" if has_state else "at-least-once"),
+            delivery=delivery_name or ("effectively-once" if has_state else "at-least-once"),
             has_default_delivery=delivery is None,
-            dedupe_s=DEDUPE_S if dedupe_s is None else dedupe_s,
+            dedupe_s=dedupe_s,
             on_decrypt_error=on_decrypt_error,
-            tombstones=tombstones,
+            tombstones=_has_tombstones(consumed, event),
             every=_parse_schedule(every),
             summary=(inspect.getdoc(handler) or "").partition("\n\n")[0].replace("\n", " "),
         )
@@ -641,7 +711,6 @@ def function(
                 "load what it needs in its module, or in a function with @functools.cache"
             )
         check(declared)
-        _check_times_have_effect(declared, delay_s=delay_s, dedupe_s=dedupe_s)
         _check_annotations(declared, event, result)
         if batch is not None and declared.emits and delivery is None:
             raise _batch_delivery_error(declared)
@@ -658,18 +727,31 @@ def _batch_delivery_error(function: AnyFunction) -> FunctionDefinitionError:
     )
 
 
-def _check_times_have_effect(function: AnyFunction, *, delay_s: float | None, dedupe_s: float | None) -> None:
-    """Raises FunctionDefinitionError for an option that was set in vain, even to the value of its default."""
-    if delay_s is not None and function.ordering != "time":
-        raise FunctionDefinitionError(
-            f'{function.name}: delay_s needs ordering="time", found {function.ordering!r}; to publish an event later, '
-            "use ctx.schedule"
-        )
-    if dedupe_s is not None and not function.skips_duplicates:
-        raise FunctionDefinitionError(
-            f'{function.name}: dedupe_s has no effect with "at-least-once" delivery; set delivery="effectively-once", or '
-            "remove dedupe_s="
-        )
+def _parse_ordering(ordering: Ordering | TimeOrder | None) -> tuple[Ordering | None, float]:
+    """Returns the name of `ordering`, and its `delay_s`."""
+    return ("time", ordering.delay_s) if isinstance(ordering, TimeOrder) else (ordering, TimeOrder.delay_s)
+
+
+def _parse_delivery(delivery: Delivery | EffectivelyOnce | ExactlyOnce | None) -> tuple[Delivery | None, float]:
+    """Returns the name of `delivery`, and its `dedupe_s`."""
+    if isinstance(delivery, EffectivelyOnce):
+        return "effectively-once", delivery.dedupe_s
+    if isinstance(delivery, ExactlyOnce):
+        return "exactly-once", delivery.dedupe_s
+    return delivery, DEDUPE_S
+
+
+def _has_tombstones(consumed: Iterable[type[Event]], annotation: handler_types.Annotation) -> bool:
+    """Whether the handler gets the deletions of classes without `rows=True`.
+
+    A class of rows needs `Tombstone` in the annotation anyway. Beside one, it applies to other classes only if one of
+    them is compacted.
+    """
+    declarations = [cls.__event__ for cls in consumed if is_event_class(cls)]
+    others = [declared for declared in declarations if not declared.rows]
+    has_rows = len(others) < len(declarations)
+    is_compacted = any(declared.topic_options.compact for declared in others)
+    return annotation.mentions(Tombstone) and (is_compacted or not has_rows)
 
 
 def extend(function: AnyFunction, resources: tuple[Opener, ...], around: tuple[Hook, ...]) -> AnyFunction:
@@ -749,8 +831,6 @@ def _check_annotations(
     elif function.row_classes and not event.accepts(Tombstone):
         name = function.row_classes[0].__name__
         problem = f"{name} has rows=True, so the handler also gets deletions; annotate its event as {name} | Tombstone"
-    elif Tombstone in event.members and not (function.tombstones or function.row_classes):
-        problem = "the handler's event is annotated as Tombstone, but deletions are skipped; add tombstones=True"
     else:
         return
     raise FunctionDefinitionError(f"{function.name}: {problem}")
@@ -763,14 +843,11 @@ def _is_undeclared_model(cls: Any, function: Function[Any, Any]) -> bool:
     return not any(issubclass(output, cls) for output in (*function.emits, *function.replies))
 
 
-def _to_names(tables: TableDeclaration) -> tuple[str, ...]:
-    return (tables,) if isinstance(tables, str) else tuple(tables)
-
-
-def _to_table_types(tables: TableDeclaration) -> dict[str, Any]:
-    if not isinstance(tables, Mapping):
-        return {}
-    return {name: value_type for name, value_type in tables.items() if value_type is not Any}
+def _to_table_specs(tables: TableDeclaration) -> tuple[TableSpec, ...]:
+    if isinstance(tables, Mapping):
+        return tuple(TableSpec(name, value_type) for name, value_type in tables.items())
+    items = (tables,) if isinstance(tables, str | TableSpec) else tables
+    return tuple(item if isinstance(item, TableSpec) else TableSpec(item) for item in items)
 
 
 def _to_specs(windows: Spec | Sequence[Spec]) -> tuple[Spec, ...]:
@@ -849,12 +926,12 @@ _RULES = (
     ),
     _Rule(
         lambda f: f.breaker is not None and not f.breaker.reset_timeout_s >= 0,
-        "breaker: reset_timeout_s is {f.breaker.reset_timeout_s:g}, expected 0 or more seconds",
+        "retry: breaker: reset_timeout_s is {f.breaker.reset_timeout_s:g}, expected 0 or more seconds",
     ),
     _Rule(lambda f: not 0 <= f.delay_s <= 3600, "delay_s is {f.delay_s:g}, expected 0 to 3600 seconds"),
     _Rule(
-        lambda f: f.every is not None and not f.filtered_classes and bool(f.filter or f.topic_patterns or f.tombstones),
-        "filter=, topics= and tombstones= have no effect on a schedule; add event types with on=, or remove them",
+        lambda f: f.every is not None and not f.filtered_classes and bool(f.filter or f.topic_patterns),
+        "filter= and topics= have no effect on a schedule; add event types with on=, or remove them",
     ),
     _Rule(
         lambda f: f.on_decrypt_error == "keep" and not any(map(get_encrypted_fields, f.on)),
@@ -862,7 +939,7 @@ _RULES = (
     ),
     _Rule(
         lambda f: f.breaker is not None and not f.breaker.on,
-        "breaker: on= is empty, so it would never open; name exceptions, or remove breaker=",
+        "retry: breaker: on= is empty, so it would never open; name exceptions, or remove breaker=",
     ),
     _Rule(
         lambda f: f.ordering == "time" and f.batch is not None,
@@ -925,13 +1002,8 @@ _RULES = (
     ),
     _Rule(
         lambda f: bool(f.shared_tables) and f.ordering == "key",
-        'shared_tables need ordering="partition" or "time", found "key"; the handlers of two keys would write one row '
+        'shared tables need ordering="partition" or "time", found "key"; the handlers of two keys would write one row '
         "at once",
-    ),
-    _Rule(
-        lambda f: f.standby and not f.has_keyed_state,
-        'standby=True needs tables=[…] or delivery="effectively-once"; without stored rows there is nothing to '
-        "replicate",
     ),
     _Rule(
         lambda f: f.batch is not None and not _is_within_limits(f.batch),
@@ -993,7 +1065,7 @@ def _check_types(function: Function[Any, Any]) -> None:
         raise FunctionDefinitionError(f"{name}: the handler takes {signature}, expected (event, ctx)")
     if _is_generator_function(function.handler):
         raise FunctionDefinitionError(f"{name}: the handler has `yield`; return a list of events, or call ctx.emit")
-    for option in ("on", "emits", "replies", "reads", "deletes"):
+    for option in ("on", "emits", "replies", "reads"):
         for cls in getattr(function, option):
             if not is_event_class(cls):
                 raise FunctionDefinitionError(
@@ -1075,7 +1147,7 @@ def _check_key_by(function: Function[Any, Any]) -> None:
         if function.tombstones and function.is_regrouped(cls) and not cls.__event__.rows:
             raise FunctionDefinitionError(
                 f"{function.name}: a tombstone of {cls.__name__} has no field {key_field!r} for key_by=. Remove "
-                "tombstones=True, and give each class whose events replace each other key= and rows=True"
+                "Tombstone from the annotation, or give each class whose events replace each other key= and rows=True"
             )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections.abc
 import inspect
+import re
 import sys
 import types
 import typing
@@ -21,6 +22,12 @@ class Annotation(NamedTuple):
     is_list: bool = False
     problem: str = ""
     """Why the annotation cannot be evaluated."""
+    text: str = ""
+    """The source of an annotation that cannot be evaluated."""
+
+    def mentions(self, cls: type) -> bool:
+        """Whether `cls` is a member, or its name occurs in an annotation that cannot be evaluated."""
+        return cls in self.members or cls.__name__ in re.findall(r"\w+", self.text)
 
     def accepts(self, cls: type) -> bool:
         """Whether an instance of `cls` may be a member. True if that cannot be decided, as for a protocol."""
@@ -75,7 +82,7 @@ def _evaluate(annotation: Any, handler: Callable[..., Any]) -> Annotation:
     try:
         hint = resolve_annotation(annotation, handler)
     except Exception as error:
-        return Annotation(problem=f"{type(error).__name__}: {error}")
+        return Annotation(problem=f"{type(error).__name__}: {error}", text=str(annotation))
     members: list[Any] = []
     is_list = False
     for member in list_members(hint):

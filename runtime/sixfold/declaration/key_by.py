@@ -89,9 +89,8 @@ def _create_companion(target: AnyFunction) -> KeyByFunction:
         filter=target.filter,
         start=target.start,
         has_default_start=target.has_default_start,
-        retry=Retry(age_max_s=target.retry.age_max_s),
+        retry=Retry(age_max_s=target.retry.age_max_s, on_failure=target.on_failure),
         tombstones=target.tombstones,
-        on_failure=target.on_failure,
         # No table may count a copy twice, not even one that a later version adds. The id would reveal a second copy
         # only for `dedupe_s`, and not with each delivery.
         delivery="exactly-once",

@@ -93,12 +93,11 @@ def _rebuild(stored: StoredFunction, classes: dict[tuple[str, str], type[Event]]
         "topic_patterns": stored.topic_patterns,
         "ordering": stored.ordering,
         "delivery": stored.delivery,
-        "retry": Retry(mode=stored.retry_mode),
+        "retry": Retry(mode=stored.retry_mode, on_failure=stored.on_failure),
         "start": stored.start,
         "tables": stored.tables,
         "windows": tuple(Tumbling(name=name, size_s=1, grace_s=0, add=_ignore) for name in stored.windows),
         "every": schedule.parse(datetime.timedelta(days=1)) if stored.has_schedule else None,
-        "on_failure": stored.on_failure,
     }
     if stored.workflow:
         return WorkflowFunction(workflow=cast("Any", types.SimpleNamespace(name=stored.workflow)), **options)

@@ -30,7 +30,7 @@ _NEW_NAME = (
     "then lacks those that the input no longer has"
 )
 _SHARING = (
-    "With shared_tables=, each partition has its own rows, which all its events may use. For rows that all keys read, "
+    "With TableSpec(…, shared=True), each partition has its own rows, which all its events may use. For rows that all keys read, "
     "also give the events that write them sixfold.ALL in key_by="
 )
 

@@ -31,7 +31,7 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.declaration.functions import AnyFunction, Function
+from sixfold.declaration.functions import AnyFunction, Function, Retry
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker import retry
 from sixfold.worker.error_groups import ErrorGroups
@@ -403,7 +403,8 @@ async def find_unknown_functions(bus: Bus, functions: Collection[AnyFunction]) -
 
 def create_placeholder(name: str, topics: tuple[str, ...], dead_letter_topic: str | None) -> AnyFunction:
     """Returns a Sixfold function that does nothing. It stands in for the function `name`, whose code is not loaded."""
-    return Function(name=name, handler=lambda event, ctx: None, on=(), raw_topics=topics, on_failure=dead_letter_topic)
+    retry = Retry(on_failure=dead_letter_topic)
+    return Function(name=name, handler=lambda event, ctx: None, on=(), raw_topics=topics, retry=retry)
 
 
 async def _read_writers(bus: Bus, partition: TopicPartition) -> dict[str, str]:

@@ -18,7 +18,7 @@ count (`bus/binding.py`). Such a record is of the only candidate, unless it is A
 name of the Avro record decides, or the position of the Protobuf message in its `.proto` file.
 
 A tombstone (a record without a value) marks a key as deleted. A function gets a `Tombstone` for a class with
-`rows=True`, or if it has `tombstones=True`. Otherwise it skips the record (`SkipReason.TOMBSTONE`).
+`rows=True`, or if its handler is annotated with it. Otherwise it skips the record (`SkipReason.TOMBSTONE`).
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ from sixfold.workflows.functions import list_functions
 from sixfold.workflows.stored_values import Codec
 from sixfold_events import AnyEvent, Event, EventDefinitionError, is_event_class, models
 from sixfold_events.event import EVENT_CLASS_HINT
+from sixfold_events.options import reject_unknown
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -45,6 +46,7 @@ class DeclaredWorkflow(Workflow[E, R]):
         return list_functions(self)
 
 
+@reject_unknown(FunctionDefinitionError)
 def step(
     *positional: Never,
     retry: Retry | None = None,
@@ -95,6 +97,7 @@ def step(
     return declare
 
 
+@reject_unknown(FunctionDefinitionError)
 def workflow(
     *positional: Never,
     on: type[AnyEvent] | None = None,
@@ -259,6 +262,8 @@ def _find_step_problem(declared: AnyStep) -> str:
         return (
             "the retries of a step have no mode= and no age_max_s=; limit their time with asyncio.timeout in the body"
         )
+    if declared.retry.breaker is not None or declared.retry.on_failure is not None:
+        return "the retries of a step have no breaker= and no on_failure=; catch StepError in the body"
     if not (isinstance(declared.timeout_s, int | float) and declared.timeout_s > 0):
         return f"timeout_s is {declared.timeout_s!r}, expected more than 0 seconds"
     return ""

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import msgspec
 from tests.models.changes.programs import Program, Version
 
-from sixfold import Batch, BatchContext, Context, Event, Retry, TemporaryError, Tumbling, function
+from sixfold import Batch, BatchContext, Context, Event, Retry, TemporaryError, TimeOrder, Tumbling, function
 from sixfold.declaration.functions import AnyFunction
 
 BASE = 3
@@ -126,8 +126,7 @@ class Application:
             name=self.name,
             on=consumed,
             emits=self.handled,
-            ordering=version.ordering,
-            delay_s=0.05 if version.ordering == "time" else None,
+            ordering=TimeOrder(delay_s=0.05) if version.ordering == "time" else version.ordering,
             tables={} if row_type is None else {"totals": row_type.cls},
             windows=sums or (),
             key_by=dict.fromkeys(consumed, version.key_by) if version.key_by else {},

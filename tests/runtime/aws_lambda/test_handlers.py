@@ -196,7 +196,7 @@ def test_a_declared_handler_can_still_be_called() -> None:
         with pytest.raises(FunctionDefinitionError, match=r"handler\(event, context\)"):
             lambda_function(wrong, topics="orders")  # type: ignore[arg-type]
     with pytest.raises(FunctionDefinitionError, match="failed records would loop"):
-        lambda_function(lambda_app.handler, topics="orders", on_failure="orders")
+        lambda_function(lambda_app.handler, topics="orders", retry=Retry(on_failure="orders"))
 
 
 RECORDS = [Record("orders", *position, 0, None, b"{}", []) for position in ((0, 10), (1, 5), (0, 11), (0, 13), (1, 6))]

@@ -78,7 +78,7 @@ def book(event: Ordered, ctx: Context, connection: sa.Connection) -> None:
     ctx.emit(Reported(order=event.order, text=f"booked by {VERSION}"))
 
 
-@function(tables={"counts": int}, windows=DAYS, emits=[Billed, Reported])
+@function(tables={"counts": int}, windows=DAYS, emits=(Billed, Reported))
 async def count(event: Booked, ctx: Context) -> None:
     counts = ctx.table("counts")
     counts.put(event.order, await counts.get(event.order, 0) + 1)

@@ -105,7 +105,7 @@ def get_grants(*, key_topics: tuple[str, str] | None = None, **declared: Any) ->
 
 
 def test_every_function_may_write_dead_letters_and_reports() -> None:
-    operations = get_grants(on=In, on_failure="failed")
+    operations = get_grants(on=In, retry=Retry(on_failure="failed"))
     assert operations["failed"] == operations["system.processes"] == WRITE
     assert operations["f"] == {"Read", "Describe"}
     assert "system.schedule" not in operations

@@ -20,7 +20,7 @@ from tests.support.waiting import eventually, eventually_sync
 
 from sixfold import bus
 from sixfold.cli import run
-from sixfold.declaration.functions import Function
+from sixfold.declaration.functions import Function, Retry
 from sixfold.worker import dead_letters
 
 pytestmark = pytest.mark.timeout(180)
@@ -162,7 +162,7 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
 
 def build_dead_letter(record: bus.Record, function: str, topic: str) -> bus.NewRecord:
     """The dead letter of a function that no app declares."""
-    declared = Function(name=function, handler=print, on=(), raw_topics=(record.topic,), on_failure=topic)
+    declared = Function(name=function, handler=print, on=(), raw_topics=(record.topic,), retry=Retry(on_failure=topic))
     return dead_letters.to_dead_letter(declared, record, 2, ValueError("down"))
 
 

@@ -235,7 +235,7 @@ class Placed(Event, topic="placed", key="order_id"):
 def test_keda_gets_a_trigger_for_each_group_and_topic(options: dict[str, object], expected: set[object]) -> None:
     async def handle(event: object, ctx: object) -> None: ...
 
-    declared = function(name="f", **options)(handle)  # type: ignore[arg-type]
+    declared = function(name="f", **options)(handle)  # type: ignore[call-overload]
     scheduled = function(name="tick", every="* * * * *")(handle)
     document = keda.build_scaled_object(
         [declared, scheduled], deployment="d", bootstrap="k:1", lag_per_pod=1, replicas_max=2

@@ -16,7 +16,7 @@ import operator
 import sys
 from decimal import Decimal
 
-from sixfold import App, Context, Event, Sliding, Tumbling, function
+from sixfold import App, Context, Event, Sliding, TableSpec, TimeOrder, Tumbling, function
 from sixfold.worker import runner
 from sixfold.worker.event_time import coordinator
 
@@ -34,7 +34,7 @@ class Booked(Event, topic="booked", key="shop"):
     cents: int
 
 
-@function(on=Sale, emits=Booked, tables={"totals": Decimal}, shared_tables="last", name="book")
+@function(on=Sale, emits=Booked, tables=[TableSpec("totals", Decimal), TableSpec("last", shared=True)], name="book")
 async def book(sale: Sale, ctx: Context) -> None:
     ctx.table("totals").put(sale.shop, Decimal(sale.cents) / 100)
     ctx.table("last").put("shop", sale.shop)
@@ -45,7 +45,7 @@ DAYS = Tumbling(name="days", size_s=86400, grace_s=0, initial=0, add=operator.ad
 RECENT = Sliding(name="recent", size_s=86400, grace_s=0, initial=0, add=operator.add)
 
 
-@function(on=Booked, windows=[DAYS, RECENT], name="total", delay_s=0.05)
+@function(on=Booked, windows=[DAYS, RECENT], name="total", ordering=TimeOrder(delay_s=0.05))
 async def total(booked: Booked, ctx: Context) -> None:
     for spec in (DAYS, RECENT):
         await ctx.window(spec).add(booked.shop, 0, booked.cents)

@@ -15,7 +15,7 @@ from tests.runtime.sample_events import Order
 from tests.support import waiting
 from tests.support.records import read_all
 
-from sixfold import Batch, Breaker, Retry, bus, errors, topics
+from sixfold import Batch, Breaker, Retry, TimeOrder, bus, errors, topics
 from sixfold import clock as clocks
 from sixfold import function as declare_function
 from sixfold.catalog import SAMPLES, load_catalog
@@ -264,9 +264,9 @@ def test_a_function_that_has_to_wait_is_not_stalled() -> None:
 WAITS: dict[str, dict[str, Any]] = {
     "batch": {"batch": Batch(window_s=300)},
     "retry": {"retry": Retry(backoff_s=300, backoff_max_s=300)},
-    "breaker": {"retry": Retry(attempts_max=1), "breaker": Breaker(failure_threshold=1, reset_timeout_s=300)},
+    "breaker": {"retry": Retry(attempts_max=1, breaker=Breaker(failure_threshold=1, reset_timeout_s=300))},
     "handler": {"timeout_s": 300},
-    "time": {"ordering": "time", "delay_s": 300},
+    "time": {"ordering": TimeOrder(delay_s=300)},
 }
 
 

@@ -454,7 +454,10 @@ async def test_a_topic_is_read_and_written_with_the_schemas_that_another_program
     value = await asyncio.to_thread(AvroSerializer(confluent, schema), datum, value_context)
     events: list[Any] = []
 
-    collect = function(on=Reading, name="collect", tombstones=True)(lambda event, ctx: events.append(event))
+    @function
+    def collect(event: Reading | Tombstone, ctx: object) -> None:
+        events.append(event)
+
     async with harness(collect) as running:
         await running.publish_records(NewRecord("readings", value, key))
         await publish_with_registry(running, reading, Tombstone(Reading, "10000"))

@@ -26,6 +26,7 @@ from tests.support.waiting import eventually
 
 from sixfold import (
     Context,
+    EffectivelyOnce,
     Event,
     PermanentError,
     Retry,
@@ -418,7 +419,7 @@ async def test_a_handler_that_changes_a_table_commits_nothing(bank: Bank) -> Non
 
 
 async def test_an_event_that_is_published_again_with_its_id_is_skipped_for_dedupe_s() -> None:
-    @function(name="bank.count", tables={"counts": int}, dedupe_s=300)
+    @function(name="bank.count", tables={"counts": int}, delivery=EffectivelyOnce(dedupe_s=300))
     async def count(event: Deposited, ctx: Context) -> None:
         counts = ctx.table("counts")
         counts.put(event.account, await counts.get(event.account, 0) + 1)

@@ -24,7 +24,7 @@ from tests.runtime.sample_events import (
 from tests.support.waiting import deliver, eventually
 from tests.support.wrapped import WrappedBus
 
-from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function
+from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TableSpec, TemporaryError, function
 from sixfold.bus import BusUnavailableError, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.base import ROW_BYTES_MAX, Record
 from sixfold.declaration.functions import Ordering
@@ -147,7 +147,12 @@ async def test_failed_records_are_retried_and_then_dead_lettered(
 async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
     error: Exception, attempts_max: int, rows: dict[str, int]
 ) -> None:
-    @function(on=Order, shared_tables=["sums"], retry=Retry(attempts_max=attempts_max), batch=Batch(size=4, window_s=0))
+    @function(
+        on=Order,
+        tables=TableSpec("sums", shared=True),
+        retry=Retry(attempts_max=attempts_max),
+        batch=Batch(size=4, window_s=0),
+    )
     async def add(orders: list[Order], ctx: BatchContext) -> None:
         for index, order in enumerate(orders):
             table = ctx[index].table("sums")
@@ -169,7 +174,7 @@ async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
 
 
 async def test_records_that_all_fail_after_writing_rows_cost_one_call() -> None:
-    @function(on=Order, shared_tables=["sums"], batch=Batch(size=4, window_s=0))
+    @function(on=Order, tables=TableSpec("sums", shared=True), batch=Batch(size=4, window_s=0))
     async def add(orders: list[Order], ctx: BatchContext) -> None:
         calls.append(len(orders))
         for index in range(len(orders)):
@@ -315,7 +320,7 @@ ROW_CHARS_MAX = ROW_BYTES_MAX - len("row") - len(b"\xdb\x00\x00\x00\x00")
 async def test_a_result_that_is_too_large_fails_only_its_record(
     use: Callable[[Context, Bill], None], record_bytes_max: int, fits: int, large: int, expected_texts: list[str]
 ) -> None:
-    @function(on=Order, emits=[Bill], timers=True, shared_tables=["kept"])
+    @function(on=Order, emits=[Bill], timers=True, tables=TableSpec("kept", shared=True))
     async def make(order: Order, ctx: Context) -> None:
         ctx.table("kept").put(str(order.number), 1)
         use(ctx, Bill(number=order.number, text="x" * (large if order.number == 1 else fits)))

@@ -22,7 +22,7 @@ from tests.runtime.sample_events import (
 )
 from tests.support.waiting import deliver, eventually, wait_until_equal
 
-from sixfold import Context, PermanentError, Retry, TemporaryError, function
+from sixfold import Context, EffectivelyOnce, PermanentError, Retry, TableSpec, TemporaryError, function
 from sixfold.bus import BusUnavailableError, NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
 from sixfold.clock import SystemClock
@@ -54,7 +54,7 @@ async def test_a_repeated_event_is_handled_once(ordering: str, in_batches: bool)
 
 async def test_handled_events_are_forgotten_after_dedupe_s() -> None:
     handled: list[int] = []
-    note = recording_function(handled, delivery="effectively-once", dedupe_s=100)
+    note = recording_function(handled, delivery=EffectivelyOnce(dedupe_s=100))
     async with Harness(note, topics=ONE, clock=ManualClock(0)) as harness:
         for seconds, calls in ((0, 1), (99, 1), (27, 2)):
             await harness.advance(seconds)
@@ -135,11 +135,17 @@ async def test_a_retry_topic_ends_in_a_dead_letter_with_the_original_position(in
 class Shop:
     """A function that fails while `broken` is set."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, on_failure: str | None = None, **options: Any) -> None:
         self.broken = True
         self.positions: list[tuple[str, int, int]] = []
 
-        @function(on=Order, emits=[Bill], shared_tables=["sums"], retry=Retry(attempts_max=1, age_max_s=60), **options)
+        @function(
+            on=Order,
+            emits=[Bill],
+            tables=TableSpec("sums", shared=True),
+            retry=Retry(attempts_max=1, age_max_s=60, on_failure=on_failure),
+            **options,
+        )
         async def bill(order: Order, ctx: Context) -> None:
             self.positions.append((ctx.record.topic, ctx.record.partition, ctx.record.offset))
             ctx.table("sums").put("last", order.number)

@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from tests.runtime.sample_events import StoredRows
 from tests.support.examples import seeds
 
-from sixfold import Context, Publisher, Tumbling, errors, function, origin
+from sixfold import Context, Publisher, TimeOrder, Tumbling, errors, function, origin
 from sixfold.bus.base import Record, TopicPartition, TopicSpec
 from sixfold.declaration.functions import Batch, FunctionDefinitionError, Retry
 from sixfold.state.windows import ClosedWindow
@@ -221,13 +221,12 @@ def test_a_damaged_or_far_future_origin_has_no_writer(header: bytes) -> None:
     [
         ({"ordering": "time", "batch": Batch()}, "cannot take batches"),
         ({"ordering": "time", "retry": Retry(mode="topic")}, "in_place"),
-        ({"ordering": "time", "delay_s": -1}, "expected 0 to 3600"),
-        ({"delay_s": 5}, 'delay_s needs ordering="time"'),
+        ({"ordering": TimeOrder(delay_s=-1)}, "expected 0 to 3600"),
     ],
 )
 def test_options_that_contradict_time_order_are_rejected(options: dict[str, object], message: str) -> None:
     with pytest.raises(FunctionDefinitionError, match=message):
-        function(on=Paid, **options)(track.handler)  # type: ignore[arg-type]
+        function(on=Paid, **options)(track.handler)  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize("seed", seeds(20))

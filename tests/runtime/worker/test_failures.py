@@ -185,7 +185,7 @@ def broken_record(size: int = 2_500_000, key: bytes | None = b"k") -> NewRecord:
 
 
 def create_consumer(handled: list[int]) -> AnyFunction:
-    return recording_function(handled, name="take", on_failure=FAILURES)
+    return recording_function(handled, name="take", retry=Retry(on_failure=FAILURES))
 
 
 def reject_changes(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -281,7 +281,7 @@ async def test_a_dead_letter_that_cannot_be_stored_delays_only_its_partition() -
 
 
 async def test_a_delayed_commit_does_not_store_its_note_with_a_later_offset() -> None:
-    @function(on=Order, ordering="none", concurrency=2, on_failure=FAILURES)
+    @function(on=Order, ordering="none", concurrency=2, retry=Retry(on_failure=FAILURES))
     async def take(order: Order, ctx: Context) -> None:
         await eventually(
             lambda: filter_logs(logs, "dead_letter.waiting"), "the dead letter of the next record is rejected"

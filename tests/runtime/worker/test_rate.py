@@ -104,7 +104,7 @@ async def test_waiting_calls_do_not_pass_a_breaker_that_has_opened(batch: Batch 
     calls_s: list[float] = []
     breaker = Breaker(failure_threshold=1, reset_timeout_s=100)
     limited = create_limited(
-        calls_s, failures=1, rate="1/10s", breaker=breaker, ordering="none", concurrency=3, batch=batch
+        calls_s, failures=1, rate="1/10s", retry=Retry(breaker=breaker), ordering="none", concurrency=3, batch=batch
     )
     async with Harness(limited, topics=ONE) as harness:
         await deliver(harness, *orders(3))

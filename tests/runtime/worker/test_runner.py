@@ -30,7 +30,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import CLOCK, deliver, eventually, wait_until_equal
 from tests.support.wrapped import WrappedBus
 
-from sixfold import Batch, BatchContext, Breaker, Context, Event, TemporaryError, function
+from sixfold import Batch, BatchContext, Breaker, Context, Event, Retry, TemporaryError, function
 from sixfold import clock as clocks
 from sixfold.bus import BusRejectedError, NewRecord, TopicSpec
 from sixfold.bus.base import Bus, TopicPartition
@@ -81,7 +81,7 @@ async def test_a_function_waits_for_its_deleted_topic() -> None:
         assert [line["action"] for line in logs if line["log_level"] != "info"] == ["topics.waiting"]
 
 
-@function(on=Order, breaker=Breaker(failure_threshold=2, reset_timeout_s=1000.0), timeout_s=12.0)
+@function(on=Order, retry=Retry(breaker=Breaker(failure_threshold=2, reset_timeout_s=1000.0)), timeout_s=12.0)
 async def failing(order: Order, ctx: Context) -> None:
     raise TemporaryError("down", delay_s=0.0)
 

@@ -16,7 +16,7 @@ from tests.runtime.sample_events import ONE, Bill, Order, batched, orders, read_
 from tests.support.examples import seeds
 from tests.support.waiting import deliver, wait_until_equal
 
-from sixfold import Batch, Context, Event, PermanentError, Retry, SyncContext, TemporaryError, function
+from sixfold import Batch, Context, Event, PermanentError, Retry, SyncContext, TableSpec, TemporaryError, function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
 from sixfold.clock import SystemClock
@@ -38,7 +38,7 @@ async def test_each_commit_has_the_rows_outputs_and_digests_of_exactly_its_offse
     waiting = set(rng.sample(range(COUNT), rng.choice([0, 10, 100])))
     large = set(rng.sample(range(COUNT), 10))
 
-    @function(on=Order, emits=Bill, shared_tables={"handled": int})
+    @function(on=Order, emits=Bill, tables=TableSpec("handled", int, shared=True))
     async def bill(order: Order, ctx: Context) -> None:
         ctx.table("handled", int).put(str(order.number), order.number)
         ctx.emit(Bill(number=order.number, text="x" * 40_000 * (order.number in large)))

@@ -12,7 +12,19 @@ import pytest
 from tests.runtime.sample_events import ONE, create_record, recording_function
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Batch, Breaker, Context, Event, Field, Retry, TemporaryError, Tombstone, function
+from sixfold import (
+    Batch,
+    Breaker,
+    Context,
+    EffectivelyOnce,
+    Event,
+    Field,
+    Retry,
+    TableSpec,
+    TemporaryError,
+    Tombstone,
+    function,
+)
 from sixfold.bus import EARLIEST, LATEST, NewRecord, TopicPartition, TopicSpec, offset_metadata
 from sixfold.bus.base import Start
 from sixfold.declaration.functions import FunctionDefinitionError
@@ -111,7 +123,7 @@ async def test_a_record_older_than_age_max_s_is_dead_lettered() -> None:
 
 @pytest.mark.parametrize(("down_s", "dead_letter_count"), [(120, 0), (3600, 2)])
 async def test_a_test_call_of_an_open_breaker_is_one_attempt(down_s: int, dead_letter_count: int) -> None:
-    @function(on=Order, breaker=Breaker(), retry=Retry(jitter=0))
+    @function(on=Order, retry=Retry(jitter=0, breaker=Breaker()))
     async def take(order: Order, ctx: Context) -> None:
         if ctx.clock.monotonic() < down_s:
             raise ConnectionError("the bank does not answer")
@@ -124,10 +136,10 @@ async def test_a_test_call_of_an_open_breaker_is_one_attempt(down_s: int, dead_l
 @pytest.mark.parametrize("batch", [None, Batch(size=1, window_s=0)])
 async def test_skipped_records_do_not_affect_the_breaker(batch: Batch | None) -> None:
     calls: list[float] = []
-    retry = Retry(attempts_max=50, backoff_s=0.1, backoff_max_s=0.1, jitter=0)
     breaker = Breaker(failure_threshold=3, reset_timeout_s=60, pause_max_s=60)
+    retry = Retry(attempts_max=50, backoff_s=0.1, backoff_max_s=0.1, jitter=0, breaker=breaker)
 
-    @function(on=Order, filter=GERMAN, retry=retry, ordering="none", breaker=breaker, batch=batch)
+    @function(on=Order, filter=GERMAN, retry=retry, ordering="none", batch=batch)
     async def take(order: Any, ctx: Any) -> None:
         calls.append(ctx.clock.monotonic())
         if calls[-1] < 300:
@@ -144,7 +156,7 @@ async def test_skipped_records_do_not_affect_the_breaker(batch: Batch | None) ->
 
 
 async def test_a_record_without_attempts_left_does_not_use_up_the_test_call() -> None:
-    @function(on=Order, breaker=Breaker(failure_threshold=1), retry=Retry(attempts_max=1))
+    @function(on=Order, retry=Retry(attempts_max=1, breaker=Breaker(failure_threshold=1)))
     async def take(order: Order, ctx: Context) -> None:
         raise ConnectionError("the bank does not answer")
 
@@ -164,7 +176,11 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
         number: Annotated[str, Field(encrypted=True, key="alias/cards")]
 
     handled: list[Any] = []
-    take = function(on=Card, name="take", tombstones=True)(lambda card, ctx: handled.append(card))
+
+    @function
+    def take(card: Card | Tombstone, ctx: Context) -> None:
+        handled.append(card)
+
     async with Harness(take) as harness:
         await deliver(harness, NewRecord("cards", None, b"ada"))
     assert handled == [Tombstone(Card, "ada")]
@@ -173,7 +189,7 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"on_failure": "shop.orders"}, "is also consumed by the function"),
+        ({"retry": Retry(on_failure="shop.orders")}, "is also consumed by the function"),
         ({"start": "yesterday"}, 'expected "earliest", "latest" or a datetime with a zone'),
         ({"start": datetime.datetime(2026, 11, 25)}, "has no time zone"),  # noqa: DTZ001
         ({"ordering": "keys"}, "ordering='keys', expected one of partition, key, none"),
@@ -194,12 +210,14 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
             {"tables": "sums", "ordering": "none", "delivery": "at-least-once"},
             "two handlers would write one row at once",
         ),
-        ({"shared_tables": "sums", "ordering": "key"}, "the handlers of two keys would write one row at once"),
+        (
+            {"tables": TableSpec("sums", shared=True), "ordering": "key"},
+            "the handlers of two keys would write one row at once",
+        ),
         ({"delivery": "sometimes"}, "expected one of at-least-once, effectively-once, exactly-once"),
-        ({"tables": ["rows"], "dedupe_s": 0}, "dedupe_s is 0, expected 1 or more seconds"),
+        ({"tables": ["rows"], "delivery": EffectivelyOnce(dedupe_s=0)}, "dedupe_s is 0, expected 1 or more seconds"),
         ({"tables": ["sixfold-seen"]}, "'sixfold-seen' is reserved"),
         ({"timers": True}, "add the types of the scheduled events"),
-        ({"standby": True}, "without stored rows there is nothing to replicate"),
         ({"on_decrypt_error": "skip"}, "on_decrypt_error='skip', expected one of error, keep"),
         ({"on": (), "every": "0 3 * *"}, "has 4 fields, expected 5"),
         ({"on": (), "every": "61 3 * * *"}, "is not a cron expression"),
@@ -214,7 +232,7 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
         ({"filter": [5]}, "filter: the pattern: expected an object, found 5"),
         *(
             ({option: ["orders"]}, f"take: {option}= contains 'orders', expected an event class")
-            for option in ("on", "emits", "replies", "reads", "deletes")
+            for option in ("on", "emits", "replies", "reads")
         ),
     ],
 )

@@ -29,7 +29,7 @@ from tests.runtime.sample_events import (
 from tests.support.waiting import eventually
 from tests.support.wrapped import WrappedBus
 
-from sixfold import Batch, Breaker, Context, Retry, Run, TemporaryError, errors, function, step, workflow
+from sixfold import Batch, Breaker, Context, Retry, Run, TableSpec, TemporaryError, errors, function, step, workflow
 from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.bus.base import Placement
 from sixfold.declaration.functions import AnyFunction
@@ -274,7 +274,7 @@ async def copy_despite(call: str, errors: list[Exception]) -> tuple[runner.Funct
     """Copies 100 orders on a bus whose `call` raises `errors`. Returns the runner and the number of handler calls."""
     handled: list[int] = []
 
-    @function(on=Order, emits=[Bill], shared_tables=["count"])
+    @function(on=Order, emits=[Bill], tables=TableSpec("count", shared=True))
     async def copy(order: Order, ctx: Context) -> None:
         table = ctx.table("count")
         table.put("n", await table.get("n", 0) + 1)
@@ -511,7 +511,9 @@ async def failing(order: Order, ctx: Context) -> None:
         ("", function(on=Order, retry=Retry(backoff_s=3000, backoff_max_s=3000))(failing), "failures"),
         (
             "",
-            function(on=Order, breaker=Breaker(failure_threshold=1, reset_timeout_s=5000, pause_max_s=5000))(failing),
+            function(
+                on=Order, retry=Retry(breaker=Breaker(failure_threshold=1, reset_timeout_s=5000, pause_max_s=5000))
+            )(failing),
             "failures",
         ),
         ("", recording_function([]), "records"),

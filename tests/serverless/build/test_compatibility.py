@@ -28,7 +28,7 @@ from sixfold_events.type_registry import TypeRegistry
 
 APP = """\
 import asyncio, msgspec, typing
-from sixfold import ALL, Context, Event, Run, Tumbling, function, workflow
+from sixfold import ALL, Context, Event, Run, TableSpec, Tumbling, function, workflow
 
 class Placed(Event, type="shop{token}.placed", key="{key}", {options}):
     id: str
@@ -228,14 +228,15 @@ async def test_open_runs_must_replay_and_keep_their_workflow(shop: Shop) -> None
     assert f"lacks the workflow fulfil-{shop.token}, which has 1 open run" in problem
 
 
-BY_ID, BY_SHOP, BY_ALL = (f"shared_tables='sent', key_by={{Placed: {field}}}" for field in ("'id'", "'shop'", "ALL"))
+SENT = "tables=TableSpec('sent', shared=True)"
+BY_ID, BY_SHOP, BY_ALL = (f"{SENT}, key_by={{Placed: {field}}}" for field in ("'id'", "'shop'", "ALL"))
 PUT = "ctx.table('sent').put(order.id, 1)"
 
 
-@pytest.mark.parametrize("before", ["shared_tables='sent'", BY_SHOP], ids=["direct", "copied"])
+@pytest.mark.parametrize("before", [SENT, BY_SHOP], ids=["direct", "copied"])
 async def test_key_by_cannot_change_after_a_function_has_run(shop: Shop, before: str) -> None:
     live = shop.load_mail(before)
-    others = [options for options in ("shared_tables='sent'", BY_ID, BY_SHOP, BY_ALL) if options != before]
+    others = [options for options in (SENT, BY_ID, BY_SHOP, BY_ALL) if options != before]
     assert await shop.check_functions(shop.load_mail(others[0], live)) == "ok: as before"
     shop.load_mail(before, body=PUT)
     await shop.handle("mail", "o-1")
