@@ -33,6 +33,8 @@ CONTENT_TYPES: dict[Format, bytes] = {
     "cloudevents": b"application/cloudevents+json",
     "protobuf": b"application/protobuf",
 }
+TYPE_HEADERS = frozenset({"ce_specversion", "ce_type", "content-type"})
+"""The headers that make a record a CloudEvent. A plain record has only the others: its id, time and causes."""
 _STRUCTURED = b"application/cloudevents"
 _MILLISECOND_CHARS = len("2014-11-12T17:00:00.000")
 _SUBMILLISECONDS = re.compile(rb"(\d{1,6})(?:Z|\+00:00)")
@@ -74,7 +76,8 @@ class Payload(msgspec.Struct, frozen=True, gc=False):
     """As in the record."""
     key_text: bytes | None
     """The result of `get_key`."""
-    value: bytes
+    value: bytes | None
+    """None only for the tombstone of a plain record."""
     schema_headers: tuple[Header, ...]
 
     @property
@@ -151,10 +154,14 @@ def encode(
     """
     declaration = event.__event__
     headers = to_headers(attributes, declaration.format)
+    if declaration.is_plain:
+        headers = [header for header in headers if header[0] not in TYPE_HEADERS]
     if isinstance(event, Tombstone):
         return Message(declaration.topic, keys.encode_key(event, schema_prefix), None, headers, attributes.time_ms)
     payload = event if isinstance(event, Payload) else get_encoder(type(event)).encode(event, schema_prefix)
-    value = _encode_structured(attributes, payload.value) if declaration.format == "cloudevents" else payload.value
+    value = payload.value
+    if declaration.format == "cloudevents" and value is not None:
+        value = _encode_structured(attributes, value)
     headers += payload.schema_headers
     return Message(declaration.topic, payload.key, value, headers, attributes.time_ms)
 

@@ -79,6 +79,8 @@ class Declaration(NamedTuple):
     topic_options: TopicOptions = TopicOptions()
     rows: bool = False
     """Whether an event is the current row of its key, and replaces the earlier one."""
+    is_plain: bool = False
+    """Whether its records have no class and name no type; see `plain.py`."""
 
     @property
     def has_record_key(self) -> bool:
@@ -310,12 +312,23 @@ def get_key(event: Event | Tombstone, field: Key | None = None) -> bytes | None:
     return value.encode() if type(value) is str else _format_key_part(value)
 
 
+def format_key(value: Any) -> bytes | None:
+    """Returns a key that a user's code has computed, as `get_key` would. A tuple is a key of several fields."""
+    if type(value) is str:
+        return value.encode(errors="surrogateescape")
+    return join_key(value if isinstance(value, tuple) else [value])
+
+
 def read_path(event: object, path: str) -> Any:
-    """Returns a nested field; None if a field around it is None."""
+    """Returns a nested field or item; None if a field around it is None."""
     value = event
     for name in path.split("."):
-        value = None if value is None else getattr(value, name)
+        if value is not None:
+            value = value[name] if isinstance(value, dict) else getattr(value, name)
     return value
+
+
+_FIELD_LISTS = ("__struct_fields__", "__dataclass_fields__", "__pydantic_fields__")
 
 
 def _format_key_part(value: Any) -> bytes | None:
@@ -323,9 +336,11 @@ def _format_key_part(value: Any) -> bytes | None:
         return b"%d" % value
     if value is None or isinstance(value, bytes):
         return value
-    if isinstance(value, msgspec.Struct | dict | list | tuple):
+    if type(value) is str:
+        return value.encode()
+    if isinstance(value, dict | list | tuple | set) or any(hasattr(value, name) for name in _FIELD_LISTS):
         raise EventDefinitionError(
-            f"expected text, a number, a time or an id as a key, found a {type(value).__name__}; name its fields in key="
+            f"expected text, a number, a time or an id as a key, found a {type(value).__name__}; name its fields"
         )
     return str(value.value if isinstance(type(value), enum.EnumType) else value).encode()
 

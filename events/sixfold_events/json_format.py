@@ -23,7 +23,7 @@ from sixfold_events.errors import EventDataError, parse_validation_error, to_dat
 from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fields
 
 _TOO_DEEP = "nested too deeply; expected an event's fields, a few levels deep"
-_ENVELOPE_PREFIX = b'{"schema"'
+ENVELOPE_PREFIX = b'{"schema"'
 _ERROR_POSITION = re.compile(r"\(byte (\d+)\)")
 _NON_FINITE = re.compile(rb"NaN|-?Infinity")
 _HUGE_NUMBER = b"0" * 4_000
@@ -43,6 +43,13 @@ def parse(data: bytes | str) -> Any:
         raise _syntax_error(error, data) from error
     except RecursionError as error:
         raise JsonError(_TOO_DEEP) from error
+
+
+def to_decode_error(error: Exception, data: bytes | msgspec.Raw) -> EventDataError:
+    """Converts the error with which a decoder has rejected the JSON text `data`."""
+    if isinstance(error, msgspec.ValidationError):
+        return to_data_error(error)
+    return JsonError(_TOO_DEEP) if isinstance(error, RecursionError) else _syntax_error(error, data)
 
 
 def _syntax_error(error: Exception, data: bytes | str | msgspec.Raw) -> JsonError:
@@ -150,10 +157,10 @@ class ValueCodec:
             if self.decode(data) == value:
                 return data
         except msgspec.ValidationError:
-            _check_parts(value)  # for a more exact reason
+            check_parts(value)  # for a more exact reason
             raise
         # Some differences are harmless: behind `Any`, a tuple is read as a list, and an object as a dict.
-        _check_parts(value)
+        check_parts(value)
         return _encode(models.dump(value))
 
 
@@ -166,7 +173,7 @@ def _has_huge_number(data: bytes) -> bool:
     return len(data) > len(_HUGE_NUMBER) and _HUGE_NUMBER in data.translate(_DIGITS_TO_ZERO)
 
 
-def _check_parts(value: Any) -> None:
+def check_parts(value: Any) -> None:
     """Raises msgspec.ValidationError for an encrypted field, and for a number that msgspec would write as null."""
     models.check_no_plaintext(value)
     for location, part in models.walk_value(value):
@@ -205,7 +212,7 @@ class JsonCodec:
         """Decodes an event. Raises EventDataError for a missing or invalid field, and JsonError for invalid JSON."""
         if self._encrypted is not None:
             raise EventDataError("an encrypted field, which exists only in Avro, found JSON", field=self._encrypted)
-        has_schema = type(data) is bytes and data.startswith(_ENVELOPE_PREFIX) and not self._has_payload_field
+        has_schema = type(data) is bytes and data.startswith(ENVELOPE_PREFIX) and not self._has_payload_field
         if has_schema or self._is_connect:
             datum, converter = connect_json.parse(bytes(data))
             if converter is not connect_json.PLAIN or self._is_connect:
@@ -214,12 +221,8 @@ class JsonCodec:
             if self._has_aliases:
                 return models.from_json_data(_resolve_aliases(parse(bytes(data)), self.cls), self.cls)
             return self._decode(data)
-        except msgspec.ValidationError as error:
-            raise to_data_error(error) from None
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise _syntax_error(error, data) from error
-        except RecursionError as error:
-            raise JsonError(_TOO_DEEP) from error
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise to_decode_error(error, data) from None
 
 
 @functools.cache

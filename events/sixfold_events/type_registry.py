@@ -346,15 +346,19 @@ class TypeRegistry:
     def _require_schema(self, cls: type[Event], identifier: avro.Identifier) -> Schema:
         source = self._resolve_id(identifier)
         unreadable = ""
-        if source is None:
+        if source is None and not cls.__event__.is_plain:
             unreadable = self._add_frozen(cls)
             source = self._resolve_id(identifier)
         if source is None:
+            advice = (
+                f"copy the writer's frozen .avsc file to a directory schemas beside the code of {cls.__name__} "
+                f"(`sixfold schemas freeze` writes it){unreadable}"
+            )
+            if cls.__event__.is_plain:
+                advice = "the value is not Avro; annotate the handler's parameter as bytes"
             raise UnknownSchemaError(
                 f"{cls.__event__.type}: unknown schema id {identifier}. If a producer registered it, "
-                "configure its schema registry (SIXFOLD_REGISTRY_URL). Otherwise copy the writer's frozen "
-                f".avsc file to a directory schemas beside the code of {cls.__name__} (`sixfold schemas freeze` "
-                f"writes it){unreadable}",
+                f"configure its schema registry (SIXFOLD_REGISTRY_URL). Otherwise {advice}",
                 identifier,
             )
         return self._schemas[source]

@@ -7,8 +7,8 @@ import itertools
 import os
 import re
 import reprlib
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -16,21 +16,24 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold import origin as origins
 from sixfold.bus import binding
-from sixfold.bus.base import Bus, NewRecord, Position, TopicSpec
+from sixfold.bus.base import Bus, NewRecord, Position, Record, TopicSpec
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.schema_registry import announcements
 from sixfold.telemetry import tracing
-from sixfold_events import AnyEvent, Event, Tombstone, avro, cloudevents, embedded_schema
+from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, plain, plain_encoding
 from sixfold_events.errors import EventDataError
-from sixfold_events.event import get_key, require_event
+from sixfold_events.event import EVENT_CLASS_HINT, NULL_KEY_NAME, EventDefinitionError, format_key, get_key, is_event
 
 if TYPE_CHECKING:
     from sixfold import encryption
     from sixfold.schema_registry.resolver import SchemaResolver
 
 
-Headers = Mapping[str, str | bytes]
-"""Record headers that a user adds to an event, for example a tenant or a priority."""
+Headers = Mapping[str, Any] | Iterable[tuple[str, Any]]
+"""Record headers that a user adds to an event, for example a tenant or a priority. A value is text, bytes, an
+integer or None."""
+RecordKey = bytes | msgspec.UnsetType | None
+"""The key that a call gives a record, in place of that of its class. None is a record without a key."""
 _EVENT_ID = re.compile(r"[ -~]{1,200}")
 _RESERVED = (
     "content-type",
@@ -42,6 +45,12 @@ _RESERVED = (
     binding.HEADER,
     binding.TYPE_HINT_HEADER,
 )
+_OWN_ATTRIBUTES = frozenset(
+    {"ce_id", "ce_source", "ce_time", "ce_correlationid", "ce_causationid", "traceparent", "tracestate"}
+)
+_OWN_PREFIXES = ("sixfold-", "sixfold_replyto", "sixfold_retry_", "sixfold_dlq_")
+_VALUE_HEADERS = cloudevents.TYPE_HEADERS | {avro.HEADER, embedded_schema.HEADER}
+"""They describe the value of their record."""
 
 
 class RecordEncoder:
@@ -96,6 +105,7 @@ def to_record(
     partition: int | None = None,
     schema_prefix: avro.SchemaIdPrefix | None = None,
     headers: Headers | None = None,
+    key: RecordKey = msgspec.UNSET,
 ) -> NewRecord:
     """Encodes `event` as a record, with `attributes` and the user's `headers` as record headers.
 
@@ -105,22 +115,62 @@ def to_record(
     message = cloudevents.encode(event, attributes, schema_prefix)
     topic = topic or message.topic
     record_headers = message.headers
-    record_headers.append(binding.create_header(topic, message.key, message.value, attributes.id.encode()))
+    key = message.key if key is msgspec.UNSET else key
+    record_headers.append(binding.create_header(topic, key, message.value, attributes.id.encode()))
     if headers:
         record_headers += encode_headers(headers)
-    if message.key is None and partition is None and event.__event__.key:
+    if key is None and partition is None and event.__event__.key:
         partition = NULL_KEY_PARTITION
-    return NewRecord(topic, message.value, message.key, record_headers, partition, message.timestamp_ms)
+    return NewRecord(topic, message.value, key, record_headers, partition, message.timestamp_ms)
 
 
 def encode_headers(headers: Headers) -> list[cloudevents.Header]:
     """Converts a user's headers to record headers. Raises UsageError for a reserved name."""
-    for name in headers:
+    pairs = _to_pairs(headers)
+    for name, _ in pairs:
         if name.lower().startswith("ce_") or name.lower() in _RESERVED:
             raise errors.UsageError(
                 f"the header {name!r} is reserved for the event's own attributes; choose another name"
             )
-    return [(name, value.encode() if isinstance(value, str) else value) for name, value in headers.items()]
+    return pairs
+
+
+def select_output_headers(headers: Headers, output: Any, handled: Record) -> list[cloudevents.Header]:
+    """Converts the headers for an `output` of a handler, which may have copied those of the `handled` record.
+
+    It leaves out those that Sixfold writes itself, and those that describe another value.
+    """
+    selected = []
+    for name, value in _to_pairs(headers):
+        if name.lower() in _VALUE_HEADERS:
+            is_plain = output.__event__.is_plain
+            is_selected = is_plain and (output.value == handled.value or (name, value) not in handled.headers)
+        else:
+            is_selected = name.lower() not in _OWN_ATTRIBUTES and not name.startswith(_OWN_PREFIXES)
+        if is_selected:
+            selected.append((name, value))
+    return selected
+
+
+def _to_pairs(headers: Headers) -> list[cloudevents.Header]:
+    pairs = []
+    for pair in headers.items() if isinstance(headers, Mapping) else headers:
+        name, value = pair if isinstance(pair, tuple | list) and len(pair) == 2 else (None, None)
+        if not isinstance(name, str) or not isinstance(value, str | bytes | int | None):
+            raise errors.UsageError(
+                f"expected headers as a dict or as pairs, with text or bytes as values, found {reprlib.repr(pair)}"
+            )
+        pairs.append((name, str(value).encode() if isinstance(value, str | int) else value))
+    return pairs
+
+
+def encode_key(key: object, event: Any) -> RecordKey:
+    """Converts the option `key=` of a call that writes `event`. Raises UsageError."""
+    if key is msgspec.UNSET:
+        return key
+    if isinstance(event, Tombstone) or event.__event__.has_record_key:
+        raise errors.UsageError(f"the key of {event.__event__.type} comes from its fields; remove key=")
+    return None if key == NULL_KEY_NAME else format_key(key)
 
 
 def _check_event_id(event_id: object, event_count: int) -> None:
@@ -160,6 +210,7 @@ def create_record(
     traceparent: str = "",
     schema_prefix: avro.SchemaIdPrefix | None = None,
     headers: Headers | None = None,
+    key: RecordKey = msgspec.UNSET,
 ) -> NewRecord:
     """Encodes `event` as a record, with the current time and with `source` as its CloudEvents source.
 
@@ -176,7 +227,9 @@ def create_record(
         causation_id=causation_id,
         traceparent=traceparent,
     )
-    return to_record(event, attributes, topic=topic, partition=partition, schema_prefix=schema_prefix, headers=headers)
+    return to_record(
+        event, attributes, topic=topic, partition=partition, schema_prefix=schema_prefix, headers=headers, key=key
+    )
 
 
 class Publisher:
@@ -218,13 +271,18 @@ class Publisher:
 
     async def publish(
         self,
-        *events: AnyEvent | Tombstone,
+        *events: Any,
+        topic: str | None = None,
+        key: object = msgspec.UNSET,
         correlation_id: str = "",
         headers: Headers | None = None,
         origin: datetime.datetime | None = None,
         event_id: str | None = None,
     ) -> list[Position]:
         """Stores `events` durably, in the given order within each partition, each with `headers`.
+
+        With `topic`, they are the values of plain records: bytes, text, JSON, or None for a tombstone. `key` replaces
+        the key that the class of an event names.
 
         `origin` imports history: time-ordered functions handle the events as if they were published at that time.
         Events with the same origin keep the order in which this publisher got them.
@@ -236,7 +294,9 @@ class Publisher:
         if event_id is not None:
             _check_event_id(event_id, len(events))
         records = [
-            await self.record(event, correlation_id=correlation_id, headers=headers, event_id=event_id)
+            await self.record(
+                event, topic=topic, key=key, correlation_id=correlation_id, headers=headers, event_id=event_id
+            )
             for event in events
         ]
         if origin is not None:
@@ -249,19 +309,25 @@ class Publisher:
 
     async def record(
         self,
-        event: AnyEvent | Tombstone,
+        event: Any,
         *,
+        topic: str | None = None,
+        key: object = msgspec.UNSET,
         correlation_id: str = "",
         headers: Headers | None = None,
         event_id: str | None = None,
     ) -> NewRecord:
         """Encodes `event` as a record, encrypts its fields, and makes its schema known to readers."""
-        event = event if isinstance(event, Tombstone) else require_event(event)
-        cls = event.type if isinstance(event, Tombstone) else type(event)
-        if cls not in self._schema_prefixes:
-            if self._schemas is None:
-                await announcements.announce(self._bus, [cls], self._clock)
-            self._schema_prefixes[cls] = None if self._schemas is None else await self._schemas.get_schema_prefix(cls)
+        schema_prefix = None
+        if topic is not None and not (hasattr(event, "__event__") and event.__event__.topic == topic):
+            event = cloudevents.Payload(plain.get_type(topic), None, None, plain_encoding.encode(event).value, ())
+        elif isinstance(event, Tombstone) or is_event(event):
+            schema_prefix = await self._get_schema_prefix(event.type if isinstance(event, Tombstone) else type(event))
+        else:
+            raise EventDefinitionError(
+                f"expected an event, found a {type(event).__name__}; name its topic with topic=, or use {EVENT_CLASS_HINT}"
+            )
+        record_key = encode_key(key, event)
         if self._encryptor is not None and isinstance(event, Event):
             event = await self._encryptor.encrypt(event)
         return create_record(
@@ -270,9 +336,17 @@ class Publisher:
             clock=self._clock,
             event_id=event_id or self._create_event_id(),
             correlation_id=correlation_id,
-            schema_prefix=self._schema_prefixes[cls],
+            schema_prefix=schema_prefix,
             headers=headers,
+            key=record_key,
         )
+
+    async def _get_schema_prefix(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
+        if cls not in self._schema_prefixes:
+            if self._schemas is None:
+                await announcements.announce(self._bus, [cls], self._clock)
+            self._schema_prefixes[cls] = None if self._schemas is None else await self._schemas.get_schema_prefix(cls)
+        return self._schema_prefixes[cls]
 
     async def publish_records(self, *records: NewRecord) -> list[Position]:
         """Stores encoded records durably."""

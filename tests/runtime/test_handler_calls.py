@@ -31,7 +31,7 @@ from sixfold import (
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError, Hook
 from sixfold.devtools.invoke import invoke
 from sixfold.errors import AttemptEndedError
-from sixfold.invocation.context import UndeclaredEmitError
+from sixfold.invocation.plain_outputs import UndeclaredEmitError
 from sixfold.testing import Harness
 from sixfold.worker.handler_call import HookError, ResultError
 

@@ -23,7 +23,7 @@ from sixfold.client.async_client import Client, RequestFailedError, RequestTimeo
 from sixfold.clock import SystemClock
 from sixfold.devtools.invoke import invoke, invoke_from
 from sixfold.errors import UsageError
-from sixfold.invocation.context import UndeclaredEmitError
+from sixfold.invocation.plain_outputs import UndeclaredEmitError
 from sixfold.process import Process
 from sixfold.testing import Harness
 from sixfold_events import avro

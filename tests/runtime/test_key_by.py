@@ -336,16 +336,16 @@ async def test_a_request_gets_a_reply_through_its_copy() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"key_by": "customer"}, "expected event types with fields"),
+        ({"key_by": 7}, "expected sixfold.ALL, a function or one of its fields"),
         ({"key_by": {Rate: ALL}}, "contains Rate, expected a type of on=: Card"),
         ({"key_by": {Card: "owner.name"}}, "one of its fields: card, customer, number"),
         ({"key_by": {Card: "number"}}, "encrypted field Card.number"),
-        ({"key_by": {Card: "customer"}, "topics": "by.*"}, "cannot be combined with topics="),
+        ({"key_by": {Card: "customer"}, "on": [Card, "by.*"]}, "cannot be combined with a pattern"),
     ],
 )
 def test_an_invalid_key_by_is_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises(FunctionDefinitionError, match=message):
-        function(on=Card, **options)(ignore)
+        function(**{"on": Card, **options})(ignore)
 
 
 JOIN = function(name="join", on=[Customer, Order], key_by={Order: "customer"}, tables="customers")(ignore)
@@ -362,7 +362,7 @@ def test_the_topic_of_the_copies_fits_the_other_topics() -> None:
     assert specs["join.dlq"].record_bytes_max > copies.record_bytes_max > 5_000_000
     assert "join.key-by.dlq" in specs
     assert not topic_plan.plan(topics.collect_required_topics([JOIN], {}, specs).values(), specs).steps
-    assert "join.by-key" not in function(on=Order, topics="*")(ignore).resolve_sources(specs)
+    assert "join.by-key" not in function(on="*")(ignore).resolve_sources(specs)
 
 
 def test_rows_are_looked_up_in_all_partitions_if_the_new_key_may_be_none() -> None:

@@ -46,7 +46,7 @@ def ignore(event: Sale, ctx: Context) -> None: ...
 
 
 def test_function_has_at_most_24_parameters() -> None:
-    assert len(inspect.signature(function).parameters.keys() - {"topics"}) <= 24
+    assert len(inspect.signature(function).parameters) <= 24
 
 
 def test_function_needs_no_parentheses() -> None:

@@ -50,9 +50,8 @@ def generate_function(rng: random.Random, name: str) -> AnyFunction:
         return Function(name=name, handler=ignore, on=(), raw_topics=(rng.choice(TOPICS),), emits=emits)
     return function(
         name=name,
-        on=rng.sample(TYPES, rng.choice([1, 1, 2])),
+        on=[*rng.sample(TYPES, rng.choice([1, 1, 2])), *(["graph.*"] if rng.random() < 0.1 else [])],
         emits=emits,
-        topics="graph.*" if rng.random() < 0.1 else (),
         ordering="time" if rng.random() < 0.4 else "partition",
     )(ignore)
 

@@ -612,7 +612,7 @@ async def test_a_read_that_outlives_its_attempt_does_not_fill_the_cache() -> Non
 async def test_a_commit_has_the_windows_of_exactly_its_records() -> None:
     spec = SPECS["tumbling"]
     declared = function(on=Order, windows=spec)(ignore)
-    validator = OutputValidator(mock.Mock(), mock.Mock())
+    validator = OutputValidator(mock.Mock(), mock.Mock(), mock.Mock())
     state = PartitionState(0, StoredRows(), batch_bytes_max=1)
     partition = worker_partition.Partition(TopicPartition("orders", 0), state.reader, state=state)
     for record in partition.track([Record("orders", 0, offset, 0, None, b"", ()) for offset in range(3)]):

@@ -145,7 +145,7 @@ def build_functions(note: Callable[[str], None]) -> tuple[AnyFunction, ...]:
     async def cache(job: Cached, ctx: Context) -> None:
         ctx.table("rows").put(job.name, 1, ttl_s=WAIT_S)
 
-    @function(workers=SLEEPS, topics="feed.*", start="latest")
+    @function(on="feed.*", workers=SLEEPS, start="latest")
     async def feed(job: Item, ctx: Context) -> None:
         note(job.name)
 

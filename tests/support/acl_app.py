@@ -62,7 +62,8 @@ def add(name: str, handler: Any, event_format: Any = "json", **options: Any) -> 
     done = define(f"{name}.done", event_format)
     OPTIONS.update(options)
     options = {option: value(request) if callable(value) else value for option, value in options.items()}
-    declared = function(name=name, on=request, emits=done, **options)(handler)
+    on = [request, *options.pop("on", ())]
+    declared = function(name=name, on=on, emits=done, **options)(handler)
     CASES[name] = Case((declared,), request, done)
     return declared
 
@@ -163,7 +164,7 @@ add(
     filter={"value": {"order_id": [{"exists": True}]}},
 )
 add("schedule", emit, every=datetime.timedelta(seconds=1), on_decrypt_error="error")
-add("patterns", emit, topics=["patterns.i*", "patterns.other"])
+add("patterns", emit, on=["patterns.i*", "patterns.other"])
 add("replies", reply, replies=[define("replies.answer", "avro")])
 add("reads", read_other_topic, reads=[CASES["avro"].request])
 _deleter = dataclasses.replace(add("deletes", delete_records), deletes=(CASES["json"].request,))

@@ -33,11 +33,11 @@ from sixfold.declaration.functions import (
     Retry,
     StartName,
     WorkerCount,
-    accepts_arguments,
     check,
     parse_start,
     parse_workers,
 )
+from sixfold.declaration.handler_types import accepts_arguments
 from sixfold_events.options import reject_unknown
 
 if TYPE_CHECKING:

@@ -196,7 +196,7 @@ def _render(outcome: local_invoke.Invocation) -> Group:
         parts.append(f"[bold]result[/bold] {escape(_to_json(outcome.result))}")
         word = "emitted" if outcome.emitted else "would emit"
         parts += [
-            f"[bold]{word}[/bold] {escape(event['type'])} to {escape(event['topic'])}: {escape(_to_json(event['data']))}"
+            f"[bold]{word}[/bold] {escape(event['type'] or 'a record')} to {escape(event['topic'])}: {escape(_to_json(event['data']))}"
             for event in outcome.outputs
         ]
         if outcome.reply is not None:

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import itertools
 import uuid
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Annotated, Any, Self
@@ -125,7 +125,7 @@ async def _publish_raw(
     source: tuple[str | None, str | None] | None,
     key: str | None,
     count: int,
-    headers: publisher.Headers,
+    headers: Mapping[str, str],
     *,
     as_json: bool,
 ) -> None:
@@ -133,7 +133,7 @@ async def _publish_raw(
 
     `source` holds the options (`--data`, `--file`), of which one is set. If `source` is None, publishes a tombstone.
     """
-    encoded = [(name, value.encode() if isinstance(value, str) else value) for name, value in headers.items()]
+    encoded = [(name, value.encode()) for name, value in headers.items()]
 
     def record(value: bytes | None) -> bus.NewRecord:
         return bus.NewRecord(topic=topic, value=value, key=None if key is None else key.encode(), headers=encoded)
@@ -223,7 +223,7 @@ async def _find_class(ctx: typer.Context, name: str) -> type[Event]:
     if len(on_topic) > 1:
         raise UnknownNameError(f"{name!r} is a topic with several event types; choose one of {', '.join(on_topic)}")
     if not on_topic:
-        advice = catalog.advise_app("`sixfold events list` lists all")
+        advice = catalog.advise_app(f"`sixfold events list` lists all, and `--topic {name}` publishes plain records")
         raise unknown_name_error("event type", name, [*catalog.events, *names], advice)
     return released.load_type(applications, on_topic[0])
 

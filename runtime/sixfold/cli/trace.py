@@ -15,6 +15,7 @@ from sixfold.process import Process
 from sixfold.search.scan import Gap
 from sixfold.search.trace import FunctionInfo, Tracer
 from sixfold.search.tree import Node
+from sixfold.worker import output_topics
 
 _DEPTH_MAX = 20
 """Deeper lines are not indented further, but show their depth."""
@@ -74,7 +75,7 @@ async def _list_functions(ctx: typer.Context, process: Process) -> tuple[list[Fu
         gaps.append(Gap("unreadable", f"timers, windows and offsets of functions outside --app: {error}"))
     for function in base.get_catalog(ctx).user_functions:
         consumes = function.resolve_sources(await process.require_bus().topics()) if function.topic_patterns else None
-        emits = (*function.output_topics, function.dead_letter_topic)
+        emits = (*await output_topics.list_names(process.require_bus(), function), function.dead_letter_topic)
         windows = [spec.name for spec in function.windows]
         infos[function.name] = FunctionInfo(
             function.name, consumes or function.topics, emits, windows, function.dead_letter_topic

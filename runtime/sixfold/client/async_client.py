@@ -10,6 +10,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
+import msgspec
 import structlog
 
 from sixfold import clock as clocks
@@ -26,6 +27,7 @@ from sixfold.bus.base import (
     TopicPartition,
     UnknownTopicError,
 )
+from sixfold.client import topic_reader
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.invocation import request_reply
@@ -33,7 +35,7 @@ from sixfold.state import queries
 from sixfold.workflows import client as workflow_client
 from sixfold.workflows.client import Resumption, RunHandle, WorkflowClient
 from sixfold.workflows.declaration import Workflow
-from sixfold_events import AnyEvent, Event, Tombstone, cloudevents
+from sixfold_events import AnyEvent, Event, cloudevents
 from sixfold_events.event import require_event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed
@@ -135,19 +137,34 @@ class Client:
 
     async def publish(
         self,
-        *events: AnyEvent | Tombstone,
+        *events: Any,
+        topic: str | None = None,
+        key: object = msgspec.UNSET,
         headers: publisher.Headers | None = None,
         origin: datetime.datetime | None = None,
         event_id: str | None = None,
     ) -> list[Position]:
         """Publishes `events` without waiting for a reply. Returns their positions once they are stored.
 
-        `origin` imports history with its own time, and `event_id` makes a repeated call recognizable; see `Publisher.publish`.
+        With `topic`, they are bytes, text or JSON. `origin` imports history with its own time, and `event_id` makes a repeated call recognizable; see `Publisher.publish`.
         """
         try:
-            return await self._publisher.publish(*events, headers=headers, origin=origin, event_id=event_id)
+            return await self._publisher.publish(
+                *events, topic=topic, key=key, headers=headers, origin=origin, event_id=event_id
+            )
         except UnknownTopicError as error:
             raise _missing_topic_error(error) from None
+
+    async def read(self, source: str | type[AnyEvent], value_type: object = Any) -> list[Any]:
+        """Returns the events of a class, or the values of a topic, ordered by partition and offset.
+
+        `value_type` selects the decoding of a topic, as the annotation of a handler does. A deletion is None, or
+        for a class of rows a `Tombstone`. Raises UnknownTopicError, DecodeError, and UsageError beyond 256 MiB.
+        """
+        values = await topic_reader.read_values(self._bus, self._registry, self._schemas, source, value_type)
+        if self._encryptor is None:
+            return values
+        return [await self._encryptor.decrypt(value) if isinstance(value, Event) else value for value in values]
 
     async def request(self, event: AnyEvent, *, timeout_s: float = TIMEOUT_S) -> Any:
         """Publishes `event` and returns the reply of a function.

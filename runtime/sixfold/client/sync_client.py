@@ -17,12 +17,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
+import msgspec
+
 from sixfold import errors, publisher
 from sixfold.bus.base import BusUnavailableError, Position
 from sixfold.client.async_client import Client
 from sixfold.client.sync_handle import SyncRunHandle
 from sixfold.concurrency.tasks import cancel_and_wait
-from sixfold_events import AnyEvent, Tombstone
+from sixfold_events import AnyEvent
 
 if TYPE_CHECKING:
     from sixfold.declaration.functions import AnyFunction
@@ -193,13 +195,23 @@ class SyncClient:
 
     def publish(
         self,
-        *events: AnyEvent | Tombstone,
+        *events: Any,
+        topic: str | None = None,
+        key: object = msgspec.UNSET,
         headers: publisher.Headers | None = None,
         origin: datetime.datetime | None = None,
         event_id: str | None = None,
     ) -> list[Position]:
         """Publishes `events`, and returns their positions once they are stored. Nothing stays in a buffer."""
-        return self._call(lambda client: client.publish(*events, headers=headers, origin=origin, event_id=event_id))
+        return self._call(
+            lambda client: client.publish(
+                *events, topic=topic, key=key, headers=headers, origin=origin, event_id=event_id
+            )
+        )
+
+    def read(self, source: str | type[AnyEvent], value_type: object = Any) -> list[Any]:
+        """Like `Client.read`."""
+        return self._call(lambda client: client.read(source, value_type))
 
     def request(self, event: AnyEvent, *, timeout_s: float | None = None) -> Any:
         """Publishes `event` and returns the reply of a function. Raises the errors of `Client.request`.

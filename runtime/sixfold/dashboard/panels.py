@@ -142,7 +142,11 @@ class Inventory:
             own_names = {
                 name
                 for function in catalog.functions.values()
-                for name in (*function.resolve_sources(topics), *function.output_topics, function.dead_letter_topic)
+                for name in (
+                    *function.resolve_sources(topics),
+                    *function.resolve_outputs(topics),
+                    function.dead_letter_topic,
+                )
             }
             topics = {name: spec for name, spec in topics.items() if name in own_names}
         owners = {
@@ -158,7 +162,7 @@ class Inventory:
             owner = owners.get(status.name, YOURS)
             if function := catalog.functions.get(status.name):
                 consumes = function.resolve_sources(topics) if function.topic_patterns else function.topics
-                emits = function.output_topics
+                emits = function.resolve_outputs(topics)
                 tables = queries.describe_declared(function)
                 entries[status.name] = FunctionEntry(function, owner, status, consumes, emits, tables)
             elif report := reports.get(status.name):

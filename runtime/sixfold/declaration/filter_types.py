@@ -22,7 +22,7 @@ import msgspec
 
 from sixfold.declaration import filters
 from sixfold.declaration.filters import Pattern, PatternError
-from sixfold_events import models
+from sixfold_events import models, plain
 
 _TEXT = "text"
 _NUMBER = "a number"
@@ -75,12 +75,13 @@ def check(patterns: Sequence[Pattern], classes: Sequence[Any], *, has_topic_patt
     metadata = dict(_METADATA)
     if classes and not has_topic_patterns:
         metadata["topic"] = typing.Literal[tuple(cls.__event__.topic for cls in classes)]
+    event_classes = () if any(map(plain.is_plain, classes)) else classes  # a filter sees all of a plain record
     for pattern in patterns:
         for name, inner in filters.list_items(pattern):
-            hints = (classes or [Any]) if name == "value" else [metadata[name]]
+            hints = (event_classes or [Any]) if name == "value" else [metadata[name]]
             with contextlib.suppress(models.UnresolvedTypeError):  # a class that is defined later
                 _check_field(name, inner, hints)
-            if name == "attributes" and classes and isinstance(inner, Mapping) and "type" in inner:
+            if name == "attributes" and event_classes and isinstance(inner, Mapping) and "type" in inner:
                 event_types = tuple(cls.__event__.type for cls in classes)
                 _check_field("attributes.type", inner["type"], [typing.Literal[event_types]])
 

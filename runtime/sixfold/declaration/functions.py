@@ -10,8 +10,6 @@ from __future__ import annotations
 import abc
 import contextlib
 import datetime
-import enum
-import fnmatch
 import functools
 import inspect
 import itertools
@@ -24,16 +22,16 @@ from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, Protocol
 from sixfold import errors, row_codec
 from sixfold.bus import own_events
 from sixfold.bus.base import EARLIEST, LATEST, Start
-from sixfold.declaration import filter_types, filters, handler_types, rates, schedule
+from sixfold.declaration import event_options, filter_types, filters, handler_types, rates, schedule, topic_patterns
+from sixfold.declaration.event_options import Broadcast, KeyFunction, NewKey
+from sixfold.declaration.handler_types import accepts_arguments
 from sixfold.declaration.window_specs import Spec
-from sixfold_events import AnyEvent, Event, Tombstone, is_event_class, keys, models
+from sixfold_events import AnyEvent, Event, Tombstone, is_event_class, models, plain
 from sixfold_events.event import (
     EVENT_CLASS_HINT,
     EventDefinitionError,
     Key,
     get_encrypted_fields,
-    is_key_of,
-    list_outer_fields,
     list_paths,
 )
 from sixfold_events.options import reject_unknown
@@ -201,16 +199,6 @@ def parse_workers(name: str, workers: object, default: Workers) -> Workers:
     return Workers(*counts)
 
 
-def accepts_arguments(target: Callable[..., Any], count: int) -> bool:
-    """Whether `target` can be called with `count` positional arguments."""
-    with contextlib.suppress(ValueError):  # no signature is available for functions written in C
-        try:
-            handler_types.get_signature(target).bind(*[None] * count)
-        except TypeError:
-            return False
-    return True
-
-
 def is_async(target: Callable[..., Any]) -> bool:
     """Whether `target` is defined with `async def`, also below a decorator or as the method `__call__`."""
     layers = (target, inspect.unwrap(target), type(target).__call__)
@@ -254,14 +242,8 @@ Opener = Callable[..., Any]
 Hook = Callable[[Any, Any], Any]
 """A generator function `hook(event, ctx)`, async or plain. The handler runs at its `yield`."""
 EventTypes = type[AnyEvent] | types.UnionType | Sequence[type[AnyEvent]]
+Topics = str | re.Pattern[str] | EventTypes | Sequence[str | re.Pattern[str] | type[AnyEvent]]
 TableDeclaration = str | TableSpec | Sequence[str | TableSpec] | Mapping[str, Any]
-
-
-class Broadcast(enum.Enum):
-    """The type of `ALL` and `PER_PARTITION`."""
-
-    ALL = "all"
-    PER_PARTITION = "per-partition"
 
 
 ALL: Final = Broadcast.ALL
@@ -269,7 +251,8 @@ ALL: Final = Broadcast.ALL
 the handler may only write tables."""
 PER_PARTITION: Final = Broadcast.PER_PARTITION
 """Like `ALL`, but the handler may have outputs. Each partition has its own, for example one event for each of its rows."""
-KeyBy = Mapping[type[Any], Key | Broadcast]
+KeyOption = Key | Broadcast | Callable[..., Any]
+KeyBy = KeyOption | Mapping[Any, KeyOption]
 
 
 class DuplicateFunctionError(errors.SixfoldError):
@@ -288,11 +271,12 @@ class Function(Generic[P, R]):
     """Name in the consumer group, logs, metrics and command line, for example `pipeline.source`."""
     handler: Callable[P, R]
     on: tuple[type[Event], ...]
-    """Event types that the function consumes."""
+    """Event types that the function consumes. A topic of plain records has a `PlainType`."""
     raw_topics: tuple[str, ...] = ()
     """Topics whose records the handler gets undecoded, as `Record`. `on` is then empty."""
     emits: tuple[type[Event], ...] = ()
-    """Event types that the handler may emit. Emitting another type raises UndeclaredEmitError."""
+    """Event types that the handler may emit, and a `PlainType` for each topic or pattern to which it may write values.
+    Any other output raises UndeclaredEmitError."""
     replies: tuple[type[Event], ...] = ()
     """Event types that the handler may return as the reply to a request; see `request_reply.py`."""
     reads: tuple[type[Event], ...] = ()
@@ -302,10 +286,9 @@ class Function(Generic[P, R]):
     """Event types from whose topics the handler deletes records. `sixfold generate acls` grants that, and access to the
     progress of the functions that consume them. Only Sixfold's own functions set it."""
     topic_patterns: tuple[str, ...] = ()
-    """Patterns of topic names, with `*` for any text. If set, the event types are read from all matching topics instead
-    of their own topics."""
-    key_by: KeyBy = field(default_factory=dict)
-    """Event types that the function gets under another key, each with the field that becomes the key, or with `ALL`.
+    """If set, the event types are read from all topics that match, instead of their own; see `topic_patterns.py`."""
+    key_by: Mapping[type[Any], NewKey] = field(default_factory=dict)
+    """Event types that the function gets under another key, each with the fields or the function of that key, or `ALL`.
     The function `NAME.key-by` copies them to the topic `NAME.by-key`."""
     ordering: Ordering = "partition"
     """What is handled in order: the records of a partition, the records of a key, or nothing."""
@@ -369,7 +352,9 @@ class Function(Generic[P, R]):
     dead-letter topic. `keep`: the handler gets an `EncryptedValue`."""
     tombstones: bool = False
     """Whether the handler also gets deletions of keys: a `sixfold.Tombstone` in place of an event. Without it, records
-    without a value are skipped."""
+    without a value are skipped, with a warning."""
+    takes_none: bool = False
+    """Whether the handler gets None in place of a `Tombstone`."""
     every: schedule.Schedule | None = None
     """Schedule on which the handler is called with a `ScheduleFired` event, in addition to its input."""
     resources: tuple[Opener, ...] = ()
@@ -398,6 +383,28 @@ class Function(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         return self.handler(*args, **kwargs)
+
+    @functools.cached_property
+    def call(self) -> Callable[[Any, Any], Any]:
+        """The handler as a function of `(event, ctx)`, also if it takes fewer arguments."""
+        handler: Callable[..., Any] = self.handler
+        count = handler_types.count_arguments(handler)
+        return handler if count == 2 else lambda *arguments: handler(*arguments[:count])
+
+    @functools.cached_property
+    def plain_inputs(self) -> tuple[plain.PlainType, ...]:
+        """The classes of the topics from which it reads plain records."""
+        return tuple(filter(plain.is_plain, self.on))
+
+    @functools.cached_property
+    def plain_outputs(self) -> tuple[str, ...]:
+        """The topics and patterns to which it writes plain records."""
+        return tuple(dict.fromkeys(cls.__event__.topic for cls in self.emits if plain.is_plain(cls)))
+
+    @functools.cached_property
+    def output_patterns(self) -> tuple[str, ...]:
+        """Those of `plain_outputs` that have wildcards. A worker creates a matching topic at its first use."""
+        return tuple(filter(topic_patterns.has_wildcard, self.plain_outputs))
 
     @property
     def module(self) -> str:
@@ -442,7 +449,29 @@ class Function(Generic[P, R]):
     def is_regrouped(self, cls: type[Event]) -> bool:
         """Whether `key_by=` gives the events of `cls` another key than their own."""
         key = self.key_by.get(cls, ALL)
-        return not isinstance(key, Broadcast) and list_paths(key) != list_paths(cls.__event__.key)
+        if isinstance(key, Broadcast | KeyFunction):
+            return isinstance(key, KeyFunction)
+        return list_paths(key) != list_paths(cls.__event__.key)
+
+    def find_consumed(self, topic: str, output: type[Event]) -> list[type[Event]]:
+        """Returns the classes as which it reads the outputs of the class `output` in `topic`, which can be a pattern."""
+        classes = []
+        for cls in self.filtered_classes:
+            is_same_type = plain.is_plain(cls) or plain.is_plain(output) or cls.__event__.type == output.__event__.type
+            patterns = [cls.__event__.topic] if plain.is_plain(cls) or not self.topic_patterns else self.topic_patterns
+            matches = (pattern for pattern in patterns if topic_patterns.may_overlap(pattern, topic))
+            if is_same_type and any(pattern == topic or not self._is_excluded(topic) for pattern in matches):
+                classes.append(cls)
+        return classes
+
+    def _is_excluded(self, topic: str) -> bool:
+        """Whether the function's patterns leave out `topic`. Without a type, it could not skip its own outputs."""
+        own_topics = {*self.plain_outputs, *(self.output_topics if self.plain_inputs else ())}
+        if topic.endswith(INTERNAL_TOPIC_SUFFIXES) or topic == self.on_failure:
+            return True
+        # With on="raw.*" and emits="*", the inputs are the narrower set.
+        narrower = [name for name in own_topics if not topic_patterns.select(self.topic_patterns, name)]
+        return topic_patterns.is_match(topic, *narrower)
 
     @property
     def has_inbox(self) -> bool:
@@ -481,20 +510,38 @@ class Function(Generic[P, R]):
     @property
     def event_classes(self) -> tuple[type[Event], ...]:
         """The classes that its process must know to decode and encode the function's events."""
-        return (*self.on, *self.emits, *self.replies, *self.reads)
+        return tuple(itertools.filterfalse(plain.is_plain, (*self.on, *self.emits, *self.replies, *self.reads)))
+
+    @property
+    def written_classes(self) -> tuple[type[Event], ...]:
+        """Those of `event_classes` that it emits or replies with."""
+        return tuple(itertools.filterfalse(plain.is_plain, (*self.emits, *self.replies)))
 
     @property
     def output_topics(self) -> tuple[str, ...]:
-        """Topics of the events that the function emits, without duplicates."""
-        return tuple(dict.fromkeys(cls.__event__.topic for cls in self.emits))
+        """Topics of the events that the function emits, without duplicates and without `output_patterns`."""
+        topics = dict.fromkeys(cls.__event__.topic for cls in self.emits)
+        return tuple(topic for topic in topics if topic not in self.output_patterns)
+
+    def resolve_outputs(self, names: Collection[str]) -> tuple[str, ...]:
+        """Returns `output_topics`, and those of the topics `names` that match `output_patterns`."""
+        matches = topic_patterns.select(names, *self.output_patterns)
+        return tuple(dict.fromkeys((*self.output_topics, *itertools.filterfalse(is_reserved_topic, matches))))
 
     @property
     def feedback_topics(self) -> frozenset[str]:
         """Topics on which a time-ordered function consumes event types that it emits, for example from its timers."""
         if self.ordering != "time":
             return frozenset()
-        topics = {cls.__event__.topic for cls in self.emits if cls in self.on and cls not in self.key_by}
-        return frozenset(topics.intersection(self.resolve_sources(topics)))
+        topics = set()
+        for output in self.emits:
+            for cls in self.find_consumed(output.__event__.topic, output):
+                names = (output.__event__.topic, cls.__event__.topic)
+                if cls not in self.key_by and (
+                    name := next(itertools.filterfalse(topic_patterns.has_wildcard, names), "")
+                ):
+                    topics.add(name)
+        return frozenset(topics)
 
     @property
     def retry_topic(self) -> str:
@@ -518,14 +565,13 @@ class Function(Generic[P, R]):
         """Returns the topics that the function consumes, if `names` are the topics on the bus.
 
         These are its declared topics, the topics that match its patterns, and its retry topic if that is used or
-        exists. Patterns do not match the topics that belong to a function, such as dead-letter topics.
+        exists. Patterns do not match the topics that belong to a function, such as dead-letter topics, nor its own
+        plain outputs.
         """
         topics = [
             name
-            for name in (sorted(names) if self.topic_patterns else ())
-            if any(fnmatch.fnmatchcase(name, pattern) for pattern in self.topic_patterns)
-            and not name.endswith(INTERNAL_TOPIC_SUFFIXES)
-            and name not in (self.on_failure, *self.topics)
+            for name in (topic_patterns.select(names, *self.topic_patterns) if self.topic_patterns else ())
+            if (name in self.topic_patterns or not self._is_excluded(name)) and name not in self.topics
         ]
         if not self.uses_retry_topic and self.retry_topic in names:
             topics.append(self.retry_topic)
@@ -562,6 +608,11 @@ class Function(Generic[P, R]):
         return self.on_failure or f"{self.name}.dlq"
 
 
+def is_reserved_topic(name: str) -> bool:
+    """Whether `name` belongs to Kafka, to the framework or to a function, so that no pattern of `emits=` includes it."""
+    return name.endswith(INTERNAL_TOPIC_SUFFIXES) or name.startswith(("__", "system."))
+
+
 class _FunctionDecorator(Protocol[Options]):
     """The type of `function`: it takes a handler, or options."""
 
@@ -591,11 +642,10 @@ def _allow_no_parentheses(with_options: Callable[Options, Any]) -> _FunctionDeco
 @reject_unknown(FunctionDefinitionError)
 def function(
     *,
-    on: EventTypes = (),
-    emits: EventTypes = (),
+    on: Topics = (),
+    emits: Topics = (),
     replies: EventTypes = (),
     reads: EventTypes = (),
-    topics: str | Sequence[str] = (),
     name: str | None = None,
     key_by: KeyBy | None = None,
     ordering: Ordering | TimeOrder | None = None,
@@ -617,25 +667,26 @@ def function(
     on_decrypt_error: DecryptErrorPolicy = "error",
     every: str | datetime.timedelta | schedule.Schedule | None = None,
 ) -> Callable[[Callable[P, R]], Function[P, R]]:
-    """Declares a handler `handler(event, ctx)`, async or sync. Sync handlers run in a thread::
+    """Declares a handler `handler(event)` or `handler(event, ctx)`, async or sync. Sync handlers run in a thread::
 
-        @function(on=OrderPlaced, emits=[OrderAccepted])
-        async def accept(order: OrderPlaced, ctx: Context) -> None:
-            ctx.emit(OrderAccepted(order_id=order.order_id))
+        @function(on="orders", emits="orders-large")
+        def keep_large(order: dict) -> dict | None:
+            return order if order["cents"] > 100_000 else None
 
     Options are explained at the fields of `Function`. In addition:
 
-    - `on`: by default the annotation of the handler's first parameter: a type, a union, or a list of them for `batch`.
-      With `Tombstone` in the annotation, the handler also gets deletions. Without options, write `@function`.
-    - `emits`: the event types of the return annotation are added. A returned event or list of events is emitted.
-    - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
-      created later.
+    - `on`: topics, patterns such as "orders.*" or `re.compile(…)`, or event types. The annotation of the handler's first
+      parameter selects the decoding: `bytes`, `str`, JSON as `dict` or `list`, a model, or event types, which are also
+      the default of `on`. With `None` or `Tombstone` in the annotation, the handler also gets deletions.
+    - `emits`: topics, patterns or event types. A returned value, or each item of a returned list, goes to the only
+      topic. Without a topic, the event types of the return annotation are added.
     - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others. A function
       with state must set it if the order of its input depends on another function, or if it uses `ttl_s` or named
       timers; see docs/guides/order-and-time.md. `TimeOrder(delay_s=5)` is "time" with another delay than one second.
     - `workers`: `(min, max)`, or one number for both. By default `(1, 6)`, but 1 with `tables`, `windows` or a
       `delivery` that skips duplicates. See docs/guides/scaling.md.
-    - `key_by`: for example `{Order: "customer", Rate: ALL}`; see docs/guides/co-partitioning.md.
+    - `key_by`: a field or a function, or one for each type, as in `{Order: "customer", Rate: ALL}`; see
+      docs/guides/co-partitioning.md.
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
     - `tables`: a name or a `TableSpec`, several of them, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
@@ -657,20 +708,26 @@ def function(
     def declare(handler: Callable[P, R]) -> Function[P, R]:
         function_name = name or format_callable(handler).replace("_", "-")
         event, result = handler_types.read_annotations(handler)
-        consumed = _to_types(on)
-        if every is None or any(is_event_class(member) for member in event.members):
-            consumed = _select_consumed(function_name, consumed, event)
+        reply_types = event_options.list_items(replies)
+        try:
+            consumed, patterns = event_options.Inputs(())
+            if on or every is None or any(map(is_event_class, event.members)):
+                consumed, patterns = event_options.select_inputs(on, event, is_batch=batch is not None)
+            emitted = event_options.select_outputs(emits, reply_types, result)
+            new_keys = (_list_record_keys(consumed) if has_state else {}) | event_options.select_keys(key_by, consumed)
+        except (EventDefinitionError, ValueError) as error:
+            raise FunctionDefinitionError(f"{function_name}: {error}") from None
         if every is not None and ScheduleFired not in consumed:
             consumed = (*consumed, ScheduleFired)
-        new_keys = (_list_record_keys(consumed) if has_state else {}) | dict(_to_key_by(key_by))
+        takes_none = event.is_optional(is_batch=batch is not None) and not event.mentions(Tombstone)
         declared = Function(
             name=function_name,
             handler=handler,
             on=consumed,
-            emits=_add_returned(_to_types(emits), _to_types(replies), result),
-            replies=_to_types(replies),
-            reads=_to_types(reads),
-            topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
+            emits=emitted,
+            replies=reply_types,
+            reads=event_options.list_items(reads),
+            topic_patterns=patterns,
             ordering=ordering_name or ("time" if specs or new_keys else "partition"),
             key_by=new_keys,
             has_default_ordering=ordering is None,
@@ -699,7 +756,8 @@ def function(
             has_default_delivery=delivery is None,
             dedupe_s=dedupe_s,
             on_decrypt_error=on_decrypt_error,
-            tombstones=_has_tombstones(consumed, event),
+            tombstones=takes_none or _has_tombstones(consumed, event),
+            takes_none=takes_none,
             every=_parse_schedule(every),
             summary=(inspect.getdoc(handler) or "").partition("\n\n")[0].replace("\n", " "),
         )
@@ -765,61 +823,26 @@ def extend(function: AnyFunction, resources: tuple[Opener, ...], around: tuple[H
     return extended
 
 
-def _to_types(classes: EventTypes) -> tuple[type[Event], ...]:
-    items = (
-        classes
-        if isinstance(classes, Iterable) and not isinstance(classes, type | str) and not get_args(classes)
-        else [classes]
-    )
-    return tuple(member for item in items for member in handler_types.list_members(item))
-
-
 def to_tuple(value: T | Sequence[T]) -> tuple[T, ...]:
     """Returns the items of an option that takes one item, or a list or tuple of them."""
     return tuple(value) if isinstance(value, list | tuple) else (cast("T", value),)
-
-
-def _select_consumed(
-    name: str, on: tuple[type[Event], ...], annotation: handler_types.Annotation
-) -> tuple[type[Event], ...]:
-    """Returns `on`, or else the event types of the handler's `annotation`. Raises FunctionDefinitionError."""
-    if on:
-        return on
-    members = [member for member in annotation.members if member is not Tombstone]
-    if members and all(map(is_event_class, members)):
-        return tuple(members)
-    others = ", ".join(format_callable(member) for member in members if not is_event_class(member))
-    raise FunctionDefinitionError(
-        f"{name}: on= is empty, so expected event types as the annotation of the handler's first parameter, found "
-        f"{annotation.problem or others or 'none'}; define or import the event types before the handler, "
-        "declare a model with event_type(…), or set on="
-    )
-
-
-def _add_returned(
-    emits: tuple[type[Event], ...], replies: tuple[type[Event], ...], result: handler_types.Annotation
-) -> tuple[type[Event], ...]:
-    """Returns `emits` with the event types of the handler's return annotation that no option covers."""
-    declared = [cls for cls in (*emits, *replies) if isinstance(cls, type)]
-    returned = filter(is_event_class, result.members)
-    return (*emits, *(member for member in returned if not any(issubclass(cls, member) for cls in declared)))
 
 
 def _check_annotations(
     function: Function[Any, Any], event: handler_types.Annotation, result: handler_types.Annotation
 ) -> None:
     """Raises FunctionDefinitionError if the handler's annotations contradict the options."""
-    rejected = [cls.__name__ for cls in function.on if not event.accepts(cls)]
+    rejected = [cls.__name__ for cls in function.on if not plain.is_plain(cls) and not event.accepts(cls)]
     annotated = filter(is_event_class, event.members)
     missing = [member.__name__ for member in annotated if not any(issubclass(cls, member) for cls in function.on)]
     undeclared = [member.__name__ for member in result.members if _is_undeclared_model(member, function)]
-    if function.batch is None and event.is_list:
+    if function.batch is None and event.is_list and not function.plain_inputs:
         problem = "the handler takes a list, but batch= is not set; add batch=Batch()"
-    elif function.batch is not None and not event.is_list and any(map(is_event_class, event.members)):
+    elif function.batch is not None and not event.is_list and _has_event_types(function, event):
         problem = "with batch=, the handler gets a list of events; annotate its first parameter with list[…]"
     elif function.batch is not None and any(map(is_event_class, result.members)):
         problem = "a batch handler cannot return events, because each belongs to one record; use ctx[index].emit"
-    elif undeclared and any(map(is_event_class, result.members)):
+    elif undeclared and not function.plain_outputs and any(map(is_event_class, result.members)):
         problem = (
             f"the handler returns events, but {', '.join(undeclared)} is no event type; declare it with event_type(…)"
         )
@@ -828,12 +851,16 @@ def _check_annotations(
         problem = f"it consumes {', '.join(rejected)}, but the handler's event is annotated as {members}; correct one"
     elif missing:
         problem = f"the handler's event is annotated as {', '.join(missing)}, which on= lacks; add it, or remove on="
-    elif function.row_classes and not event.accepts(Tombstone):
+    elif function.row_classes and not (event.accepts(Tombstone) or function.takes_none):
         name = function.row_classes[0].__name__
         problem = f"{name} has rows=True, so the handler also gets deletions; annotate its event as {name} | Tombstone"
     else:
         return
     raise FunctionDefinitionError(f"{function.name}: {problem}")
+
+
+def _has_event_types(function: Function[Any, Any], event: handler_types.Annotation) -> bool:
+    return any(map(is_event_class, event.members)) or any(cls.hints != (Any,) for cls in function.plain_inputs)
 
 
 def _is_undeclared_model(cls: Any, function: Function[Any, Any]) -> bool:
@@ -860,20 +887,10 @@ def _to_specs(windows: Spec | Sequence[Spec]) -> tuple[Spec, ...]:
     return cast("tuple[Spec, ...]", specs)
 
 
-def _list_record_keys(classes: Iterable[type[Event]]) -> dict[type[Any], Key | Broadcast]:
+def _list_record_keys(classes: Iterable[type[Event]]) -> dict[type[Any], NewKey]:
     """Returns the `key_by=` for keys that are records. Their bytes select the partition, but state needs their text."""
     declarations = {cls: cls.__event__ for cls in classes if is_event_class(cls)}
     return {cls: declared.key for cls, declared in declarations.items() if declared.key and declared.has_record_key}
-
-
-def _to_key_by(key_by: object) -> KeyBy:
-    if key_by is None:
-        return {}
-    if not isinstance(key_by, Mapping):
-        raise FunctionDefinitionError(
-            f'key_by={key_by!r}, expected event types with fields, as in {{Order: "customer"}}'
-        )
-    return dict(key_by)
 
 
 def parse_start(start: Start | StartName | datetime.datetime) -> Start:
@@ -930,8 +947,8 @@ _RULES = (
     ),
     _Rule(lambda f: not 0 <= f.delay_s <= 3600, "delay_s is {f.delay_s:g}, expected 0 to 3600 seconds"),
     _Rule(
-        lambda f: f.every is not None and not f.filtered_classes and bool(f.filter or f.topic_patterns),
-        "filter= and topics= have no effect on a schedule; add event types with on=, or remove them",
+        lambda f: f.every is not None and not f.filtered_classes and bool(f.filter),
+        "filter= has no effect on a schedule; add a topic with on=, or remove it",
     ),
     _Rule(
         lambda f: f.on_decrypt_error == "keep" and not any(map(get_encrypted_fields, f.on)),
@@ -952,7 +969,12 @@ _RULES = (
     ),
     _Rule(
         lambda f: bool(f.key_by and f.topic_patterns),
-        "key_by= cannot be combined with topics=; read the matching topics in another function, and emit their events",
+        "key_by= cannot be combined with a pattern in on=, or with another topic than that of the event type; read "
+        "them in another function, and emit their events with key=",
+    ),
+    _Rule(
+        lambda f: f.workers.min == 0 and any(map(topic_patterns.is_regex, f.topic_patterns)),
+        "the host of a sleeping function runs no regular expression; write the pattern with *, or keep one worker",
     ),
     _Rule(
         lambda f: len({cls.__event__.topic for cls in f.row_classes}) < len(f.row_classes),
@@ -987,10 +1009,11 @@ _RULES = (
     ),
     _Rule(
         lambda f: any(spec.has_result for spec in f.windows) and not f.emits,
-        "a window has result=, but emits= is empty; add the type of the result to emits=",
+        "a window has result=, but emits= is empty; add the topic or the type of the result to emits=",
     ),
     _Rule(
-        lambda f: f.timers and not f.emits, "timers=True, but emits= is empty; add the types of the scheduled events"
+        lambda f: f.timers and not f.emits,
+        "timers=True, but emits= is empty; add the topics or the types of the scheduled events",
     ),
     _Rule(
         lambda f: bool(f.tables) and f.retry.mode == "topic",
@@ -1060,16 +1083,18 @@ def check_filter(
 def _check_types(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the handler or an option has the wrong type."""
     name = function.name
-    if not accepts_arguments(function.handler, 2):
+    counts = (1, 2) if function.filtered_classes or function.raw_topics else (0, 1, 2)
+    if not any(accepts_arguments(function.handler, count) for count in counts):
         signature = handler_types.get_signature(function.handler)
-        raise FunctionDefinitionError(f"{name}: the handler takes {signature}, expected (event, ctx)")
+        raise FunctionDefinitionError(f"{name}: the handler takes {signature}, expected (event) or (event, ctx)")
     if _is_generator_function(function.handler):
-        raise FunctionDefinitionError(f"{name}: the handler has `yield`; return a list of events, or call ctx.emit")
+        raise FunctionDefinitionError(f"{name}: the handler has `yield`; return a list, or call ctx.emit")
     for option in ("on", "emits", "replies", "reads"):
         for cls in getattr(function, option):
             if not is_event_class(cls):
+                topic = "the name of a topic, or " if option in ("on", "emits") else ""
                 raise FunctionDefinitionError(
-                    f"{name}: {option}= contains {cls!r}, expected an event class: {EVENT_CLASS_HINT}"
+                    f"{name}: {option}= contains {cls!r}, expected {topic}an event class: {EVENT_CLASS_HINT}"
                 )
     for option, kind in (("retry", Retry), ("batch", Batch), ("breaker", Breaker)):
         value = getattr(function, option)
@@ -1120,34 +1145,14 @@ def check_hooks(name: str, hooks: Sequence[Hook], *, is_plain: bool) -> None:
 
 
 def _check_key_by(function: Function[Any, Any]) -> None:
-    """Raises FunctionDefinitionError unless `key_by` has only consumed types, each with `ALL` or a plaintext field."""
-    consumed = [cls for cls in function.on if cls is not ScheduleFired]
-    for cls, key_field in function.key_by.items():
-        if cls not in consumed:
-            names = ", ".join(other.__name__ for other in consumed) or "none"
+    """Raises FunctionDefinitionError if `key_by` cannot give a tombstone its new key."""
+    for cls, key in function.key_by.items():
+        needs_value = function.is_regrouped(cls) and not (isinstance(key, KeyFunction) and key.takes_record)
+        if function.tombstones and needs_value and not cls.__event__.rows:
             raise FunctionDefinitionError(
-                f"{function.name}: key_by= contains {getattr(cls, '__name__', repr(cls))}, expected a type of on=: {names}"
-            )
-        if isinstance(key_field, Broadcast):
-            continue
-        if not is_key_of(key_field, models.list_field_names(cls)):
-            raise FunctionDefinitionError(
-                f"{function.name}: key_by= has {key_field!r} for {cls.__name__}, expected sixfold.ALL or one of its "
-                f"fields: {', '.join(models.list_field_names(cls)) or 'none'}"
-            )
-        if get_encrypted_fields(cls).keys() & list_outer_fields(key_field):
-            raise FunctionDefinitionError(
-                f"{function.name}: key_by= has the encrypted field {cls.__name__}.{key_field}, but a record's key is "
-                "never encrypted; choose another field"
-            )
-        try:
-            keys.resolve_fields(cls, key_field)
-        except EventDefinitionError as error:
-            raise FunctionDefinitionError(f"{function.name}: key_by=: {error}") from None
-        if function.tombstones and function.is_regrouped(cls) and not cls.__event__.rows:
-            raise FunctionDefinitionError(
-                f"{function.name}: a tombstone of {cls.__name__} has no field {key_field!r} for key_by=. Remove "
-                "Tombstone from the annotation, or give each class whose events replace each other key= and rows=True"
+                f"{function.name}: a tombstone of {cls.__name__} has no field {key!r} for key_by=. To keep the key of "
+                "each record, pass lambda event, record: record.key. Or remove Tombstone and None from the annotation, "
+                "or give each class whose events replace each other key= and rows=True"
             )
 
 

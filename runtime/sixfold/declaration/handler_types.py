@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections.abc
+import contextlib
 import inspect
 import re
 import sys
@@ -11,6 +12,7 @@ import typing
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+_UNIONS = (typing.Union, types.UnionType)
 _SEQUENCES = (list, tuple, collections.abc.Sequence, collections.abc.Collection, collections.abc.Iterable)
 
 
@@ -24,6 +26,23 @@ class Annotation(NamedTuple):
     """Why the annotation cannot be evaluated."""
     text: str = ""
     """The source of an annotation that cannot be evaluated."""
+    hint: Any = Any
+    """The whole annotation."""
+
+    def list_hints(self, *, is_batch: bool) -> tuple[Any, ...]:
+        """Returns the types that one event can have, with their arguments and without None."""
+        return list_members(self._get_event_hint(is_batch=is_batch))
+
+    def is_optional(self, *, is_batch: bool) -> bool:
+        """Whether the type of one event is a union with None."""
+        hint = self._get_event_hint(is_batch=is_batch)
+        return typing.get_origin(hint) in _UNIONS and types.NoneType in typing.get_args(hint)
+
+    def _get_event_hint(self, *, is_batch: bool) -> Any:
+        if not is_batch or (typing.get_origin(self.hint) or self.hint) not in _SEQUENCES:
+            return self.hint
+        item_hint, *_ = typing.get_args(self.hint) or [Any]
+        return item_hint
 
     def mentions(self, cls: type) -> bool:
         """Whether `cls` is a member, or its name occurs in an annotation that cannot be evaluated."""
@@ -46,6 +65,28 @@ def get_signature(handler: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(handler)
 
 
+def accepts_arguments(target: Callable[..., Any], count: int) -> bool:
+    """Whether `target` can be called with `count` positional arguments."""
+    with contextlib.suppress(ValueError):  # no signature is available for functions written in C
+        try:
+            get_signature(target).bind(*[None] * count)
+        except TypeError:
+            return False
+    return True
+
+
+def count_arguments(handler: Callable[..., Any]) -> int:
+    """Returns how many of the arguments `(event, ctx)` a handler gets. Another parameter keeps its default."""
+    if not accepts_arguments(handler, 2):
+        return int(accepts_arguments(handler, 1))
+    with contextlib.suppress(ValueError):  # no signature, or only `*args`
+        _, second, *_ = get_signature(handler).parameters.values()
+        is_context = re.search("ctx|context", f"{second.name} {second.annotation}", re.IGNORECASE)
+        if second.default is not second.empty and not is_context:
+            return 1
+    return 2
+
+
 def read_annotations(handler: Callable[..., Any]) -> tuple[Annotation, Annotation]:
     """Returns the annotations of the event and of the result. Other parameters may use names that do not exist."""
     try:
@@ -61,7 +102,7 @@ def list_members(hint: Any) -> tuple[Any, ...]:
     """Returns the alternatives of a union, without None. Any other `hint` is its only alternative."""
     if type(hint).__name__ == "TypeAliasType":  # `type Name = …` of Python 3.12, or of typing_extensions
         return list_members(hint.__value__)
-    if typing.get_origin(hint) in (typing.Union, types.UnionType):
+    if typing.get_origin(hint) in _UNIONS:
         return tuple(member for argument in typing.get_args(hint) for member in list_members(argument))
     return () if hint is types.NoneType or hint is Ellipsis else (hint,)
 
@@ -91,7 +132,7 @@ def _evaluate(annotation: Any, handler: Callable[..., Any]) -> Annotation:
             members += [item for argument in typing.get_args(member) or [Any] for item in list_members(argument)]
         else:
             members.append(typing.get_origin(member) or member)
-    return Annotation(tuple(dict.fromkeys(members)), is_list)
+    return Annotation(tuple(dict.fromkeys(members)), is_list, hint=hint)
 
 
 def _find_locals(definition: Any) -> dict[str, Any]:

@@ -22,13 +22,16 @@ from sixfold import errors, origin
 from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record
 from sixfold.bus.partitioner import NULL_KEY_PARTITION, select_partition
-from sixfold.declaration.functions import AnyFunction, Broadcast, Function, FunctionDefinitionError, Retry
-from sixfold_events import Event, Tombstone, cloudevents
-from sixfold_events.event import get_key
+from sixfold.declaration.event_options import Broadcast, KeyFunction
+from sixfold.declaration.functions import AnyFunction, Function, FunctionDefinitionError, Retry
+from sixfold_events import Event, Tombstone, cloudevents, plain
+from sixfold_events.event import Key, get_key, join_key, list_paths, read_path
 
 SUFFIX = ".key-by"
 DELETED_KEY_HEADER = "sixfold-deleted-key"
 """In the copy of a tombstone: the text of its own key."""
+TOPIC_HEADER = "sixfold-topic"
+"""In the copy of a plain record: the topic of the original. Its `ce_type`, if it has one, belongs to its producer."""
 TIMESTAMP_HEADER = "sixfold-timestamp"
 """In each copy: the timestamp that a handler would have seen in the original, in Unix milliseconds."""
 
@@ -115,9 +118,30 @@ def copy_record(
         key = get_key(event) if cls.__event__.has_record_key else record.key
         copy = copy_to_key(target, record, event, key, partitions=partitions, now_ms=now_ms)
         return [msgspec.structs.replace(copy, partition=number) for number in range(partitions)]
-    if isinstance(event, Tombstone) and target.is_regrouped(cls):
+    if isinstance(event, Tombstone) and target.is_regrouped(cls) and cls.__event__.rows:
         return []
-    return [copy_to_key(target, record, event, get_key(event, field), partitions=partitions, now_ms=now_ms)]
+    return [copy_to_key(target, record, event, compute_key(event, field, record), partitions=partitions, now_ms=now_ms)]
+
+
+def compute_key(event: Any, key: Key | KeyFunction, record: Record) -> bytes | None:
+    """Returns the key that `key_by=` gives the `event` of `record`. Raises PermanentError if the event has none."""
+    if not isinstance(key, KeyFunction) and not isinstance(event, plain.PlainEvent):
+        return get_key(event, key)
+    value = None if isinstance(event, Tombstone) else plain.get_value(event)
+    try:
+        if isinstance(key, KeyFunction):
+            return key(value, record)
+        return join_key([read_path(value, path) for path in list_paths(key)])
+    except (LookupError, AttributeError, TypeError, ValueError) as error:
+        raise errors.PermanentError(
+            f"key_by= expected a key in {key!r}, found none: {type(error).__name__}: {error}"
+        ) from error
+
+
+def get_copied_type(record: Record) -> bytes:
+    """Returns `Declaration.type` of the class whose record was copied; empty if the copy names none."""
+    headers = dict(record.headers)
+    return headers.get(TOPIC_HEADER) or headers.get("ce_type") or b""
 
 
 def copy_to_key(
@@ -133,14 +157,16 @@ def _copy_headers(record: Record, event: Event | Tombstone) -> list[Header]:
     """Returns the headers for a copy. Adds the type and the id, if only the record's topic and position tell them."""
     added: dict[str, bytes | None] = {TIMESTAMP_HEADER: b"%d" % _find_origin_timestamp_ms(record)}
     event_type = event.__event__.type.encode()
-    if dict(record.headers).get("ce_type") != event_type:
+    if event.__event__.is_plain:
+        added[TOPIC_HEADER] = event_type
+    elif dict(record.headers).get("ce_type") != event_type:
         added["ce_type"] = event_type
     if event.__event__.rows or cloudevents.get_identity(record.headers, record.value) is None:
         suffix = "-deleted" if isinstance(event, Tombstone) else ""
         added["ce_id"] = f"{binding.format_position_id(record)}{suffix}".encode()
     if isinstance(event, Tombstone):
         added[DELETED_KEY_HEADER] = get_key(event)
-    replaced = {origin.HEADER, binding.HEADER, *added}
+    replaced = {origin.HEADER, binding.HEADER, TOPIC_HEADER, *added}
     headers = [header for header in record.headers if header[0] not in replaced]
     headers += added.items()
     return headers
@@ -149,12 +175,14 @@ def _copy_headers(record: Record, event: Event | Tombstone) -> list[Header]:
 def restore_timestamp(function: AnyFunction, record: Record) -> Record:
     """Returns `record` as the handler of `function` sees it, with a timestamp that does not depend on a lag.
 
-    A copy gets the timestamp of its original. With time order, an emitted or imported event gets that of its origin.
+    A copy gets the timestamp of its original, and for a plain record, which has no class, also its topic. With time order, an emitted or imported event gets that of its origin.
     """
     timestamp_ms = _find_origin_timestamp_ms(record) if function.ordering == "time" else record.timestamp_ms
     if record.topic == function.by_key_topic:
         with contextlib.suppress(ValueError):  # an earlier version has written the copy
             timestamp_ms = int(dict(record.headers).get(TIMESTAMP_HEADER) or b"")
+        if function.plain_inputs and (topic := dict(record.headers).get(TOPIC_HEADER)):
+            record = msgspec.structs.replace(record, topic=topic.decode())
     if timestamp_ms == record.timestamp_ms:
         return record
     return msgspec.structs.replace(record, timestamp_ms=timestamp_ms)
@@ -171,8 +199,7 @@ def is_broadcast(function: AnyFunction, record: Record) -> bool:
     """Whether `record` is one of the copies that each partition of `function` gets."""
     if not function.broadcast_types or record.topic != function.by_key_topic:
         return False
-    event_type = dict(record.headers).get("ce_type")
-    return event_type in function.broadcast_types
+    return get_copied_type(record) in function.broadcast_types
 
 
 def build_source_key(function: AnyFunction, record: Record, attributes: cloudevents.Attributes) -> str:

@@ -15,21 +15,29 @@ from __future__ import annotations
 import graphlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from sixfold import errors
 from sixfold.bus import own_events
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold_events import Event, models
 from sixfold_events.event import Key
 from sixfold_events.types.system import ScheduleFired
 
 _Writers = dict[str, frozenset[str]]
-"""Names of the functions that write one function's input, by topic."""
+"""Names of the functions that write one function's input, by topic or pattern."""
 
 
 class MissingOrderingError(FunctionDefinitionError, errors.DeclarationError):
     """The state of a function would depend on a lag, and it does not say whether that is intended."""
+
+
+class KeyDependency(NamedTuple):
+    """A function that reads the outputs of a writer, and the function with state that relies on their order."""
+
+    reader: AnyFunction
+    state_owner: str
 
 
 class Topology:
@@ -55,8 +63,8 @@ class Topology:
             _check_upstream(name, upstream)
         self._races: dict[str, str] = {}
         """By function: why the events of a key can arrive in another order than their causes; else empty."""
-        self.same_key_readers: dict[str, dict[str, str]] = {}
-        """By writer and event type: a function with state whose order holds only if the event has the key of its cause."""
+        self.same_key_readers: dict[str, list[KeyDependency]] = {}
+        """By writer: the functions with state whose order holds only if an output has the key of its cause."""
         for name in order:
             function = self.functions[name]
             self._races[name] = self._find_race(function)
@@ -88,7 +96,8 @@ class Topology:
             return ""
         writer, *other_writers = writers
         inputs = [cls.__event__ for cls in function.on if cls is not ScheduleFired]
-        other_types = {item.type for item in inputs} - {cls.__event__.type for cls in writer.emits}
+        written = {cls for output in writer.emits for cls in function.find_consumed(output.__event__.topic, output)}
+        other_types = set(function.filtered_classes) - written
         if other_writers or other_types or len({item.topic for item in inputs}) > 1:
             return f"{function.name} merges events that {writer.name} emits with other events"
         if writer.extension is not None:
@@ -106,8 +115,7 @@ class Topology:
         for writer in self._list_unawaited_writers(function):
             if writer.extension is not None:
                 continue  # the events of a workflow follow its own waits, not the order of its input
-            readers = self.same_key_readers.setdefault(writer.name, {})
-            readers.update((cls.__event__.type, name) for cls in function.on)
+            self.same_key_readers.setdefault(writer.name, []).append(KeyDependency(function, name))
             if not writer.tables:
                 self._add_same_key_reader(name, writer)
 
@@ -123,7 +131,8 @@ class Topology:
 
         The result is empty for a topic that only outsiders write, and for the retry and schedule topics.
         """
-        return self._writers.get(name, {}).get(topic, frozenset())
+        writers = self._writers.get(name, {})
+        return frozenset().union(*(writers[pattern] for pattern in writers if topic_patterns.is_match(topic, pattern)))
 
     def list_lagging_topics(self, function: AnyFunction) -> tuple[str, ...]:
         """Returns the inputs of `function`, if one can wait in a backlog while it handles newer outside events."""
@@ -175,7 +184,7 @@ def _advise_time_order(function: AnyFunction) -> str:
 def _is_other_field(function: AnyFunction, cls: type[Event], field: Key | None) -> bool:
     """Whether `cls` has `field`, and `function` is known to read it by another key."""
     key = function.key_by.get(cls, cls.__event__.key)
-    return key not in (None, field) and field in models.list_field_names(cls)
+    return key not in (None, field) and field is not None and field in models.list_field_names(cls)
 
 
 def _check_upstream(name: str, upstream: Iterable[AnyFunction]) -> None:
@@ -197,16 +206,15 @@ def _find_writers(reader: AnyFunction, functions: Iterable[AnyFunction]) -> _Wri
 
 
 def _list_shared_topics(writer: AnyFunction, reader: AnyFunction) -> Iterator[str]:
-    """Yields the topics on which `reader` takes events of `writer`."""
-    consumed_types = {cls.__event__.type for cls in reader.on if cls not in reader.key_by}
+    """Yields the topics and patterns on which `reader` takes events of `writer`."""
     if isinstance(writer, key_by.KeyByFunction) and writer.target.name == reader.name:
         yield reader.by_key_topic
     for cls in writer.emits:
         topic = cls.__event__.topic
         if topic in (reader.retry_topic, ScheduleFired.__event__.topic):
             continue
-        is_consumed = cls.__event__.type in consumed_types and topic in reader.resolve_sources([topic])
-        if is_consumed or topic in reader.raw_topics:
+        is_consumed = any(consumed not in reader.key_by for consumed in reader.find_consumed(topic, cls))
+        if is_consumed or topic_patterns.select(reader.raw_topics, topic):
             yield topic
 
 

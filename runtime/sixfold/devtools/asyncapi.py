@@ -14,7 +14,7 @@ from sixfold.bus.kafka import topic_config
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
-from sixfold_events import Event, avro, cloudevents, models
+from sixfold_events import Event, avro, cloudevents, models, plain
 from sixfold_events.event import list_paths
 
 VERSION = "3.0.0"
@@ -47,7 +47,11 @@ def build_document(
     """
     registry = registry or RegistrySettings()
     specs = {spec.name: spec for spec in topics}
-    flows = [(function, *flow) for function in key_by.expand(functions) for flow in _list_flows(function, specs)]
+    flows = [
+        (function, action, topic, [cls for cls in types if not plain.is_plain(cls)])
+        for function in key_by.expand(functions)
+        for action, topic, types in _list_flows(function, specs)
+    ]
     channels: dict[str, dict[type[Event], None]] = {}
     for _, _, topic, types in flows:
         channels.setdefault(topic, {}).update(dict.fromkeys(types))
@@ -147,7 +151,7 @@ def _list_flows(function: AnyFunction, names: Collection[str]) -> Iterable[tuple
     else:
         for topic in dict.fromkeys(map(function.get_input_topic, function.on)):
             yield "receive", topic, [cls for cls in function.on if function.get_input_topic(cls) == topic]
-    for topic in function.output_topics:
+    for topic in function.resolve_outputs(names):
         emitted = [cls for cls in function.emits if cls.__event__.topic == topic]
         yield "send", topic, list(function.on) if isinstance(function, key_by.KeyByFunction) else emitted
     for topic in function.raw_topics:

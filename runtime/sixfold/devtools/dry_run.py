@@ -41,7 +41,7 @@ from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry, settings
 from sixfold.worker.decoder import create_decoder
 from sixfold.worker.partition import Partition
-from sixfold_events import Event, Tombstone, cloudevents, models
+from sixfold_events import Event, Tombstone, cloudevents, models, plain
 
 Scheduled = ScheduledEvent | None
 """None cancels a timer."""
@@ -369,6 +369,8 @@ def to_json(value: Any) -> Any:
     """Converts `value` to JSON types, or to its `repr` if that is impossible. A tombstone becomes None."""
     if isinstance(value, Tombstone):
         return None
+    if isinstance(value, cloudevents.Payload):
+        return plain.to_json_data(value.value)
     try:
         return models.to_json_data(value, str_keys=True)
     except (TypeError, ValueError):
@@ -409,4 +411,11 @@ def _to_cloudevent(event: Event | Tombstone, record: NewRecord) -> dict[str, Any
         if name not in ("content-type", binding.HEADER)
     }
     key = {} if record.key is None else {"partitionkey": record.key.decode(errors="replace")}
-    return {**headers, **key, "datacontenttype": "application/json", "topic": record.topic, "data": to_json(event)}
+    return {
+        "type": "",
+        **headers,
+        **key,
+        "datacontenttype": "application/json",
+        "topic": record.topic,
+        "data": to_json(event),
+    }

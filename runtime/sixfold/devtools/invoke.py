@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 import traceback
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -19,7 +20,8 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher, tracebacks
 from sixfold.bus import binding, partitioner
 from sixfold.bus.base import NewRecord, Record, TopicPartition
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
+from sixfold.declaration.event_options import Broadcast
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run
 from sixfold.invocation.dry_run_mode import Mode, timers_error
@@ -27,10 +29,10 @@ from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state.table import TableReader
 from sixfold.telemetry.skipped_records import SkipReason
+from sixfold.worker import output_topics
 from sixfold.worker.decoder import create_decoder
-from sixfold_events import AnyEvent, DecodeError, Event, cloudevents, is_event, json_format
+from sixfold_events import AnyEvent, DecodeError, Event, cloudevents, is_event, json_format, plain, plain_encoding
 from sixfold_events.errors import EventDataError
-from sixfold_events.event import get_key
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,20 +82,26 @@ async def invoke(
 ) -> Invocation:
     """Calls `function` with `event`: an event, JSON with its fields, or a CloudEvent in JSON format.
 
-    `event_type` selects the type of plain JSON if the function consumes several. The initial table rows are those
+    For a topic of plain records, `event` is the record's value. `event_type` selects the type or the topic if the
+    function consumes several. The initial table rows are those
     stored on the process's bus; without a bus, tables are empty. Raises EventDataError, which names the field, if the
     JSON does not fit the type. Raises UsageError for a type that the function does not consume, and for `emit` without
     a bus. With `is_delivery`, an inbox commits, and a call that sets or cancels a timer fails and publishes nothing.
     """
     if emit and process.bus is None:
         raise errors.UsageError("publishing the outputs needs a bus; omit --emit, or start one")
-    for cls in function.emits if emit else ():
+    for cls in function.written_classes if emit else ():
         await resolver.get_schema_prefix(process, cls)
-    parsed, attributes = read_event(function, event, process=process, event_type=event_type)
-    record = await _to_record(function, parsed, attributes, process)
+    if topic := _select_plain_topic(function, event, event_type):
+        record, parsed = await _read_plain_record(function, topic, event, process)
+        attributes = cloudevents.parse_attributes(record.headers)
+    else:
+        parsed, attributes = read_event(function, event, process=process, event_type=event_type)
+        record = await _to_record(function, parsed, attributes, process)
     mode = Mode.COMMIT if is_delivery else _select_mode(emit=emit)
     async with open_tables(function, [record], process) as rows:
-        (result,) = await dry_run.DryRun(function, process, rows, mode=mode).call([record], events=[parsed])
+        dry_runner = dry_run.DryRun(function, process, rows, mode=mode)
+        (result,) = await dry_runner.call([record], events=None if isinstance(parsed, SkipReason) else [parsed])
         if result.timers and is_delivery:
             error = timers_error(function.name)
             result = dry_run.DryRunResult(
@@ -103,7 +111,7 @@ async def invoke(
         cause = f"invoke/{len(attributes.source)}/{attributes.source}/{result.event_id}"
         outputs = [_with_id(function, cause, index, output) for index, output in enumerate(result.outputs)]
         if emit and outputs:
-            await process.require_bus().publish(outputs)
+            await _publish(function, outputs, process)
         return _to_invocation(function, result, outputs, emitted=emit and bool(outputs))
 
 
@@ -125,7 +133,7 @@ async def invoke_from(
         if record.topic not in sources and not accepts_any_topic:
             consumed = ", ".join(sources) or "none"
             raise errors.UsageError(f"{function.name} does not consume topic {record.topic}; it consumes {consumed}")
-    for cls in function.emits if emit else ():
+    for cls in function.written_classes if emit else ():
         await resolver.get_schema_prefix(process, cls)
     inputs = [await _apply_key_by(function, record, process) for record in records]
     delivered = [record for record in inputs if record is not None]
@@ -141,6 +149,32 @@ async def invoke_from(
         position = invocation.position or f"{record.topic}:{record.partition}:{record.offset}"  # a copy has none
         invocations.append(msgspec.structs.replace(invocation, position=position))
     return invocations
+
+
+async def _publish(function: AnyFunction, outputs: Sequence[NewRecord], process: Process) -> None:
+    if function.output_patterns:
+        await output_topics.ensure(process, function, {output.topic for output in outputs})
+    await process.require_bus().publish(outputs)
+
+
+def _select_plain_topic(function: AnyFunction, event: object, name: str | None) -> str:
+    """Returns the topic as whose plain record `event` is read; empty if it is of an event class."""
+    patterns = [cls.__event__.topic for cls in function.plain_inputs]
+    if not patterns or type(event) in function.on or any(cls.__event__.type == name for cls in function.event_classes):
+        return ""
+    if name is None:
+        return _select_class(function, None).__event__.topic
+    return name if name in patterns or topic_patterns.is_match(name, *patterns) else ""
+
+
+async def _read_plain_record(function: AnyFunction, topic: str, value: object, process: Process) -> tuple[Record, Any]:
+    """Returns the record without a key that `function` would read for `value`, with its event. Raises DecodeError."""
+    payload = cloudevents.Payload(plain.get_type(topic), None, None, plain_encoding.encode(value).value, ())
+    message = publisher.create_record(payload, source="/invoke", clock=process.clock)
+    record = Record(topic, 0, -1, message.timestamp_ms or 0, None, message.value, binding.remove(message.headers))
+    decode = functools.partial(create_decoder(function, process.registry).decode, record)
+    event = await resolver.decode_with_lookup(process, decode)
+    return await _apply_key_by(function, record, process) or record, event
 
 
 def _select_mode(*, emit: bool) -> Mode:
@@ -161,7 +195,7 @@ async def _call(
             dry_runner.commit(results)
             outputs = [output for result in results for output in result.outputs]
             if emit and outputs:
-                await process.require_bus().publish(outputs)
+                await _publish(function, outputs, process)
             all_results += results
     return all_results
 
@@ -180,7 +214,7 @@ async def _apply_key_by(function: AnyFunction, record: Record, process: Process)
     if isinstance(event, SkipReason):
         return record if record.topic in function.topics else None
     topic = function.by_key_topic
-    partitions = (await process.require_bus().count_partitions([topic])).get(topic, 1)
+    partitions = 1 if process.bus is None else (await process.bus.count_partitions([topic])).get(topic, 1)
     copies = key_by.copy_record(function, verified, event, partitions=partitions, now_ms=record.timestamp_ms)
     if not copies:
         raise errors.UsageError(f"the deletion of a row does not name its group; use its copy in {topic}")
@@ -303,12 +337,16 @@ async def _to_record(
     message = encode_input(event, attributes)
     topic = function.get_input_topic(type(event))
     key_field = function.key_by.get(type(event))
-    key = get_key(event, key_field) if isinstance(key_field, str | tuple) else message.key
+    headers = binding.remove(message.headers)
+    key = message.key
+    if key_field is not None and not isinstance(key_field, Broadcast):
+        original = Record(message.topic, 0, -1, attributes.time_ms, key, message.value, headers)
+        key = key_by.compute_key(event, key_field, original)
     partition = 0
     if process.bus is not None and key is not None:
         spec = (await process.bus.topics([topic])).get(topic)
         partition = partitioner.select_partition(key, spec.partitions) if spec is not None else 0
-    return Record(topic, partition, -1, attributes.time_ms, key, message.value, binding.remove(message.headers))
+    return Record(topic, partition, -1, attributes.time_ms, key, message.value, headers)
 
 
 @contextlib.asynccontextmanager

@@ -1,12 +1,12 @@
 """Minimal Kafka ACLs of functions, derived from `topics.list_uses`. Free of I/O.
 
-No function may create a topic: an administrator runs `sixfold topics apply` first. Source: Apache Kafka documentation,
+A function may create only the topics that match a pattern of its `emits=`. For the others, an administrator runs
+`sixfold topics apply` first. Source: Apache Kafka documentation,
 Authorization and ACLs.
 """
 
 from __future__ import annotations
 
-import fnmatch
 import re
 import shlex
 from collections.abc import Iterable, Sequence
@@ -14,10 +14,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
-from sixfold.topics import Resource, Use, has_wildcard, list_server_uses, list_uses
+from sixfold.topics import Resource, Use, list_server_uses, list_uses
 
 PRINCIPAL = "User:{function}"
 """Template of a function's principal."""
@@ -93,9 +93,9 @@ def _to_acl_patterns(use: Use, topics: Sequence[str]) -> list[tuple[str, Pattern
     if use.role != "pattern" or use.name == "*":
         return [(use.name, "literal")]
     prefix = use.name.removesuffix("*")
-    if not has_wildcard(prefix):
+    if not topic_patterns.has_wildcard(prefix):
         return [(prefix, "prefixed")]
-    return [(name, "literal") for name in fnmatch.filter(sorted(topics), use.name)]
+    return [(name, "literal") for name in topic_patterns.select(sorted(topics), use.name)]
 
 
 def to_commands(grants: Iterable[Grant], *, bootstrap: str, config: str = "") -> list[str]:

@@ -30,7 +30,7 @@ from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import timers
 from sixfold.state.rows import DECLARATION_KEY
-from sixfold.worker import dead_letters
+from sixfold.worker import dead_letters, output_topics
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold_events import DecodeError, avro, cloudevents
 
@@ -263,7 +263,7 @@ async def capture(
     Also raises errors of the bus.
     """
     bus = process.require_bus()
-    for cls in (*function.on, *function.emits) if function is not None else ():
+    for cls in function.event_classes if function is not None else ():
         process.registry.add(cls)  # for a function from a file that is not in --app
     inputs = []
     size = 0
@@ -386,7 +386,7 @@ async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.
     output_ids = set()
     window_causes = tuple(f"{spec.name}/".encode() for spec in function.windows)
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
-    partitions = await list_partitions(bus, function.output_topics) if records else []
+    partitions = await list_partitions(bus, await output_topics.list_names(bus, function)) if records else []
     starts = {tp: await bus.offset_at(tp, max(0, since_ms)) for tp in partitions}
     async for record in read_records(bus, starts, await reader.end_offsets(bus, partitions)):
         headers = dict(record.headers)

@@ -34,7 +34,7 @@ from sixfold.process import Process
 from sixfold.state import rows as state_rows
 from sixfold.state import timers, windows
 from sixfold.worker.origins import OriginReader
-from sixfold_events import DecodeError, cloudevents, models
+from sixfold_events import DecodeError, cloudevents, models, plain
 from sixfold_events.type_registry import TypeRegistry
 
 
@@ -126,6 +126,14 @@ def extract_comparable_fields(
     """
     kind = cloudevents.parse_attributes(record.headers).type
     key = {} if record.key is None else {"partitionkey": record.key.decode(errors="replace")}
+    if not kind:
+        is_text = record.value is None or record.value.decode(errors="replace").encode() == record.value
+        content = (
+            {"data": plain.to_json_data(record.value)}
+            if is_text
+            else {"data_base64": msgspec.to_builtins(record.value)}
+        )
+        return {"topic": record.topic, "type": kind, **key, **content}
     try:
         data = {
             "data": models.to_json_data(encryption.redact(registry.decode(record.value, record.headers, record.topic)))

@@ -13,6 +13,8 @@ from sixfold.bus.base import NewRecord, Record
 from sixfold.concurrency.context_variables import copy_context
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
+from sixfold.invocation.context import Context
+from sixfold.invocation.effects import Effects
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.process import Process
 from sixfold.state import deduplication, windows
@@ -20,7 +22,7 @@ from sixfold.state.overlay import TableReader
 from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.worker import retry
 from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP, format_window_id
-from sixfold_events.event import require_event
+from sixfold_events import is_event
 
 
 class RecordClock:
@@ -116,12 +118,20 @@ class Replayer:
         for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
             record = None
             if (event := copy_context().run(spec.result, window)) is not None:
-                record = publisher.create_record(
-                    encryption.redact(require_event(event)), source="/replay", clock=self._process.clock
-                )
+                record = self._encode_result(event, window, number)
             results.append(WindowResult(format_window_id(spec, number, window), record))
         self._rows.apply_writes(changes.encode())
         return results
+
+    def _encode_result(self, result: object, window: windows.ClosedWindow, number: int) -> NewRecord:
+        cause = Record("", number, -1, 0, window.key.encode(), None, ())
+        effects = Effects(self._function, cause, self._process, self._rows, keeps_objects=True)
+        Context(effects).emit(result)
+        (output,) = effects.emitted
+        event = encryption.redact(output.event) if is_event(output.event) else output.event
+        return publisher.create_record(
+            event, source="/replay", clock=self._process.clock, key=effects.select_key(output)
+        )
 
 
 def _compute_digests(record: Record) -> deduplication.Digests:

@@ -20,7 +20,8 @@ import structlog
 from sixfold import errors, tracebacks
 from sixfold.concurrency.daemon_thread import DaemonThread
 from sixfold.concurrency.waits import Wait
-from sixfold.declaration.functions import AnyFunction, Opener, accepts_arguments, format_callable, is_async
+from sixfold.declaration.functions import AnyFunction, Opener, format_callable, is_async
+from sixfold.declaration.handler_types import accepts_arguments
 from sixfold.process import Process
 from sixfold.telemetry import logs
 

@@ -221,7 +221,7 @@ def build_plan(
         )
     emptied = {partition.partition for partition in selected} if request.tables == "empty" else set()
     keeps_time = _omits_inputs(request, inputs)
-    outputs = [cls.__event__.topic for cls in function.emits] if replayed else []
+    outputs = [*function.output_topics, *function.output_patterns] if replayed else []
     plan = Plan(
         function=function.name,
         command=request.format_command(function.name),
@@ -345,7 +345,8 @@ def describe_losses(plan: Plan) -> str:
 def _list_inputs(function: AnyFunction, topics: Collection[str]) -> list[str]:
     """Returns those of `topics` to which the target applies: all but those that the function fills itself."""
     consumed = sorted(set(topics) - {function.retry_topic, TICKS.name})
-    foreign = {function.get_input_topic(cls) for cls in function.on if cls not in function.emits}
+    own_classes = {cls for output in function.emits for cls in function.find_consumed(output.__event__.topic, output)}
+    foreign = {function.get_input_topic(cls) for cls in function.on if cls not in own_classes}
     own = {function.get_input_topic(cls) for cls in function.on} - foreign
     return [topic for topic in consumed if topic not in own] or consumed
 

@@ -14,7 +14,7 @@ from sixfold.declaration import key_by, schedule
 from sixfold.declaration.functions import ALL, AnyFunction, Delivery, Function, Ordering, Retry
 from sixfold.declaration.window_specs import Tumbling
 from sixfold.workflows.functions import WorkflowFunction
-from sixfold_events import Event
+from sixfold_events import Event, plain
 
 
 class StoredFunction(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,6 +39,8 @@ class StoredFunction(msgspec.Struct, frozen=True, kw_only=True):
     """The name of its workflow; empty if it has none."""
     row_types: tuple[tuple[str, str], ...] = ()
     """Those of `on` that have `rows=True`."""
+    plain_types: tuple[tuple[str, str], ...] = ()
+    """Those of `on` and `emits` that are topics of plain records."""
 
 
 def describe(functions: Iterable[AnyFunction]) -> tuple[StoredFunction, ...]:
@@ -50,6 +52,7 @@ def describe(functions: Iterable[AnyFunction]) -> tuple[StoredFunction, ...]:
             emits=_describe_types(function.emits),
             key_by=_describe_types(function.key_by),
             row_types=_describe_types(function.row_classes),
+            plain_types=_describe_types(filter(plain.is_plain, (*function.on, *function.emits))),
             raw_topics=function.raw_topics,
             topic_patterns=function.topic_patterns,
             ordering=function.ordering,
@@ -67,7 +70,7 @@ def describe(functions: Iterable[AnyFunction]) -> tuple[StoredFunction, ...]:
     )
 
 
-def _describe_types(classes: Iterable[type[Event]]) -> tuple[tuple[str, str], ...]:
+def _describe_types(classes: Iterable[Any]) -> tuple[tuple[str, str], ...]:
     return tuple((cls.__event__.type, cls.__event__.topic) for cls in classes)
 
 
@@ -83,6 +86,7 @@ def rebuild(stored_functions: Sequence[StoredFunction]) -> tuple[AnyFunction, ..
 
 
 def _rebuild(stored: StoredFunction, classes: dict[tuple[str, str], type[Event]]) -> AnyFunction:
+    classes = classes | {(name, topic): plain.get_type(topic, (Any,)) for name, topic in stored.plain_types}
     options: dict[str, Any] = {
         "name": stored.name,
         "handler": _ignore,

@@ -71,6 +71,7 @@ def store(event: Any) -> StoredEvent:
             f"use an event without this field, and let a function without an inbox emit {cls.__name__} for it"
         )
     payload = cloudevents.get_encoder(cls).encode(event, None)
+    assert payload.value is not None
     stored = _to_readable(event, payload.value)
     record = StoredRecord(_compute_checksum(stored), cls.__event__.format, payload.key, payload.key_text, payload.value)
     return replace(stored, record=record)

@@ -14,7 +14,8 @@ import msgspec
 
 from sixfold import errors, topics
 from sixfold.bus import offset_metadata
-from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction, Broadcast
+from sixfold.declaration.event_options import Broadcast
+from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.declaration.window_specs import Spec
 from sixfold.state import row_types, windows
 from sixfold_events import Event
@@ -115,7 +116,7 @@ def _list_type_inputs(function: AnyFunction, cls: type[Event]) -> list[Input]:
         key += f" of rows with the key {declared.key!r}"  # `NAME.key-by` knows the groups only of these
     return [
         Input(type=declared.type, topic=topic, key=key, is_copied=field is not None)
-        for topic in function.topic_patterns or [declared.topic]
+        for topic in ([] if declared.is_plain else function.topic_patterns) or [declared.topic]
     ]
 
 

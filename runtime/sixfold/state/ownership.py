@@ -20,7 +20,7 @@ from sixfold import errors
 from sixfold.bus.base import Record
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.declaration.functions import BY_KEY_SUFFIX, NAMED_TIMERS_TABLE
-from sixfold_events import cloudevents, is_event
+from sixfold_events import cloudevents, is_event, plain
 from sixfold_events.event import NULL_KEY_NAME, get_key
 
 _SHOWN_MAX = 100
@@ -161,8 +161,8 @@ class Owner(msgspec.Struct, frozen=True):
             return RowKeyError(
                 f"table {table!r}: expected the key {_show(key)} that key_by= gives the event, or a key that begins "
                 f"with {_show(key + b'/')}, found {_show(row_key)}. The rows of other keys are in other partitions. Use "
-                "ctx.key, or name another field in key_by=. For a computed key, such as a name in lower case, put a "
-                f"function before this one that emits the event with that key. {_NEW_NAME}"
+                "ctx.key, or name another field in key_by=. For a computed key, such as a name in lower case, give "
+                f"key_by= a function. {_NEW_NAME}"
             )
         else:
             return RowKeyError(
@@ -193,7 +193,9 @@ def explain_missing_key(record: Record, event: Any, state: str) -> str:
     field = event.__event__.key if is_event(event) else None
     name = type(event).__name__
     cure = f'Declare key_by={{{name}: "{field or "FIELD"}"}}. {_NEW_NAME}'
-    source = "set the key in the producer" if field else f'give {name} key="FIELD"'
+    source = (
+        "set the key in the producer" if field or isinstance(event, plain.PlainEvent) else f'give {name} key="FIELD"'
+    )
     return (
         f"expected a record with a key, found none at {record.topic}:{record.partition}:{record.offset}. The topic has "
         f"several partitions, so {state} would be split among them. {cure}. Or {source}, which helps only for new records"

@@ -15,6 +15,7 @@ from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus.base import Bus
 from sixfold.bus.partitioner import select_partition
+from sixfold.declaration.event_options import Broadcast
 from sixfold.declaration.functions import AnyFunction
 from sixfold.state import windows
 from sixfold.state.ownership import list_possible_keys
@@ -95,8 +96,10 @@ def _to_json_or_repr(value: Any) -> Any:
 
 
 def _always_has_key(function: AnyFunction, cls: type[Event]) -> bool:
+    if cls.__event__.is_plain:
+        return False
     new_key = function.key_by.get(cls)
-    key_field = new_key if isinstance(new_key, str | tuple) else cls.__event__.key
+    key_field = cls.__event__.key if new_key is None or isinstance(new_key, Broadcast) else new_key
     return any(field.name == key_field and not models.allows_none(field.type) for field in models.list_fields(cls))
 
 

@@ -37,15 +37,17 @@ class SkipReason(enum.Enum):
 
 
 _LEVELS = {
-    SkipReason.TOMBSTONE: "info",
+    SkipReason.TOMBSTONE: "warning",
     SkipReason.CONFLICT: "warning",
     SkipReason.UNKNOWN_TYPE: "warning",
     SkipReason.OTHER_TYPE: "info",
 }
 """Log levels by reason. Skips that the user requested, or that are harmless, are logged only for debugging."""
 _HINTS = {
-    SkipReason.UNKNOWN_TYPE: "no class has their type; if one should read them, give it that type=, or the name of "
-    "their Avro record",
+    SkipReason.TOMBSTONE: "they have no value, and delete their keys; to get them, annotate the event as `… | None` or "
+    "`… | Tombstone`, and to pass them on, call ctx.emit(None, key=ctx.key)",
+    SkipReason.UNKNOWN_TYPE: "no class has their type; if one should read them, give it that type=, the name of "
+    "their Avro record, or their value as a Literal",
     SkipReason.CONFLICT: "they have the ce_id of handled events, but another value, key or topic; if they "
     "are other events, their producer must give each its own ce_id, or remove the header that it has copied",
 }

@@ -31,7 +31,9 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar, cast, overload
+
+import msgspec
 
 from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
@@ -58,14 +60,14 @@ from sixfold.state import queries
 from sixfold.state.rows import DECLARATION_KEY
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
-from sixfold.topics import collect_required_topics, resolve_event_settings
+from sixfold.topics import TICKS, collect_required_topics, resolve_event_settings
 from sixfold.worker import runner
 from sixfold.worker.dead_letters import DeadLetter, parse_dead_letter
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import Worker
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.functions import WorkflowFunction
-from sixfold_events import AnyEvent, Event, Tombstone
+from sixfold_events import AnyEvent, Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed
 
@@ -416,11 +418,16 @@ class Harness:
 
     async def _own_topics(self) -> list[TopicSpec]:
         """Returns the existing topics that belong to the tested functions and their events."""
+        existing = await self.bus.topics()
         declared = {*self._topics, *(function.dead_letter_topic for function in self._functions)}
+        for function in self._functions:
+            if function.plain_inputs or function.plain_outputs:
+                declared.update(function.resolve_sources(existing), function.resolve_outputs(existing))
+        declared.discard(TICKS.name)
         derived = tuple(f"{function.name}." for function in self._functions)
         return [
             spec
-            for name, spec in sorted((await self.bus.topics()).items())
+            for name, spec in sorted(existing.items())
             if name in declared or (name.startswith(derived) and name.endswith(INTERNAL_TOPIC_SUFFIXES))
         ]
 
@@ -504,15 +511,29 @@ class Harness:
 
     async def publish(
         self,
-        *events: AnyEvent | Tombstone,
+        *events: Any,
+        topic: str | None = None,
+        key: object = msgspec.UNSET,
         correlation_id: str = "",
         headers: publisher.Headers | None = None,
         origin: datetime.datetime | None = None,
         event_id: str | None = None,
     ) -> list[Position]:
-        """Publishes `events` as an external client does."""
+        """Publishes `events` as an external client does. With `topic`, they are bytes, text or JSON.
+
+        A topic that matches a pattern of a function is created.
+        """
+        is_input = topic and any(topic in function.resolve_sources([topic]) for function in self._functions)
+        if topic and is_input and topic not in await self.bus.topics([topic]):
+            await self.bus.create_topics([TopicSpec(name=topic)])
         return await self._publisher.publish(
-            *events, correlation_id=correlation_id, headers=headers, origin=origin, event_id=event_id
+            *events,
+            topic=topic,
+            key=key,
+            correlation_id=correlation_id,
+            headers=headers,
+            origin=origin,
+            event_id=event_id,
         )
 
     async def publish_records(self, *records: NewRecord) -> list[Position]:
@@ -594,20 +615,30 @@ class Harness:
                     continue
                 raise NotIdleError(f"not idle within {within_s:g} s: {await self._describe()}") from None
 
-    async def emitted(self, cls: type[E]) -> list[E]:
-        """Returns all events of type `cls` in its topic, ordered by partition and offset.
+    @overload
+    async def emitted(self, source: type[E]) -> list[E]: ...
+
+    @overload
+    async def emitted(self, source: str, value_type: object = ...) -> list[Any]: ...
+
+    async def emitted(self, source: str | type[Any], value_type: object = Any) -> list[Any]:
+        """Returns all events of a class, or all values of a topic as `Client.read` does, by partition and offset.
 
         This includes events that the test published and events that functions emitted. Encrypted fields are decrypted,
         unless the test has put their key into `harness.keys.rejected`.
         """
-        event_class = cast("type[Event]", cls)
+        if isinstance(source, str):
+            is_output = any(source in function.resolve_outputs([source]) for function in self._functions)
+            is_unused = is_output and source not in await self.bus.topics([source])
+            return [] if is_unused else await self.client.read(source, value_type)
+        event_class = cast("type[Event]", source)
         name = event_class.__event__.type.encode()
         events = [
             await self._decode(event_class, record)
             for record in await self.records(event_class.__event__.topic)
             if record.value is not None and dict(record.headers).get("ce_type") == name
         ]
-        return [cast("E", await self._encryptor.decrypt(event, keep_undecryptable=True)) for event in events]
+        return [await self._encryptor.decrypt(event, keep_undecryptable=True) for event in events]
 
     async def _decode(self, cls: type[Event], record: Record) -> Event:
         decode = functools.partial(self.process.registry.decode_as, cls, record.value, record.headers)
@@ -693,6 +724,12 @@ class Harness:
         if self._has_work():
             return False
         for run in self._runners:
+            if run.function.topic_patterns:
+                sources = run.function.resolve_sources(await self.bus.count_partitions())
+                if not sources:
+                    continue
+                if run.worker is None or sources != run.worker.topics:
+                    return False
             if run.background is not None and await run.background.run_once():
                 return False
             lag = await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
@@ -706,6 +743,8 @@ class Harness:
         """Whether a worker starts, works or waits for a retry."""
         for run in self._runners:
             activity = None if run.worker is None else run.worker.get_activity()
+            if activity is None and run.function.topic_patterns:
+                continue  # `_is_idle` looks for its topics
             if activity is None or activity.busy or activity.due_s or activity.is_behind_clock:
                 return True
         return self.chaos.is_rebalancing

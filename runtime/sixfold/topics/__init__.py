@@ -7,7 +7,6 @@ derived from it.
 from __future__ import annotations
 
 import datetime
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
@@ -28,9 +27,10 @@ from sixfold.declaration.functions import (
     TIMERS_TABLE,
     AnyFunction,
 )
+from sixfold.declaration.topic_patterns import has_wildcard
 from sixfold.declaration.topology import Topology
 from sixfold.errors import DeclarationError
-from sixfold_events import Event
+from sixfold_events import Event, plain
 from sixfold_events.event import TopicOptions, get_encrypted_fields
 from sixfold_events.types.system import ProcessMetricsReported, RequestFailed, ScheduleFired, SchemaAnnounced
 
@@ -50,7 +50,6 @@ _FRAMEWORK_TOPICS = {spec.name: spec for spec in (REPORTS, TICKS, REPLIES, SCHEM
 READ = ("Read", "Describe", "DescribeConfigs")
 WRITE = ("Write", "Describe", "DescribeConfigs")
 DESCRIBE = ("Describe", "DescribeConfigs")
-_WILDCARD = re.compile(r"[*?\[]")
 
 Resource = Literal["topic", "group", "transactional-id"]
 Role = Literal["declared", "external", "pattern", "by-key", "retry", "redrive", "dead-letter", "changelog", "operator"]
@@ -117,7 +116,11 @@ def list_uses(
 def list_server_uses(function: AnyFunction) -> list[Use]:
     """Returns what `sixfold run --port` reads for `function`, in addition to `list_uses`."""
     shown = (*function.output_topics, function.dead_letter_topic, build_handled_spec(function.name).name)
-    return [Use(REPORTS.name, READ, "probes and metrics"), *(Use(name, READ, "dashboard") for name in shown)]
+    return [
+        Use(REPORTS.name, READ, "probes and metrics"),
+        *(Use(name, READ, "dashboard") for name in shown),
+        *(Use(pattern, READ, "dashboard", role="pattern") for pattern in function.output_patterns),
+    ]
 
 
 def _list_event_uses(function: AnyFunction, topology: Topology) -> Iterator[Use]:
@@ -139,6 +142,8 @@ def _list_event_uses(function: AnyFunction, topology: Topology) -> Iterator[Use]
             yield Use(consumer, ("Describe",), f"awaits {consumer}", "group")
     for topic in function.output_topics:
         yield Use(topic, WRITE, "emits")
+    for pattern in function.output_patterns:
+        yield Use(pattern, (*WRITE, "Create"), "emits, and creates missing topics", role="pattern")
 
 
 def _get_pattern_role(pattern: str) -> Role:
@@ -157,7 +162,7 @@ def _list_framework_uses(function: AnyFunction) -> Iterator[Use]:
     handled = build_handled_spec(function.name)
     yield Use(pause.name, READ, "learns of a pause", role="operator", spec=pause, is_state=True)
     yield Use(handled.name, (), "handled dead letters", role="operator", spec=handled)
-    if filter_user_types((*function.on, *function.reads)):
+    if filter_user_types((*function.on, *function.reads)) or any(map(plain.has_schemas, function.plain_inputs)):
         yield Use(SCHEMAS.name, READ, "reads schemas of consumed events", spec=SCHEMAS, is_state=True)
     if filter_user_types((*function.emits, *function.replies)):
         yield Use(SCHEMAS.name, WRITE, "announces schemas of emitted events", spec=SCHEMAS, is_state=True)
@@ -198,11 +203,6 @@ def _is_optional(function: AnyFunction, table: str) -> bool:
 
 def _list_event_types(function: AnyFunction) -> tuple[type[Event], ...]:
     return (*function.on, *function.emits, *function.replies, *function.reads, *function.deletes)
-
-
-def has_wildcard(pattern: str) -> bool:
-    """Whether a pattern of `topics=` can match more than one name."""
-    return _WILDCARD.search(pattern) is not None
 
 
 def list_topic_names(uses: Iterable[Use]) -> list[str]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fnmatch
 import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
@@ -21,7 +20,7 @@ from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus import binding, offset_metadata, reader
 from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Start, TopicPartition
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
@@ -61,13 +60,13 @@ def format_count(count: int) -> str:
 
 async def list_partitions(bus: Bus, pattern: str) -> list[TopicPartition]:
     """Returns the partitions of a topic, or of the topics that match a pattern. Omits topics that this user may not see."""
-    is_pattern = any(character in pattern for character in "*?[")
+    is_pattern = topic_patterns.has_wildcard(pattern)
     specs = {} if is_pattern else await bus.topics([pattern])
     counts = await bus.count_partitions() if is_pattern else {name: spec.partitions for name, spec in specs.items()}
     return [
         TopicPartition(topic, number)
         for topic, count in counts.items()
-        if not is_pattern or (fnmatch.fnmatchcase(topic, pattern) and not topic.endswith(INTERNAL_TOPIC_SUFFIXES))
+        if not is_pattern or (topic_patterns.is_match(topic, pattern) and not topic.endswith(INTERNAL_TOPIC_SUFFIXES))
         for number in range(count)
     ]
 
@@ -112,7 +111,7 @@ async def find_skipped_events(bus: Bus, function: AnyFunction, previous: Sequenc
 
 
 def _matches(partition: TopicPartition, item: Input) -> bool:
-    return fnmatch.fnmatchcase(partition.topic, item.topic)
+    return topic_patterns.is_match(partition.topic, item.topic)
 
 
 async def has_rows(table_reader: TableReader, table: str, number: int, kind: str) -> bool:
@@ -154,7 +153,7 @@ async def check_start(
     for topic in function.guarded_topics:
         if topic in empty_topics:
             continue
-        if any(fnmatch.fnmatchcase(partition.topic, topic) for partition in await bus.committed(function.name)):
+        if any(topic_patterns.is_match(partition.topic, topic) for partition in await bus.committed(function.name)):
             continue
         count = await count_unread(bus, function.name, topic)
         if count and function.has_inbox:
@@ -207,7 +206,7 @@ async def check_backlog(process: Process, function: AnyFunction, copartitioning:
     read_topics = {partition.topic for partition, offset in (await bus.committed(function.name)).items() if offset}
     decode = copartitioning.wrap_decoder(create_decoder(function, process.registry).decode)
     for item in declarations.list_inputs(function):
-        if item.is_copied or any(fnmatch.fnmatchcase(topic, item.topic) for topic in read_topics):
+        if item.is_copied or any(topic_patterns.is_match(topic, item.topic) for topic in read_topics):
             continue
         read_topics.add(item.topic)
         ends = await reader.end_offsets(bus, await list_partitions(bus, item.topic))
@@ -311,7 +310,7 @@ class _KeyByCheck:
                 await consumer.seek(partition, start)
             async with contextlib.aclosing(reader.read_to_end(consumer, self._copy_ends)) as pages:
                 async for page in pages:
-                    types = {dict(record.headers).get("ce_type") or b"" for record in page}
+                    types = set(map(key_by.get_copied_type, page))
                     for name in sorted(name.decode(errors="replace") for name in types):
                         if declarations.hash_text(name) in removed_types:
                             return _explain_unhandled_copies(function, name)
@@ -510,7 +509,7 @@ class TableCheck:
             return True  # the producer sets the keys, and one version does not name their field
         topic = function.by_key_topic if old.is_copied else old.topic
         committed = await self._process.require_bus().committed(function.name)
-        ends = {tp: offset for tp, offset in committed.items() if fnmatch.fnmatchcase(tp.topic, topic)}
+        ends = {tp: offset for tp, offset in committed.items() if topic_patterns.is_match(tp.topic, topic)}
         return await _has_declared_keys(self._process, function, item, ends)
 
     async def _find_unreadable_row(
@@ -551,11 +550,7 @@ def _is_same_input(old: Input, item: Input) -> bool:
 
 
 def _has_common_topic(previous: Collection[Input], inputs: Collection[Input]) -> bool:
-    return any(
-        fnmatch.fnmatchcase(old.topic, item.topic) or fnmatch.fnmatchcase(item.topic, old.topic)
-        for old in previous
-        for item in inputs
-    )
+    return any(topic_patterns.may_overlap(old.topic, item.topic) for old in previous for item in inputs)
 
 
 def _format_topics(inputs: Collection[Input]) -> str:

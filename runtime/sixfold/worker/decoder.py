@@ -15,7 +15,8 @@ unknown, on a topic with one known type                  `DecodeError`
 
 Records of producers that do not use CloudEvents have no type, and a type that was copied from another topic does not
 count (`bus/binding.py`). Such a record is of the only candidate, unless it is Avro of another type. Among several, the
-name of the Avro record decides, or the position of the Protobuf message in its `.proto` file.
+name of the Avro record decides, the position of the Protobuf message in its `.proto` file, or a field of the JSON that
+is a different `Literal` in each class. The records of a topic without a class are read by `plain.Reader`.
 
 A tombstone (a record without a value) marks a key as deleted. A function gets a `Tombstone` for a class with
 `rows=True`, or if its handler is annotated with it. Otherwise it skips the record (`SkipReason.TOMBSTONE`).
@@ -24,17 +25,18 @@ A tombstone (a record without a value) marks a key as deleted. A function gets a
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
 from sixfold import errors
 from sixfold.bus import binding, own_events
 from sixfold.bus.base import Record
-from sixfold.declaration import filters
+from sixfold.declaration import filters, topic_patterns
 from sixfold.declaration.functions import BY_KEY_SUFFIX, AnyFunction
-from sixfold.declaration.key_by import DELETED_KEY_HEADER
+from sixfold.declaration.key_by import DELETED_KEY_HEADER, TOPIC_HEADER
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.topics import filter_user_types
 from sixfold_events import (
@@ -44,11 +46,14 @@ from sixfold_events import (
     avro,
     cloudevents,
     debezium,
+    discriminator,
     json_format,
     keys,
     models,
+    plain,
     protobuf_format,
 )
+from sixfold_events.errors import EventDataError
 from sixfold_events.event import get_key
 from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError, has_record_name
 from sixfold_events.types.system import ScheduleFired
@@ -59,6 +64,11 @@ _JSON_NULL = b"null"
 """A deletion behind Debezium's `ExtractNewRecordState`."""
 _STRUCTURED_MARK = b'"specversion"'
 """A value without it is no whole CloudEvent in JSON, so its content type need not be read."""
+
+
+class Decoder(Protocol):
+    def decode(self, record: Record) -> Any:
+        """Returns the event of `record`, or a `SkipReason`. Raises DecodeError."""
 
 
 class EventDecoder:
@@ -119,14 +129,30 @@ class EventDecoder:
         if value is None:
             return SkipReason.TOMBSTONE
         codec = self._codecs.get(cls)
-        if codec is not None and value.startswith(codec.prefix) and value.find(_STRUCTURED_MARK) < 0:
-            return codec.decode_current(value)  # same result as `decode_as`, but faster
-        return self._decode_or_skip(cls, record, value)
+        try:
+            if codec is not None and value.startswith(codec.prefix) and value.find(_STRUCTURED_MARK) < 0:
+                return codec.decode_current(value)  # same result as `decode_as`, but faster
+            return self._decode_or_skip(cls, record, value)
+        except EventDataError:
+            if reason := self._find_other_shape(cls, record, value):
+                return reason
+            raise
+
+    def _find_other_shape(self, cls: type[Event], record: Record, value: bytes) -> SkipReason | None:
+        """Returns why to skip JSON that does not fit the only class of its topic, unless it says that it is one."""
+        if not value.startswith(b"{") or get_event_type(record):
+            return None
+        if self._filter is not None and not self._filter.admits(record, lambda: json_format.parse(value)):
+            return SkipReason.FILTER
+        return SkipReason.UNKNOWN_TYPE if plain.is_other_class(_find_discriminator((cls,)), value) else None
 
     def _select_by_prefix(self, record: Record, prefix: bytes) -> type[Event] | SkipReason:
         """Selects the class of a record without headers. Remembers it if `prefix`, a brace or a schema id, decides."""
         cls = self._select_class(record, b"")
-        if isinstance(cls, type) and (prefix == b"{" or (prefix[:1] == b"\0" and cls.__event__.format == "avro")):
+        is_only_class = len(self._untyped_candidates.get(record.topic, self._filtered_classes)) == 1
+        if isinstance(cls, type) and (
+            (prefix == b"{" and is_only_class) or (prefix[:1] == b"\0" and cls.__event__.format == "avro")
+        ):
             self._classes_by_prefix[record.topic, prefix] = cls
         return cls
 
@@ -180,10 +206,13 @@ class EventDecoder:
             cls: type[Event] | None = protobuf_format.find_class(classes, value, record.headers)
             if cls is not None:
                 return cls
+        if value[:1] == b"{" and (field := _find_discriminator(tuple(classes))):
+            selected: type[Event] | None = field.select(json_format.parse(value))
+            return selected
         raise self._type_error(
             record,
-            "a record without the header ce_type, which producers must set because the topic has several event types; "
-            "a header that was copied from another record does not count",
+            "a record without the header ce_type. The topic has several event types, so give each class a field that is "
+            "a different Literal, or let producers set the header; one that was copied from another record does not count",
         )
 
     def _type_error(self, record: Record, actual: str) -> DecodeError:
@@ -283,6 +312,9 @@ class EventDecoder:
             )
 
 
+_find_discriminator = functools.cache(discriminator.find)
+
+
 def _index_by_type(classes: Iterable[type[Event]]) -> dict[bytes, type[Event]]:
     return {cls.__event__.type.encode(): cls for cls in classes}
 
@@ -334,6 +366,55 @@ class OwnEventDecoder:
         return event
 
 
+class PlainDecoder:
+    """The decoder for functions that read plain records. It passes the records of event classes to `typed_decoder`."""
+
+    def __init__(self, function: AnyFunction, registry: TypeRegistry, typed_decoder: Decoder) -> None:
+        self._function = function
+        self._registry = registry
+        self._typed_decoder = typed_decoder
+        self._filter = filters.Filter(function.filter) if function.filter else None
+        is_forwarded = bool(function.plain_outputs)
+        self._readers = {
+            cls.__event__.topic: plain.Reader(cls, is_forwarded=is_forwarded) for cls in function.plain_inputs
+        }
+        self._readers_by_topic: dict[str, plain.Reader | None] = {
+            cls.__event__.topic: None for cls in function.on if not plain.is_plain(cls)
+        }
+
+    def decode(self, record: Record) -> Any:
+        """Returns a `PlainEvent`, or else what `EventDecoder.decode` returns."""
+        is_copy = bool(self._function.key_by) and record.topic.endswith(BY_KEY_SUFFIX)
+        reader = self._find_reader(self._get_copied_topic(record) if is_copy else record.topic)
+        if reader is None:
+            return self._typed_decoder.decode(record)
+        value = record.value
+        is_deleted = value is None or (value == _JSON_NULL and plain.has_schemas(reader.cls))
+        if is_deleted and not self._function.tombstones:
+            return SkipReason.TOMBSTONE
+        if self._filter is not None and not is_copy:
+            read = functools.partial(reader.read_untyped, value or _JSON_NULL, record.headers, self._registry)
+            if not self._filter.admits(record, read):
+                return SkipReason.FILTER
+        if value is not None and not is_deleted:
+            return reader.read(value, record.headers, self._registry) or SkipReason.UNKNOWN_TYPE
+        key = dict(record.headers).get(DELETED_KEY_HEADER) if is_copy else record.key
+        return SkipReason.TOMBSTONE if key is None else Tombstone(reader.cls, key.decode(errors="surrogateescape"))
+
+    def _get_copied_topic(self, copy: Record) -> str:
+        """An earlier version may have read the topic with an event class, whose copies name only their type."""
+        if topic := dict(copy.headers).get(TOPIC_HEADER):
+            return topic.decode()
+        only, *others = self._function.key_by
+        return "" if others else only.__event__.topic
+
+    def _find_reader(self, topic: str) -> plain.Reader | None:
+        if topic not in self._readers_by_topic:
+            matches = (reader for pattern, reader in self._readers.items() if topic_patterns.is_match(topic, pattern))
+            self._readers_by_topic[topic] = self._readers.get(topic) or next(matches, None)
+        return self._readers_by_topic[topic]
+
+
 class RawDecoder:
     """The decoder for functions that take raw records: it only applies the function's filter.
 
@@ -350,14 +431,27 @@ class RawDecoder:
         return SkipReason.FILTER
 
 
-def create_decoder(
-    function: AnyFunction, registry: TypeRegistry
-) -> EventDecoder | KeyByDecoder | OwnEventDecoder | RawDecoder:
+def create_decoder(function: AnyFunction, registry: TypeRegistry) -> Decoder:
     """Returns the decoder for the records of `function`."""
     if function.raw_topics:
         return RawDecoder(function)
+    if function.plain_inputs:
+        classes = tuple(cls for cls in function.on if not plain.is_plain(cls))
+        new_keys = {cls: key for cls, key in function.key_by.items() if cls in classes}
+        typed = dataclasses.replace(function, on=classes, key_by=new_keys, topic_patterns=())
+        return PlainDecoder(function, registry, create_decoder(typed, registry) if classes else _NoClasses(function))
     decoder = KeyByDecoder(function, registry) if function.key_by else EventDecoder(function, registry)
     return OwnEventDecoder(function, registry, decoder) if own_events.list_topics(function.on) else decoder
+
+
+class _NoClasses(NamedTuple):
+    function: AnyFunction
+
+    def decode(self, record: Record) -> Any:
+        raise DecodeError(
+            f"{self.function.name}: expected a record of a topic in on=, found one of {record.topic}, which another version "
+            "consumes; redrive it if that version returns"
+        )
 
 
 def _parse_json_or_text(value: bytes | None) -> Any:

@@ -7,9 +7,9 @@ import contextlib
 import contextvars
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent import futures
-from typing import Any
+from typing import Any, get_origin
 
 import structlog
 
@@ -20,7 +20,7 @@ from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal, SyncBatchContext, SyncContext
 from sixfold.worker import django_connections
-from sixfold_events import Tombstone, is_event, is_event_class, models
+from sixfold_events import Tombstone, is_event, is_event_class, models, plain
 
 Submit = Callable[[Callable[[], Any]], futures.Future[Any]]
 """Starts a call in a thread."""
@@ -49,19 +49,29 @@ def create_sync_context(effects: Effects | BatchEffects, portal: Portal | None) 
     return SyncContext(effects, portal) if isinstance(effects, Effects) else SyncBatchContext(effects, portal)
 
 
+def to_argument(function: AnyFunction, event: Any) -> Any:
+    """Returns a decoded event, or the list of a batch, as the handler and its hooks get it."""
+    if not (function.plain_inputs or function.takes_none):
+        return event
+    if isinstance(event, list):
+        return [to_argument(function, item) for item in event]
+    return None if function.takes_none and isinstance(event, Tombstone) else plain.get_value(event)
+
+
 async def call_handler(event: Any, effects: Effects | BatchEffects, submit: Submit) -> Any:
     """Calls the handler inside its hooks, and applies its result. Returns a result that is no event, or None.
 
     A plain handler runs in a thread, together with its plain hooks.
     """
     function = effects.function
+    event = to_argument(function, event)
     if inspect.iscoroutinefunction(function.handler):
-        call = functools.partial(function.handler, event, create_context(effects))
+        call = functools.partial(function.call, event, create_context(effects))
         return await call_with_hooks(function.around, call, event, effects)
     if is_async(function.handler):  # a plain wrapper around an async handler
 
         async def call_wrapper() -> Any:
-            return await run_in_thread(submit, function.handler, event, create_context(effects))
+            return await run_in_thread(submit, function.call, event, create_context(effects))
 
         return await call_with_hooks(function.around, call_wrapper, event, effects)
 
@@ -120,7 +130,7 @@ def _call_plain(hooks: Sequence[Hook], event: Any, effects: Effects | BatchEffec
         return call_in_hooks(
             ctx.function, hooks, event, ctx, functools.partial(_call_plain, (), event, effects, portal)
         )
-    result = ctx.function.handler(event, ctx)
+    result = ctx.function.call(event, ctx)
     if inspect.isawaitable(result) and not ctx.function.around:
         return result  # for example of a lambda
     portal.check_open()  # a hook must not commit the work of an attempt that has timed out
@@ -177,7 +187,7 @@ async def run_in_thread(submit: Submit, target: Callable[..., Any], *arguments: 
 
 
 def apply_result(effects: Effects | BatchEffects, result: Any) -> bool:
-    """Emits the events that a handler returned, or replies with one. Returns False if `result` is another value.
+    """Emits the events or values that a handler returned, or replies with one. Returns False if `result` is another value.
 
     Raises ResultError and UndeclaredEmitError.
     """
@@ -188,7 +198,8 @@ def apply_result(effects: Effects | BatchEffects, result: Any) -> bool:
     if _is_reply(effects.function, result):
         Context(effects).reply(result)
     else:
-        Context(effects).emit(*events)
+        for event in events:
+            Context(effects).emit(event)
     return True
 
 
@@ -204,7 +215,7 @@ def apply_worker_result(effects: Effects | BatchEffects, result: Any) -> None:
         if (function.emits or function.replies) and models.has_fields(type(value)):
             raise ResultError(
                 f"{function.name}: expected an event as the handler's result, found {type(value).__name__}; declare "
-                "it with event_type(…), or, if it is only for direct invocations, return a dict"
+                "it with event_type(…), or add its topic to emits="
             )
     _log_dropped_value(function, type(result).__name__)
 
@@ -212,7 +223,7 @@ def apply_worker_result(effects: Effects | BatchEffects, result: Any) -> None:
 @functools.lru_cache(maxsize=1024)
 def _log_dropped_value(function: AnyFunction, type_name: str) -> None:
     structlog.get_logger().warning(
-        "the handler's result is no event, and is dropped; only a direct invocation returns it",
+        "the handler's result is dropped, and only a direct invocation returns it; to publish it, add its topic to emits=",
         action="result.dropped",
         function=function.name,
         type=type_name,
@@ -225,11 +236,30 @@ def _is_reply(function: AnyFunction, result: Any) -> bool:
     return bool(function.replies) and is_event(result) and type(result) not in function.emits  # `reply` rejects it
 
 
+def _check_plain_result(function: AnyFunction, result: Any) -> None:
+    """Raises ResultError for a result that its author may have meant as something else than the values of records."""
+    hints = [get_origin(hint) or hint for cls in function.plain_inputs for hint in cls.hints]
+    if function.batch is not None:
+        advice = "a batch handler emits with ctx[index].emit, because each output belongs to one record"
+    elif isinstance(result, bool):
+        advice = "to keep a record, return its value, and to drop it, None"
+    elif isinstance(result, tuple) and not all(map(is_event, result)):
+        advice = "return a list for several records, and set a key with ctx.emit(value, key=…)"
+    elif isinstance(result, list) and list in hints:
+        advice = "it reads arrays, so call ctx.emit with the list for one record, or with each item for several"
+    else:
+        return
+    raise ResultError(f"{function.name}: cannot publish the handler's result, a {type(result).__name__}; {advice}")
+
+
 def _list_returned_events(function: AnyFunction, result: Any) -> Sequence[Any] | None:
     """Returns the events in `result`; None if it is a value for a direct invocation. Raises ResultError."""
     if result is None:
         return ()
     values = result if isinstance(result, list | tuple) else [result]
+    if function.plain_outputs and not (inspect.isawaitable(result) or isinstance(result, Iterator | AsyncIterator)):
+        _check_plain_result(function, result)
+        return [value for value in values if value is not None]
     events = [value for value in values if is_event(value) or isinstance(value, Tombstone)]
     if events and function.batch is not None:
         advice = "a batch handler emits with ctx[index].emit, because each output belongs to one record"
@@ -245,10 +275,12 @@ def _list_returned_events(function: AnyFunction, result: Any) -> Sequence[Any] |
         advice = "return an instance of this class"
     elif any(hasattr(value, "__event__") for value in values):
         advice = "a subclass of a declared model needs its own event_type(…)"
-    elif inspect.isgenerator(result) or inspect.isasyncgen(result):
+    elif isinstance(result, Iterator | AsyncIterator):
         advice = "return a list"
     elif (function.emits or function.replies) and not function.returns_value:
-        advice = "return an event, or, if the value is for direct invocations, annotate the handler's return type"
+        advice = (
+            "add its topic to emits=, or, if the value is for direct invocations, annotate the handler's return type"
+        )
     else:
         return None
     raise ResultError(

@@ -46,7 +46,11 @@ class OutputValidator:
     """Checks outputs and rows against the size limits of topics, and that outputs for compacted topics have keys."""
 
     def __init__(
-        self, copartitioning: Copartitioning, timer_check: TimerCheck, result_bytes_max: int = DEFAULT.result_bytes_max
+        self,
+        function: AnyFunction,
+        copartitioning: Copartitioning,
+        timer_check: TimerCheck,
+        result_bytes_max: int = DEFAULT.result_bytes_max,
     ) -> None:
         self.copartitioning = copartitioning
         """Checks that the rows of a key are stored in the partition of that key."""
@@ -55,12 +59,22 @@ class OutputValidator:
         self._limits: dict[str, int] = {}
         self._partitions: dict[str, int] = {}
         self._compacted: set[str] = set()
+        self._function = function
+        self.compacted_outputs: set[str] = set()
 
     def update_topics(self, topics: Mapping[str, TopicSpec]) -> None:
         """Remembers each topic's maximum record size, number of partitions and cleanup policy, as the bus reports them."""
-        self._limits = {name: spec.record_bytes_max for name, spec in topics.items()}
-        self._partitions = {name: spec.partitions for name, spec in topics.items()}
-        self._compacted = {name for name, spec in topics.items() if spec.cleanup.is_compacted}
+        self._limits = {}
+        self._partitions = {}
+        self._compacted = set()
+        self.add_topics(topics)
+
+    def add_topics(self, topics: Mapping[str, TopicSpec]) -> None:
+        """Does the same as `update_topics`, and keeps the other topics."""
+        self._limits |= {name: spec.record_bytes_max for name, spec in topics.items()}
+        self._partitions |= {name: spec.partitions for name, spec in topics.items()}
+        self._compacted |= {name for name, spec in topics.items() if spec.cleanup.is_compacted}
+        self.compacted_outputs = self._compacted.intersection(self._function.resolve_outputs(self._compacted))
 
     def get_partition_count(self, topic: str) -> int:
         """Number of partitions of `topic` at the last update; 0 if it did not exist."""

@@ -20,10 +20,10 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import encryption, errors, tracebacks
 from sixfold.bus import binding, own_events, validation
-from sixfold.bus.base import ROW_BYTES_MAX, Record
+from sixfold.bus.base import ROW_BYTES_MAX, BusUnavailableError, Record
 from sixfold.concurrency.context_variables import isolate
 from sixfold.declaration.functions import AnyFunction
-from sixfold.declaration.key_by import KeyByFunction
+from sixfold.declaration.key_by import KeyByFunction, get_copied_type
 from sixfold.invocation import request_reply
 from sixfold.invocation.effects import Effects
 from sixfold.process import Process
@@ -32,7 +32,7 @@ from sixfold.state import deduplication, timers
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters
 from sixfold.telemetry.skipped_records import SkipReason
-from sixfold.worker import dead_letters, decoder, queues, retry
+from sixfold.worker import dead_letters, decoder, output_topics, queues, retry
 from sixfold.worker.committer import Committer
 from sixfold.worker.executor import HandlerExecutor, WorkerSlot
 from sixfold.worker.partition import OutputValidator, compute_record_bytes
@@ -40,11 +40,12 @@ from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.retry import BreakerState, CircuitBreaker
 from sixfold.worker.run import NO_RESULTS, Results, Run
 from sixfold.worker.settings import WorkerSettings
-from sixfold_events import DecodeError, cloudevents, round_trip
+from sixfold_events import DecodeError, cloudevents, models, round_trip
 
 HALF_OPEN_WAIT_S = 0.1
 """Interval between checks whether the trial call of a half-open circuit breaker has ended."""
 
+TOPIC_RETRY_S = 5.0
 LOG_INTERVAL_S = 300.0
 """Interval between log messages with the same reason why records cannot be decoded yet."""
 LOGGED_REASONS_MAX = 100
@@ -117,7 +118,8 @@ class Processor(abc.ABC):
         record_decoder = decoder.create_decoder(function, process.registry)
         self._decode = outputs.copartitioning.wrap_decoder(record_decoder.decode)
         self._encode_nowait: Callable[[Effects], Results] = self._encode_effects
-        if any(map(round_trip.may_run_user_code, function.event_classes)):
+        hints = [hint for cls in function.plain_inputs for hint in cls.hints]
+        if any(map(round_trip.may_run_user_code, function.event_classes)) or any(map(models.may_change_values, hints)):
             self._decode = isolate(self._decode)
             self._encode_nowait = isolate(self._encode_effects)
         self._decrypts_input = not function.raw_topics and encryption.has_encrypted_fields(function.on)
@@ -125,6 +127,7 @@ class Processor(abc.ABC):
         self._encrypts_output = encryption.emits_encrypted_fields(function)
         self._has_concurrent_duplicates = function.ordering in ("none", "key") and not function.tables
         """Whether two deliveries of an event can be handled at the same time. Only the first to finish counts."""
+        self._topics_lock = asyncio.Lock()
         self._circuit = None if function.breaker is None else CircuitBreaker(function.breaker)
         self._log = structlog.get_logger().bind(function=function.name)
         self._next_log_s: dict[str, float] = {}
@@ -170,6 +173,8 @@ class Processor(abc.ABC):
         """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""
         if self._encrypts_output:
             await effects.encrypt()
+        if self._function.output_patterns:
+            await self._ensure_topics({output.event.__event__.topic for output in effects.list_outputs()})
         if effects.timers:
             is_named = bool(effects.list_timer_names())
             await self._outputs.timer_check.admit(is_named=is_named)
@@ -177,8 +182,21 @@ class Processor(abc.ABC):
                 await self._outputs.copartitioning.admit_named_timers(effects.record)
         return self._encode_nowait(effects)
 
+    async def _ensure_topics(self, names: set[str]) -> None:
+        """Creates the output topics `names` if necessary. An outage of the bus costs no attempt, as in a commit."""
+        while unknown := [name for name in names if not self._outputs.get_partition_count(name)]:
+            try:
+                async with self._topics_lock:
+                    self._outputs.add_topics(await output_topics.ensure(self._process, self._function, unknown))
+            except BusUnavailableError as error:
+                self._log.warning("an output topic cannot be created yet", action="topic.waiting", reason=str(error))
+                await self._process.clock.sleep(TOPIC_RETRY_S)
+        self._counters.emits += sorted(names.difference(self._counters.emits))
+
     def _encode_effects(self, effects: Effects) -> Results:
-        """Does the same as `_encode_results`, for effects without timers and encrypted fields."""
+        """Does the same as `_encode_results`, for effects without timers, encrypted fields and computed topics."""
+        if self._outputs.compacted_outputs:
+            effects.check_compacted(self._outputs.compacted_outputs)
         outputs = effects.draft_outputs() if effects.emitted or effects.copies or effects.reply is not None else ()
         rows = effects.encode_writes()
         if not (outputs or rows or effects.windows):
@@ -407,7 +425,7 @@ class Processor(abc.ABC):
         original = self._get_original(record)
         declarations = [cls.__event__ for cls in function.ordered_classes]
         if original.topic == function.by_key_topic:
-            return any(declared.type.encode() == decoder.get_event_type(original) for declared in declarations)
+            return any(declared.type.encode() == get_copied_type(original) for declared in declarations)
         return any(function.topic_patterns or declared.topic == original.topic for declared in declarations)
 
     def _dead_letter_exhausted(self, item: queues.QueuedRecord, attempt: int) -> None:

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import difflib
 import faulthandler
-import fnmatch
 import os
 import random
 import threading
@@ -35,7 +35,7 @@ from sixfold.bus.base import (
 )
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait, race
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.invocation.resources import open_resources
@@ -359,7 +359,7 @@ async def run_functions(
     await create_topics(process.require_bus(), functions, process.topic_settings.values())
     await _log_replica_problems(process, functions)
     schemas = await process.resources.get(open_schemas)
-    await schemas.register(cls for function in functions for cls in (*function.emits, *function.replies))
+    await schemas.register(cls for function in functions for cls in function.written_classes)
     if tunes_gc:
         tune_gc()
     async with open_resources(process, functions, settings.open_s) as is_open:
@@ -433,7 +433,21 @@ async def create_topics(
         structlog.get_logger().info(
             "created a topic", action="topic.created", topic=spec.name, partitions=spec.partitions
         )
+    await _warn_of_new_inputs(bus, functions, [spec.name for spec in missing])
     await topic_checks.check_new_changelogs(bus, functions, required | existing)
+
+
+async def _warn_of_new_inputs(bus: Bus, functions: Sequence[AnyFunction], created: Sequence[str]) -> None:
+    """A misspelled name in `on=` gives an empty topic, which looks like a quiet one."""
+    inputs = {cls.__event__.topic for function in functions for cls in function.plain_inputs}
+    outputs = {topic for function in functions for topic in function.resolve_outputs(created)}
+    new_inputs = sorted(inputs.intersection(created) - outputs)
+    others = set(await bus.count_partitions()).difference(created) if new_inputs else set()
+    for topic in new_inputs:
+        if similar := difflib.get_close_matches(topic, others, n=1, cutoff=0.8):
+            structlog.get_logger().warning(
+                f"the input {topic} did not exist, and is empty; did you mean {similar[0]}?", action="topic.new_input"
+            )
 
 
 async def create_client_topics(bus: Bus, functions: Sequence[AnyFunction], catalog: Catalog) -> None:
@@ -508,6 +522,8 @@ class FunctionRunner:
         """Set once the first worker was created."""
         self.has_waited = False
         """Whether the function has waited for its topics, or for the end of a pause."""
+        self._unmatched = ""
+        """Says which of its inputs match no topic."""
         self._rejected_worker: Worker | None = None
         self.pause_version: Offsets | None = None
         """The offsets of its pause topic when the current worker was created."""
@@ -531,7 +547,7 @@ class FunctionRunner:
                 ends = await start_offsets.read_ends(self._process.require_bus(), self.function.guarded_topics)
                 filled = {tp.topic for tp, end in ends if end}
                 self._empty_topics |= {
-                    pattern for pattern in self.function.guarded_topics if not fnmatch.filter(filled, pattern)
+                    pattern for pattern in self.function.guarded_topics if not topic_patterns.select(filled, pattern)
                 }
         patterns = start_offsets.list_patterns(self.function)
         if not patterns or self._settings.start_offsets is not None:
@@ -642,10 +658,13 @@ class FunctionRunner:
         """Updates the metrics that show the function's current state."""
         if self.worker is None:
             self.counters.is_waiting = False
+            self.counters.waiting_for = f"input: {self._unmatched}" if self._unmatched else ""
             if self.background is not None:
                 self.background.update_gauges(self.counters)
             return
         self.worker.update_gauges()
+        if self._unmatched and not self.counters.waiting_for and not self.worker.take_snapshot().backlog:
+            self.counters.waiting_for = f"input: {self._unmatched}"
         if self.background is not None:
             self.background.update_gauges(self.counters)
         is_successor = self.worker is not self._rejected_worker
@@ -703,6 +722,7 @@ class FunctionRunner:
             topics = await topic_monitor.list_source_candidates(self._process.require_bus(), self.function)
             sources = self.function.resolve_sources(topics)
             missing = sorted(set(sources).difference(topics))
+            self._note_unmatched(sources, topics)
             if sources and not missing:
                 return sources
             self.has_waited = True
@@ -716,8 +736,18 @@ class FunctionRunner:
                     topics=missing,
                 )
             interval_s = topic_monitor.compute_interval_s(self._settings.topics_s, len(topics))
-            await race(self._process.clock.sleep(interval_s), stopping.wait())
+            await race(self._bus_clock.sleep(interval_s), stopping.wait())
         return ()
+
+    def _note_unmatched(self, sources: Sequence[str], topics: Collection[str]) -> None:
+        """Logs the patterns and names in `on=` that no topic matches, and keeps them for the status."""
+        inputs = [*self.function.topics, *self.function.topic_patterns]
+        existing = [source for source in sources if source in topics and source != self.function.retry_topic]
+        unmatched = [pattern for pattern in inputs if not topic_patterns.select(existing, pattern)]
+        description = "; ".join(topic_patterns.describe_unmatched(pattern, topics) for pattern in unmatched)
+        if description and description != self._unmatched and self.function.topic_patterns:
+            structlog.get_logger().warning(description, action="topics.unmatched", function=self.function.name)
+        self._unmatched = description
 
 
 class RunningFunctions:

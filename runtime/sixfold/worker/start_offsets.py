@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import fnmatch
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 import msgspec
 import structlog
 
-from sixfold import times, topics
+from sixfold import times
 from sixfold.bus.base import LATEST, Bus, TopicPartition
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import private_files
 from sixfold.state import journal
@@ -31,18 +30,13 @@ def list_patterns(function: AnyFunction) -> tuple[str, ...]:
     return (*(topic for topic in function.topics if topic not in from_beginning), *function.topic_patterns)
 
 
-def is_match(topic: str, patterns: Iterable[str]) -> bool:
-    """Whether one of `patterns` names `topic`."""
-    return any(fnmatch.fnmatchcase(topic, pattern) for pattern in patterns)
-
-
 async def read_ends(bus: Bus, patterns: Collection[str]) -> StartOffsets:
     """Returns the current ends of the topics that match `patterns`. Raises BusError."""
-    counts = await bus.count_partitions(None if any(map(topics.has_wildcard, patterns)) else sorted(patterns))
+    counts = await bus.count_partitions(None if any(map(topic_patterns.has_wildcard, patterns)) else sorted(patterns))
     partitions = [
         TopicPartition(topic, number)
         for topic, count in sorted(counts.items())
-        if is_match(topic, patterns)
+        if topic_patterns.is_match(topic, *patterns)
         for number in range(count)
     ]
     ranges = await bus.written_offsets(partitions) if partitions else {}

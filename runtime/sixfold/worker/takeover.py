@@ -12,11 +12,11 @@ import structlog
 
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Consumer, FencedError, TopicPartition
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
-from sixfold.worker import changes, progress, start_offsets, truncated_inputs
+from sixfold.worker import changes, progress, truncated_inputs
 from sixfold.worker.changes import TableCheck
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold.worker.origins import FLOOR_ROW, find_writers
@@ -218,7 +218,7 @@ class Takeover:
     async def _commit_first_offsets(self, bases: Mapping[TopicPartition, int]) -> None:
         """Shows `changes.check_start` that the function has read these topics while they were empty."""
         patterns = self._function.guarded_topics
-        guarded = {tp: base for tp, base in bases.items() if start_offsets.is_match(tp.topic, patterns)}
+        guarded = {tp: base for tp, base in bases.items() if topic_patterns.is_match(tp.topic, *patterns)}
         if not guarded:
             return
         committed = await self._process.require_bus().committed(self._function.name)

@@ -14,6 +14,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import Bus, BusUnavailableError, TopicSpec
+from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.topics import checks as topic_checks
@@ -26,7 +27,7 @@ INTERVALS_MAX = 60
 
 async def list_source_candidates(bus: Bus, function: AnyFunction) -> Collection[str]:
     """Returns names of existing topics, including all that `function` must read. Raises BusError."""
-    if any(map(topics.has_wildcard, function.topic_patterns)):
+    if any(map(topic_patterns.has_wildcard, function.topic_patterns)):
         return (await bus.count_partitions()).keys()
     return (await bus.topics([*function.topics, *function.topic_patterns, function.retry_topic])).keys()
 

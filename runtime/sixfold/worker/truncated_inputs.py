@@ -9,10 +9,10 @@ from collections.abc import Collection, Mapping
 
 from sixfold.bus import offset_metadata, reader
 from sixfold.bus.base import Bus, Cleanup, TopicPartition
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.state import declarations
-from sixfold.worker import changes, start_offsets
+from sixfold.worker import changes
 
 ADVICE = (
     "if another function has the state, copy it with `sixfold tables export` and `sixfold tables import`; "
@@ -42,7 +42,7 @@ def decode(function: AnyFunction, texts: Mapping[TopicPartition, str]) -> dict[s
     first_offsets = {}
     for partition, text in texts.items():
         offset = offset_metadata.decode_time(offset_metadata.TRUNCATED_PREFIX, text)
-        if offset and start_offsets.is_match(partition.topic, patterns):
+        if offset and topic_patterns.is_match(partition.topic, *patterns):
             first_offsets[partition.topic] = offset
     return first_offsets
 
@@ -50,7 +50,7 @@ def decode(function: AnyFunction, texts: Mapping[TopicPartition, str]) -> dict[s
 async def select_new(bus: Bus, function: AnyFunction, starts: Mapping[TopicPartition, int]) -> dict[str, int]:
     """Returns, by topic, a first offset above 0 of a partition in `starts` that `function` has not read before."""
     patterns = list_patterns(function)
-    partitions = [tp for tp, offset in starts.items() if offset and start_offsets.is_match(tp.topic, patterns)]
+    partitions = [tp for tp, offset in starts.items() if offset and topic_patterns.is_match(tp.topic, *patterns)]
     if not partitions:
         return {}
     committed = await bus.committed(function.name)
@@ -69,7 +69,7 @@ async def list_compaction_warnings(bus: Bus, function: AnyFunction, topics: Coll
     """
     target = function.target if isinstance(function, key_by.KeyByFunction) else function
     patterns = list_patterns(function)
-    names = {topic for topic in topics if start_offsets.is_match(topic, patterns)}
+    names = {topic for topic in topics if topic_patterns.is_match(topic, *patterns)}
     if target.tombstones or not names:
         return []
     names -= {partition.topic for partition in await bus.committed(function.name)}

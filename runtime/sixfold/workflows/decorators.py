@@ -141,7 +141,7 @@ def workflow(
 
     def declare(body: Callable[[E, Any], Coroutine[Any, Any, R]]) -> Workflow[E, R]:
         workflow_name = name or format_callable(body).replace("_", "-")
-        if not inspect.iscoroutinefunction(body) or not functions.accepts_arguments(body, 2):
+        if not inspect.iscoroutinefunction(body) or not handler_types.accepts_arguments(body, 2):
             raise FunctionDefinitionError(f"{workflow_name}: expected `async def` with the parameters (event, run)")
         trigger = _select_trigger(workflow_name, body, on)
         starting_types = _to_event_classes(workflow_name, "signal_with_start", signal_with_start)
@@ -195,7 +195,7 @@ def _split_parameters(
         is_unannotated = parameters[-1].annotation is inspect.Parameter.empty
         takes_context = is_unannotated and parameters[-1].default is inspect.Parameter.empty
     arguments = parameters[:-1] if takes_context else parameters[:1]
-    if not functions.accepts_arguments(handler, len(arguments) + takes_context):
+    if not handler_types.accepts_arguments(handler, len(arguments) + takes_context):
         raise FunctionDefinitionError(
             f"{owner}: it takes {signature}, expected (argument, ctx: StepContext), of which both are optional; pass "
             "several values as one tuple or dataclass"

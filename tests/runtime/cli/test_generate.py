@@ -151,14 +151,14 @@ def test_the_archiver_may_delete_the_records_that_were_signed(sixfold: Sixfold) 
 
 def test_topic_patterns_become_prefixes_or_known_topics() -> None:
     topics = ("eu.orders", "us.orders", "orders")
-    declared = function(name="f", on=In, topics=["eu.*", "*.orders", "plain"])(handler)
+    declared = function(name="f", on=["eu.*", "*.orders", "plain"])(handler)
     resources = {
         (grant.name, grant.pattern)
         for grant in kafka_acls.list_required_grants(declared, topics)
         if grant.reason == "consumes"
     }
     assert resources == {("eu.", "prefixed"), ("eu.orders", "literal"), ("us.orders", "literal"), ("plain", "literal")}
-    everything = function(name="f", on=In, topics="*")(handler)
+    everything = function(name="f", on="*")(handler)
     assert ("*", "literal") in {
         (grant.name, grant.pattern) for grant in kafka_acls.list_required_grants(everything, topics)
     }
@@ -240,7 +240,7 @@ def test_the_asyncapi_document_of_all_installed_functions_is_valid(sixfold: Sixf
 def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_functions_is_valid() -> None:
     declared = [
         function(on=Odd, name="odd.one", emits=[GitPushed])(handler),
-        function(on=Odd, name="wide", topics="eu.*")(handler),
+        function(on=[Odd, "eu.*"], name="wide")(handler),
         lambda_function(lambda event, context: None, name="raw", topics=["odd", "plain"]),
     ]
     topics = [TopicSpec(name=name, retention_ms=None, replication=3) for name in ("odd", "eu.a", "us.a", "eu.a.dlq")]

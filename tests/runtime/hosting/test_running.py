@@ -172,7 +172,7 @@ async def test_a_data_directory_of_a_newer_version_is_rejected(tmp_path: Path) -
 
 
 async def test_a_function_without_a_matching_topic_does_not_delay_the_start() -> None:
-    @function(on=Ping, topics=["absent.*"])
+    @function(on="absent.*")
     async def archive(record: Any, ctx: Context) -> None: ...
 
     async with App("archive", (archive,)).running() as client:

@@ -17,7 +17,8 @@ from sixfold.bus import offset_metadata
 from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.declaration.functions import Breaker, Ordering
 from sixfold.errors import UsageError
-from sixfold.invocation.context import UndeclaredEmitError, UndeclaredTableError
+from sixfold.invocation.context import UndeclaredTableError
+from sixfold.invocation.plain_outputs import UndeclaredEmitError
 from sixfold.worker import retry
 from sixfold.worker.partition import OffsetTracker, Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue, to_queued

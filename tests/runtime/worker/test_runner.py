@@ -35,7 +35,7 @@ from sixfold import clock as clocks
 from sixfold.bus import BusRejectedError, NewRecord, TopicSpec
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.declaration.functions import AnyFunction
-from sixfold.invocation.context import UndeclaredEmitError
+from sixfold.invocation.plain_outputs import UndeclaredEmitError
 from sixfold.process import Process
 from sixfold.telemetry import metrics
 from sixfold.telemetry.metrics import INTERVAL_S

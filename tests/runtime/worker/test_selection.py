@@ -256,7 +256,7 @@ def test_start_is_a_keyword_or_a_time() -> None:
 async def test_a_topic_pattern_reads_topics_that_are_created_later_from_their_beginning(start: Any) -> None:
     handled: list[tuple[str, int]] = []
 
-    @function(on=Order, topics="tenants.*", name="tenants.take", start=start, retry=Retry(attempts_max=1))
+    @function(on="tenants.*", name="tenants.take", start=start, retry=Retry(attempts_max=1))
     async def take(order: Order, ctx: Context) -> None:
         handled.append((ctx.record.topic, order.number))
         if order.number == 2:

@@ -132,11 +132,11 @@ def test_replaced_timers_take_no_memory() -> None:
     assert pending.find_first() == (2_999, b"replaced")
 
 
-@pytest.mark.parametrize("patterns", [(), "tenants.*"])
+@pytest.mark.parametrize("patterns", [(), ["tenants.*"]])
 async def test_a_function_can_run_on_a_schedule(patterns: Any) -> None:
     ticks: list[str] = []
 
-    @function(every="0 3 * * *", on=Order if patterns else (), emits=Bill, topics=patterns)
+    @function(every="0 3 * * *", on=[Order, *patterns] if patterns else (), emits=Bill)
     async def nightly(tick: Any, ctx: Context) -> None:
         ticks.append(datetime.datetime.fromtimestamp(tick.at_ms / 1000, datetime.UTC).strftime("%d %H:%M"))
 

@@ -25,8 +25,9 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition, UnknownTopicError
+from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
-from sixfold.topics import TICKS, has_wildcard
+from sixfold.topics import TICKS
 from sixfold.worker import topic_monitor
 from sixfold.worker.load import Idle, Load
 from sixfold_functions.serverless.model import Sleep
@@ -240,7 +241,7 @@ def _compute_alarm_ms(idle: Idle, start_ms: int) -> int | None:
 
 
 def _has_wildcard(sleepers: Mapping[str, Idle]) -> bool:
-    return any(has_wildcard(pattern) for idle in sleepers.values() for pattern in idle.topic_patterns)
+    return any(topic_patterns.has_wildcard(pattern) for idle in sleepers.values() for pattern in idle.topic_patterns)
 
 
 async def _count_partitions(bus: Bus, sleepers: Mapping[str, Idle]) -> Mapping[str, int]:
@@ -260,5 +261,5 @@ def _list_partitions(name: str, idle: Idle, counts: Mapping[str, int]) -> set[To
     topics = _list_topics(name, idle)
     for pattern in idle.topic_patterns:
         matches = {topic for topic in fnmatch.filter(counts, pattern) if not topic.endswith(INTERNAL_TOPIC_SUFFIXES)}
-        topics |= matches - {idle.description.dead_letter_topic}
+        topics |= matches - {idle.description.dead_letter_topic, *idle.description.emits}
     return {TopicPartition(topic, number) for topic in topics for number in range(counts.get(topic, 0))}

@@ -18,6 +18,7 @@ from sixfold.auth.credentials import Principal
 from sixfold.bus import has_changelogs
 from sixfold.bus.acls import AccessList, Acl, get_namespace
 from sixfold.catalog import load_catalog
+from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.gateway.aws.account import format_kafka_arn
 from sixfold.gateway.aws.service import Call
@@ -77,13 +78,14 @@ async def resolve_acls(process: Process, declared: Sequence[Acl], functions: Seq
     acls: dict[Acl, None] = {}
     for acl in requested:
         operations = tuple(operation for operation in _OPERATIONS if operation in acl.operations)
-        if not topics.has_wildcard(acl.name):
+        if not topic_patterns.has_wildcard(acl.name):
             acls[Acl(acl.resource, acl.name, (*operations, "Create") if acl.resource == "topic" else operations)] = None
         elif acl.resource == "group":
             raise errors.UsageError(f"expected the name of a consumer group, found the pattern {acl.name[:250]!r}")
         else:
             excluded = () if get_namespace(acl.name) in services.namespaces else services.namespaces
-            acls[Acl("topic", acl.name, operations, excluded)] = None
+            may_create = "Write" in operations and "Create" in acl.operations and bool(excluded)
+            acls[Acl("topic", acl.name, (*operations, "Create") if may_create else operations, excluded)] = None
             acls |= {Acl("topic", name, operations): None for name in matchable if acl.is_for("topic", name)}
     _check_size(list(acls))
     return tuple(acls)

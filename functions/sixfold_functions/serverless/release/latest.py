@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold.bus.base import BusError
+from sixfold.declaration import topic_patterns
 from sixfold.files.content_store import ObjectTooLargeError
 from sixfold.process import Process
 from sixfold.worker import start_offsets
@@ -60,11 +61,11 @@ def _select(declaration: Declaration, previous: Declaration | None, ends: StartO
         return declaration
     earlier_patterns, earlier_offsets = (previous.latest_topics, previous.start_offsets or ()) if previous else ((), ())
     new_offsets = [
-        (partition, end) for partition, end in ends if not start_offsets.is_match(partition.topic, earlier_patterns)
+        (partition, end) for partition, end in ends if not topic_patterns.is_match(partition.topic, *earlier_patterns)
     ]
     offsets = [
         (partition, offset)
         for partition, offset in (*earlier_offsets, *new_offsets)
-        if offset and start_offsets.is_match(partition.topic, declaration.latest_topics)
+        if offset and topic_patterns.is_match(partition.topic, *declaration.latest_topics)
     ]
     return replace(declaration, start_offsets=tuple(offsets))

@@ -26,6 +26,7 @@ from sixfold.operations.tables.row_store import RowStore
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import windows
+from sixfold.worker import output_topics
 from sixfold_events import DecodeError, cloudevents
 
 _UNSENT_TIMERS_MAX = 100
@@ -80,7 +81,7 @@ class Outputs:
     async def read_sent(self, since_ms: int) -> None:
         """Reads what the function has sent since `since_ms`, or since the last call."""
         bus = self._process.require_bus()
-        specs = await bus.topics(self._function.output_topics) if self._function.emits else {}
+        specs = await bus.topics(await output_topics.list_names(bus, self._function)) if self._function.emits else {}
         partitions = [TopicPartition(name, number) for name, spec in specs.items() for number in range(spec.partitions)]
         ranges = await bus.written_offsets(partitions) if partitions else {}
         for partition in sorted(ranges.keys() - self._positions.keys()):

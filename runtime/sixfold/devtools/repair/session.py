@@ -35,6 +35,7 @@ from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows, timers
 from sixfold.worker import pause, retry
+from sixfold_events import plain
 
 CATCH_UP_S = 2.0
 """The function is paused when the last snapshot is at most this old, or after `CATCH_UP_PASSES_MAX`."""
@@ -88,7 +89,7 @@ async def repair(
     """
     check_function(function)
     bus = process.require_bus()
-    for cls in function.emits if function.timers else ():  # a stored timer needs the id of its schema
+    for cls in function.written_classes if function.timers else ():  # a stored timer needs the id of its schema
         await resolver.get_schema_prefix(process, cls)
     with row_store.open_database() as database:
         live = await Snapshot.take(database, bus, function)
@@ -296,8 +297,13 @@ class _Session:
             await replay.finish(read_checkpoint(self._live.rows, number).frontier, self._live.rows, now_ms)
 
     def _check_feedback(self, difference: OutputDifference) -> None:
-        consumed = {cls.__event__.type for cls in self._function.on}
-        types = {output["type"] for output in (*difference.sent, *difference.corrected)} & consumed
+        function = self._function
+        outputs = (*difference.sent, *difference.corrected)
+        types = {output["type"] for output in outputs} & {cls.__event__.type for cls in function.on}
+        plain_topics = {output["topic"] for output in outputs if function.plain_inputs or not output["type"]}
+        types |= {
+            f"record of {topic}" for topic in plain_topics if function.find_consumed(topic, plain.get_type(topic))
+        }
         if types:
             raise errors.UsageError(
                 f"for {difference.cause}, this code sends itself another {min(types)} than {self._function.name} did, so the "

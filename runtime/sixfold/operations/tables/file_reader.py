@@ -162,7 +162,8 @@ class FileReader:
         if (
             is_new
             and line.value
-            and line.value.topic not in (*function.output_topics, function.retry_topic, TICKS.name)
+            and line.value.topic
+            not in (*function.resolve_outputs([line.value.topic]), function.retry_topic, TICKS.name)
         ):
             raise ValueError(
                 f"the timer publishes to {line.value.topic}, which {function.name} does not; let it fire first"

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from sixfold import encryption, errors, extras, topics, user_code
 from sixfold.bus.acls import Acl
 from sixfold.bus.base import TopicSpec
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction, DuplicateFunctionError
 from sixfold.declaration.topology import Topology
 from sixfold.invocation.resources import open_resources
@@ -55,7 +55,7 @@ class Checks:
                 f"{self._request.entry_point}: contains no function that consumes events; decorate one with "
                 "@function(on=…)"
             )
-        classes = [cls for function in self._functions for cls in (*function.on, *function.emits, *function.replies)]
+        classes = [cls for function in self._functions for cls in function.event_classes]
         if encryption.has_encrypted_fields(classes) and not extras.is_installed("services"):
             return Report(problems=("encrypted fields need the extra `services`",), needs_services=True)
         detail = _count(len(self._consumers), "function")
@@ -68,7 +68,7 @@ class Checks:
         """Returns what `sixfold generate acls` prints, except for what only Kafka needs, and the topics of clients."""
         key_topics = encryption.get_key_topics()
         acls = [
-            Acl(use.resource, use.name, use.operations)
+            Acl(use.resource, topic_patterns.to_glob(use.name), use.operations)
             for function in self._functions
             for use in topics.list_uses(function, self.topology, key_topics=key_topics)
             if use.operations and use.role != "changelog" and use.resource != "transactional-id"
@@ -155,7 +155,7 @@ def _describe(function: AnyFunction) -> FunctionInfo:
         dead_letter_topic=function.dead_letter_topic,
         summary=function.summary[:500],
         timeout_s=min(timeout_s, settings.HANDOVER_MAX_S),
-        latest_topics=start_offsets.list_patterns(function),
+        latest_topics=tuple(map(topic_patterns.to_glob, start_offsets.list_patterns(function))),
     )
 
 

@@ -6,11 +6,10 @@ a note in the result of the check.
 
 from __future__ import annotations
 
-import fnmatch
 from collections.abc import AsyncIterator, Iterable, Sequence
 
 from sixfold.bus.base import EARLIEST, Start, TopicPartition
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import BY_KEY_SUFFIX, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.release.checks.positions import add_position, locate_function
@@ -135,7 +134,9 @@ class _Comparison:
     async def _read_progress(self, group: str, pattern: str) -> int:
         """Returns the sum of the group's committed offsets in a topic."""
         committed = await self._bus.committed(group)
-        return sum(offset for partition, offset in committed.items() if fnmatch.fnmatchcase(partition.topic, pattern))
+        return sum(
+            offset for partition, offset in committed.items() if topic_patterns.is_match(partition.topic, pattern)
+        )
 
     async def _count_unread(self, name: str, inputs: Sequence[Input], start: Start = EARLIEST) -> int:
         """Counts offsets, so other types in the same topics and the markers of transactions count too."""

@@ -20,7 +20,16 @@ from sixfold.release.checks.protocol import EventSchema, Request
 from sixfold.schema_registry import IncompatibleError, registration, topic_schemas
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import RegistrySettings, format_subject_name, from_environment
-from sixfold_events import DecodeError, Event, EventDefinitionError, avro, compatibility, field_rules, stored_types
+from sixfold_events import (
+    DecodeError,
+    Event,
+    EventDefinitionError,
+    avro,
+    compatibility,
+    field_rules,
+    plain,
+    stored_types,
+)
 from sixfold_events.type_registry import TypeRegistry, list_frozen_directories
 from sixfold_events.types.system import SchemaAnnounced
 
@@ -45,8 +54,8 @@ class _Peer(NamedTuple):
 
 def list_usages(functions: Sequence[AnyFunction]) -> list[Usage]:
     """Returns the user's event classes, except those with a field for which Avro has no type."""
-    written = [cls for function in functions for cls in (*function.emits, *function.replies)]
-    read = [cls for function in functions for cls in (*function.on, *function.reads)]
+    written = [cls for function in functions for cls in function.written_classes]
+    read = [cls for function in functions for cls in (*function.on, *function.reads) if not plain.is_plain(cls)]
     usages = []
     for cls in dict.fromkeys((*read, *written)):
         if cls.__module__.partition(".")[0] == "sixfold_events":

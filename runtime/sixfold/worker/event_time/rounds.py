@@ -15,9 +15,9 @@ from sixfold import times
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.concurrency.backoff import Backoff
+from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
-from sixfold.topics import has_wildcard
 
 FIRST_POLL_SHARE = 0.05
 """The first wait for an upstream function, as a share of the longest."""
@@ -80,7 +80,7 @@ class UpstreamMonitor:
     async def _count_partitions(self) -> dict[str, int]:
         """Returns the number of partitions by topic, at least for the inputs of the upstream functions."""
         patterns = {pattern for function in self._upstream for pattern in function.topic_patterns}
-        if any(map(has_wildcard, patterns)):
+        if any(map(topic_patterns.has_wildcard, patterns)):
             return await self._bus.count_partitions()
         names = {name for function in self._upstream for name in (*function.topics, function.retry_topic)}
         return await self._bus.count_partitions(sorted(names | patterns))

@@ -1,0 +1,58 @@
+"""Selects the class of a JSON object by a field that is a different `Literal` in each class, such as `type`."""
+
+from __future__ import annotations
+
+import enum
+import typing
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from sixfold_events import models
+from sixfold_events.errors import EventDataError
+from sixfold_events.event import EventDefinitionError
+
+
+class Discriminator(NamedTuple):
+    """A field whose value names the class of its record."""
+
+    field: str
+    """Its name in records."""
+    classes: Mapping[Any, Any]
+    """By each value of the field."""
+
+    def select(self, data: Any) -> Any:
+        """Returns the class of the parsed JSON `data`; None if no class has its value. Raises EventDataError."""
+        tag = data.get(self.field) if isinstance(data, dict) else None
+        if not isinstance(tag, str | int):
+            tags = ", ".join(map(repr, self.classes))
+            raise EventDataError(f"expected one of {tags}, which selects the class, found none", field=self.field)
+        return self.classes.get(tag)
+
+
+def find(classes: Sequence[Any]) -> Discriminator | None:
+    """Returns the first field that tells `classes` apart. That of a single class must have a single text as its value."""
+    if not classes or not all(map(models.has_fields, classes)):
+        return None
+    literals = {cls: _index_literals(cls) for cls in classes}
+    for field in literals[classes[0]]:
+        if all(field in fields for fields in literals.values()):
+            pairs = [(tag, cls) for cls, fields in literals.items() for tag in fields[field]]
+            is_constant = len(pairs) == 1 and all(isinstance(tag, str) for tag, _ in pairs)
+            if len(dict(pairs)) == len(pairs) and (len(classes) > 1 or is_constant):
+                return Discriminator(field, dict(pairs))
+    return None
+
+
+def _index_literals(cls: Any) -> dict[str, list[Any]]:
+    """Returns the values of each field of `cls` that is a `Literal`."""
+    try:
+        fields = models.list_fields(cls)
+    except EventDefinitionError:  # a model that only pydantic can read
+        return {}
+    literals = {}
+    for field in fields:
+        hint, *_ = typing.get_args(field.type) if typing.get_origin(field.type) is typing.Annotated else [field.type]
+        if typing.get_origin(hint) is typing.Literal:
+            tags = typing.get_args(hint)
+            literals[field.encode_name] = [tag.value if isinstance(tag, enum.Enum) else tag for tag in tags]
+    return literals

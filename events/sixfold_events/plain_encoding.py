@@ -1,0 +1,127 @@
+"""Writes the value of a plain record: bytes as they are, text as UTF-8, and all else as JSON.
+
+A model has only some fields of the record from which it was read. So the handled record decides how it is written:
+
+======================================================  =================================================
+the model                                               its JSON
+======================================================  =================================================
+is as it was read                                       that of the record
+the same, but its class has validators or serializers   its own, with the other fields of the record
+was changed, or is new                                  its own, by its aliases
+======================================================  =================================================
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from sixfold_events import json_format, models, plain
+from sixfold_events.errors import DecodeError, EventDataError, to_data_error
+
+_SCALARS = frozenset({type(None), bool, int, str})
+_encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
+
+
+class Encoded(NamedTuple):
+    value: bytes | None
+    dropped_fields: tuple[str, ...] = ()
+    """The paths of the fields that the handled record has, and the changed model has not."""
+
+
+def encode(value: Any, handled: plain.PlainEvent | None = None) -> Encoded:
+    """Encodes `value`. None is a tombstone. `handled` is the input that caused it. Raises EventDataError."""
+    try:
+        if value is None or isinstance(value, bytes | bytearray | memoryview):
+            return Encoded(None if value is None else bytes(value))
+        if isinstance(value, str):
+            return Encoded(value.encode())
+        is_read_model = handled is not None and type(value) is type(handled.value) and models.has_fields(type(value))
+        if is_read_model and handled is not None and handled.source is not None:
+            return _encode_forwarded(value, handled.source, handled.snapshot)
+        return Encoded(_encode(_to_data(value)))
+    except msgspec.ValidationError as error:
+        raise to_data_error(error) from None
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise EventDataError(
+            f"cannot write a {type(value).__name__} as JSON: {error}; convert it, or emit bytes"
+        ) from None
+
+
+def _encode_forwarded(model: Any, source: bytes, snapshot: Any) -> Encoded:
+    cls: Any = type(model)
+    try:
+        models.check_unchanged(model, plain.build_decoder(cls)(source) if snapshot is None else snapshot)
+        is_unchanged = True
+    except (msgspec.DecodeError, DecodeError):
+        is_unchanged = False
+    if is_unchanged and not models.may_change_values(cls):
+        return Encoded(source)
+    data = _to_data(model)
+    changed = None if is_unchanged else _encode(data)
+    paths = _add_unknown_fields(data, json_format.parse(source), model, "")
+    return Encoded(_encode(data)) if changed is None else Encoded(changed, tuple(dict.fromkeys(paths)))
+
+
+def _to_data(value: Any) -> Any:
+    """Returns `value` with dicts in place of models. Raises msgspec.ValidationError for a part that would be lost."""
+    cls = type(value)
+    if cls in _SCALARS or (cls is float and math.isfinite(value)):
+        return value
+    if isinstance(value, Mapping):
+        return {name: item if type(item) in _SCALARS else _to_data(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [item if type(item) in _SCALARS else _to_data(item) for item in value]
+    json_format.check_parts(value)
+    if models.is_pydantic(cls):
+        models.check_no_secrets(value)
+        return value.__pydantic_serializer__.to_python(value, mode="json", by_alias=True, warnings=False)
+    if models.is_model(cls):
+        return {name: _to_data(getattr(value, name)) for name in models.list_field_names(cls)}
+    return models.to_json_data(value, str_keys=True) if isinstance(value, msgspec.Struct) else value
+
+
+def _add_unknown_fields(data: Any, original: Any, value: Any, path: str) -> list[str]:
+    """Adds the fields of the JSON `original` that `value` has ignored to its own JSON `data`. Returns their paths."""
+    paths = []
+    if models.is_root_model(value):
+        value = value.root
+    if isinstance(original, list) and isinstance(data, list) and isinstance(value, list | tuple):
+        for item_data, item_original, item in zip(data, original, value, strict=False):
+            paths += _add_unknown_fields(item_data, item_original, item, f"{path}[]")
+    elif not (isinstance(original, dict) and isinstance(data, dict)):
+        pass
+    elif isinstance(value, Mapping):
+        for name in original.keys() & data.keys() & value.keys():
+            paths += _add_unknown_fields(data[name], original[name], value[name], f"{path}.*")
+    elif models.has_fields(type(value)):
+        fields = _index_fields(type(value))  # type: ignore[arg-type]
+        for name, item in original.items():
+            if field := fields.get(name):
+                inner = getattr(value, field.attribute, None)
+                paths += _add_unknown_fields(data.get(field.output_name), item, inner, f"{path}.{name}")
+            elif name not in data:
+                data[name] = item
+                paths.append(f"{path}.{name}".removeprefix("."))
+    return paths
+
+
+class _Field(NamedTuple):
+    attribute: str
+    output_name: str
+
+
+@functools.cache
+def _index_fields(cls: Any) -> dict[str, _Field]:
+    """Returns the fields of `cls`, also excluded ones, by each name under which they are read."""
+    if not models.is_pydantic(cls):
+        return {field.encode_name: _Field(field.name, field.encode_name) for field in models.list_fields(cls)}
+    return {
+        accepted: _Field(name, field.serialization_alias or name)
+        for name, field in cls.__pydantic_fields__.items()
+        for accepted in models.list_accepted_names(name, field, models.get_config(cls))
+    }

@@ -1,0 +1,109 @@
+"""Turns the values that a handler emits to a named topic into payloads."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import structlog
+
+from sixfold import errors
+from sixfold.bus import validation
+from sixfold.bus.base import Record
+from sixfold.declaration import topic_patterns
+from sixfold.declaration.functions import AnyFunction, is_reserved_topic
+from sixfold_events import Tombstone, cloudevents, is_event, is_event_class, plain, plain_encoding
+from sixfold_events.cloudevents import Payload
+
+_FIELDS_LOGGED_MAX = 100
+"""For each function. The names of fields come from outside."""
+
+
+class UndeclaredEmitError(errors.DeclarationError):
+    """A handler has an output whose event type or topic its function does not list in `emits=`."""
+
+
+def select_type(function: AnyFunction, value: Any, topic: str | None) -> Any:
+    """Returns the `PlainType` of the topic that gets `value`. Raises UndeclaredEmitError, and PermanentError."""
+    if isinstance(value, type):
+        advice = "emit an instance of this class" if is_event_class(value) else "emit a value"
+        raise UndeclaredEmitError(f"{function.name} emitted the class {value.__name__}; {advice}")
+    if topic is not None:
+        return _check_topic(function, topic if isinstance(topic, str) else repr(topic))
+    if len(function.plain_outputs) == 1 and not function.output_patterns:
+        return plain.get_type(*function.plain_outputs)
+    cls = value.type if isinstance(value, Tombstone) else type(value)
+    if function.plain_outputs:
+        advice = "name its topic with ctx.emit(value, topic=…)"
+    else:
+        advice = "add it to emits=" if is_event_class(cls) else 'add its topic to emits=, as in emits="orders"'
+    raise UndeclaredEmitError(
+        f"{function.name} emitted {cls.__name__}, but declares {_format_emits(function)}; {advice}"
+    )
+
+
+@functools.lru_cache(maxsize=plain.TYPES_CACHED)
+def _check_topic(function: AnyFunction, topic: str) -> Any:
+    if topic in function.plain_outputs and topic not in function.output_patterns:
+        return plain.get_type(topic)
+    if not topic_patterns.is_match(topic, *function.output_patterns):
+        raise UndeclaredEmitError(
+            f"{function.name} emitted to the topic {topic[:250]!r}, but declares {_format_emits(function)}; add its name "
+            'to emits=, or a pattern such as "orders.*"'
+        )
+    # The name probably comes from the record, so other records can still be handled.
+    if not validation.is_topic_name(topic) or is_reserved_topic(topic):
+        raise errors.PermanentError(
+            f"cannot emit to the topic {topic[:250]!r}: expected at most {validation.NAME_LENGTH_MAX} letters, digits, "
+            "dots, underscores and dashes, and no name of Sixfold's own topics, such as one that ends in .dlq"
+        )
+    if topic not in (*function.topics, *function.topic_patterns) and topic in function.resolve_sources([topic]):
+        raise errors.DeclarationError(
+            f"{function.name} emitted to the topic {topic}, which a pattern of its on= matches, so it would handle its "
+            "own outputs without an end; give the outputs another prefix"
+        )
+    return plain.get_type(topic)
+
+
+def _format_emits(function: AnyFunction) -> str:
+    return ", ".join(cls.__name__ for cls in function.emits) or "nothing"
+
+
+def encode(function: AnyFunction, cls: Any, value: Any, record: Record, event: Any) -> Payload:
+    """Returns `value` as a payload of the `PlainType` `cls`, for the handled `record` and its `event`.
+
+    Raises EventDataError.
+    """
+    encoded = plain_encoding.encode(None if isinstance(value, Tombstone) else value, _to_plain_event(record, event))
+    if encoded.dropped_fields:
+        _log_dropped_fields(function, type(value).__name__, encoded.dropped_fields)
+    return Payload(cls, None, None, encoded.value, ())
+
+
+def _to_plain_event(record: Record, event: Any) -> plain.PlainEvent | None:
+    """An event of a declared class can also have been read from JSON with further fields."""
+    if isinstance(event, plain.PlainEvent):
+        return event
+    is_json = is_event(event) and (record.value or b"").startswith(b"{")
+    if is_json and not cloudevents.is_structured(record.value, record.headers):
+        return plain.PlainEvent(event, record.value)
+    return None
+
+
+@functools.lru_cache(maxsize=1024)
+def _get_logged_fields(function: AnyFunction) -> set[str]:
+    return set()
+
+
+def _log_dropped_fields(function: AnyFunction, model: str, fields: tuple[str, ...]) -> None:
+    logged = _get_logged_fields(function)
+    if len(logged) < _FIELDS_LOGGED_MAX and (new_fields := [field for field in fields if field not in logged]):
+        logged.update(new_fields[:_FIELDS_LOGGED_MAX])
+        structlog.get_logger().warning(
+            "a changed model is written without the fields of the record that its class lacks",
+            action="emit.dropped_fields",
+            function=function.name,
+            model=model,
+            fields=[field[:100] for field in new_fields[:_FIELDS_LOGGED_MAX]],
+            hint='to keep them, declare them, set extra="allow" in a pydantic model, or take a dict',
+        )

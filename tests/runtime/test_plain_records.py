@@ -1,0 +1,509 @@
+"""Functions on topics without event classes: what they read, what they write, and under which key."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import datetime
+import decimal
+import json
+import re
+import uuid
+from typing import Annotated, Any, Literal, TypedDict
+
+import pydantic
+import pytest
+from structlog.testing import capture_logs
+from tests.support.waiting import eventually
+
+from sixfold import Batch, BatchContext, Context, Event, SyncContext, Tombstone, Tumbling, errors, function
+from sixfold.bus import Cleanup, NewRecord, TopicSpec
+from sixfold.bus.partitioner import select_partition
+from sixfold.declaration import topic_patterns
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
+from sixfold.declaration.topology import MissingOrderingError, Topology
+from sixfold.devtools import invoke, kafka_acls, recording, replay
+from sixfold.gateway.function_status import summarize_reports
+from sixfold.testing import Harness
+from sixfold.worker import output_topics
+
+COMPACTED = TopicSpec(name="out", cleanup=Cleanup.COMPACT, retention_ms=None)
+
+
+class Payment(pydantic.BaseModel):
+    payment_id: str = pydantic.Field(alias="paymentId")
+    cents: decimal.Decimal
+
+
+@dataclasses.dataclass
+class Line:
+    sku: str
+    count: int = 1
+
+
+@dataclasses.dataclass
+class Order:
+    id: str
+    lines: list[Line]
+
+
+class Created(pydantic.BaseModel):
+    type: Literal["created"]
+    id: str
+    cents: int
+
+
+@dataclasses.dataclass
+class Deleted:
+    type: Literal["deleted", "purged"]
+    order_id: str
+
+
+class Placed(Event, key="id"):
+    id: str
+    cents: int
+
+
+class Noted(Event):
+    text: str
+
+
+def create_record(value: Any, key: str | None = "k", topic: str = "in", **options: Any) -> NewRecord:
+    """Returns a record as another program writes it: without Sixfold's headers."""
+    data = value if value is None or isinstance(value, bytes) else json.dumps(value).encode()
+    return NewRecord(topic, data, None if key is None else key.encode(), **options)
+
+
+def declare_identity(hint: Any, **options: Any) -> AnyFunction:
+    async def forward(value: Any) -> Any:
+        return value
+
+    forward.__annotations__["value"] = hint
+    return function(**{"on": "in", "emits": "out", **options})(forward)
+
+
+async def run(declared: AnyFunction, *values: Any) -> tuple[list[bytes | None], list[str]]:
+    """Returns the values of the topic `out`, and the reasons of the dead letters."""
+    async with Harness(declared) as harness:
+        await harness.publish_records(*map(create_record, values))
+        await harness.until_idle()
+        letters = await harness.dead_letters(declared)
+        return [record.value for record in await harness.records("out")], [letter.error_message for letter in letters]
+
+
+class Partial(TypedDict):
+    id: str
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (bytes, b"\x00\xff{"),
+        (bytes, b""),
+        (bytes, b"null"),
+        (str, "Tromsø\n".encode()),
+        (dict, b'{"a":[1,2.5,null,{"b":true}],"big":123456789012345678901234567890}'),
+        (dict[str, int], b"{}"),
+        (Any, b"0"),
+        (Partial, b'{"id":"a","other":1}'),
+        (Payment, b'{"paymentId": "p", "cents": 12.50, "note": {"x": 1}}'),
+        (Order, b'{"id": "o", "lines": [{"sku": "s", "colour": "red"}], "at": 1700000000}'),
+    ],
+)
+async def test_a_forwarded_value_is_unchanged(hint: Any, value: bytes) -> None:
+    assert await run(declare_identity(hint), value) == ([value], [])
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "reason"),
+    [
+        (dict, b"<order/>", "annotate the handler's parameter as bytes or str"),
+        (dict, b"[1]", "expected object, got array"),
+        (list[dict[str, Any]], b"{}", "add batch=Batch()"),
+        (str, b"\xff", "expected UTF-8 text"),
+        (Payment, b'{"cents": 1}', "field paymentId: is required"),
+        (Created | Deleted, b'{"id": "a"}', "field type: expected one of 'created', 'deleted', 'purged'"),
+    ],
+)
+async def test_a_value_that_does_not_fit_the_annotation_is_a_dead_letter(hint: Any, value: bytes, reason: str) -> None:
+    outputs, (message,) = await run(declare_identity(hint), value)
+    assert not outputs
+    assert reason in message
+
+
+async def test_a_changed_model_is_written_by_its_aliases_and_dropped_fields_are_logged_once() -> None:
+    @function(on="in", emits="out")
+    def double(payment: Payment) -> Payment:
+        payment.cents *= 2
+        return payment
+
+    with capture_logs() as logs:
+        outputs, _ = await run(double, *[{"paymentId": "p", "cents": 2, "note": "x"}] * 3)
+    assert outputs == [b'{"paymentId":"p","cents":"4"}'] * 3
+    assert [line["fields"] for line in logs if line.get("action") == "emit.dropped_fields"] == [["note"]]
+
+
+async def test_a_change_deep_in_a_dataclass_is_written_with_its_defaults() -> None:
+    @function(on="in", emits="out")
+    def rename(order: Order) -> Order:
+        order.lines[0].sku = "t"
+        return order
+
+    with capture_logs() as logs:
+        outputs, _ = await run(rename, {"id": "o", "lines": [{"sku": "s", "colour": "red"}]})
+    assert outputs == [b'{"id":"o","lines":[{"sku":"t","count":1}]}']
+    assert [line["fields"] for line in logs if line.get("action") == "emit.dropped_fields"] == [["lines[].colour"]]
+
+
+class Card(pydantic.BaseModel):
+    number: Annotated[str, pydantic.AfterValidator(lambda number: number[-4:].rjust(len(number), "*"))]
+    holder: str = pydantic.Field("", exclude=True)
+    id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+    @pydantic.computed_field  # type: ignore[prop-decorator]
+    @property
+    def digits(self) -> int:
+        return len(self.number)
+
+
+async def test_what_a_class_does_to_a_forwarded_model_is_written_with_the_other_fields() -> None:
+    (output,), _ = await run(declare_identity(Card), {"number": "12345678", "holder": "Ada", "bank": "b"})
+    written = json.loads(output or b"")
+    assert uuid.UUID(written.pop("id"))
+    assert written == {"number": "****5678", "digits": 8, "bank": "b"}
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+@pytest.mark.parametrize(
+    ("value", "reason"),
+    [
+        ({"mean": [float("nan")]}, "expected a finite number"),
+        (Login(password=pydantic.SecretStr("x")), "asterisks"),
+        ({"socket": object()}, "cannot write a dict as JSON"),
+    ],
+)
+async def test_a_value_that_json_would_change_is_a_dead_letter(value: Any, reason: str) -> None:
+    outputs, (message,) = await run(function(name="f", on="in", emits="out")(lambda _: value), {})
+    assert not outputs
+    assert reason in message
+
+
+async def test_avro_is_read_as_a_dict_and_as_a_model() -> None:
+    @dataclasses.dataclass
+    class Amount:
+        cents: int
+
+    functions = [declare_identity(hint, on="placed", name=f"f{index}") for index, hint in enumerate((dict, Amount))]
+    async with Harness(*functions, events=[Placed]) as harness:
+        await harness.publish(Placed(id="a", cents=5))
+        await harness.until_idle()
+        assert await harness.emitted("out") == [{"id": "a", "cents": 5}] * 2
+
+
+async def test_records_are_routed_to_topics_that_are_created_at_their_first_use(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    @function(on="orders", emits="by-country.*")
+    async def route(order: dict[str, Any], ctx: Context) -> None:
+        ctx.emit(order, topic=f"by-country.{order['country']}")
+
+    monkeypatch.setattr(output_topics, "TOPICS_MAX", 2)
+    countries = ["no", "de", "no", "Côte d'Ivoire", "dlq", "fr", "de"]
+    async with Harness(route) as harness:
+        await harness.publish(*({"country": country} for country in countries), topic="orders", key="k")
+        await harness.until_idle()
+        assert [len(await harness.emitted(f"by-country.{country}")) for country in ("no", "de", "fr")] == [2, 2, 0]
+        invalid, reserved, surplus = (letter.error_message for letter in await harness.dead_letters(route))
+        assert "cannot emit to the topic" in invalid
+        assert "cannot emit to the topic" in reserved
+        assert "creates at most 2" in surplus
+    grants = kafka_acls.list_required_grants(route, [])
+    assert any(grant.name == "by-country." and {"Write", "Create"} <= set(grant.operations) for grant in grants)
+
+
+@pytest.mark.parametrize(
+    ("options", "call", "message"),
+    [
+        ({}, lambda value, ctx: ctx.emit(value, topic="other"), "add its name to emits="),
+        ({"emits": ["a", "b"]}, lambda value, ctx: value, "name its topic"),
+        ({"emits": "a.*"}, lambda value, ctx: value, "name its topic"),
+        ({"emits": ()}, lambda value, ctx: ctx.emit(value), "add its topic to emits="),
+        ({}, lambda value, ctx: ctx.emit("out", value), "expected one value in each call"),
+        ({}, lambda value, ctx: ("key", value), "set a key with ctx.emit"),
+        ({}, lambda value, ctx: bool(value), "to keep a record, return its value"),
+        ({}, lambda value, ctx: map(str, value), "return a list"),
+        ({"on": "i*", "emits": "*"}, lambda value, ctx: ctx.emit(value, topic="it"), "handle its own outputs"),
+    ],
+)
+async def test_an_output_without_a_clear_place_stops_the_function(options: Any, call: Any, message: str) -> None:
+    async with Harness(function(name="f", **{"on": "in", "emits": "out", **options})(call)) as harness:
+        await harness.publish({"a": 1}, topic="in")
+        with pytest.raises(errors.DeclarationError, match=message):
+            await harness.until_idle()
+
+
+async def test_a_returned_list_is_several_records_unless_the_input_is_an_array() -> None:
+    @function(on="in", emits="out")
+    def split(line: str) -> list[str]:
+        return line.split()
+
+    assert await run(split, b"a b") == ([b"a", b"b"], [])
+    with pytest.raises(errors.DeclarationError, match="it reads arrays"):
+        await run(declare_identity(list), [1, 2])
+
+
+async def test_an_output_has_the_key_of_its_call_or_its_class_or_its_input() -> None:
+    @function(on="in", emits=["out", Noted, Placed])
+    async def emit_all(value: dict[str, Any], ctx: Context) -> None:
+        for options in ({}, {"key": 7}, {"key": None}):
+            ctx.emit(str(options), **options)  # type: ignore[arg-type]
+            ctx.emit(Noted(text=str(options)), **options)  # type: ignore[arg-type]
+        ctx.emit(Placed(id="own", cents=1))
+
+    async with Harness(emit_all) as harness:
+        await harness.publish_records(create_record({}, "row-1"))
+        await harness.until_idle()
+        for topic in ("out", "noted"):
+            assert {record.key for record in await harness.records(topic)} == {b"row-1", b"7", None}
+        assert [record.key for record in await harness.records("placed")] == [b"own"]
+        (record,) = (record for record in await harness.records("out") if record.key == b"7")
+        assert record.partition == select_partition(b"7", 6)
+        names = {name for name, _ in record.headers}
+        assert names == {"ce_id", "ce_source", "ce_time", "ce_correlationid", "ce_causationid", "sixfold-binding"}
+
+
+async def test_outputs_of_batches_windows_and_timers_have_the_key_of_their_cause() -> None:
+    counts = Tumbling(
+        name="counts",
+        size_s=60,
+        grace_s=0,
+        idle_s=1,
+        initial=0,
+        add=lambda count, _: count + 1,
+        result=lambda w: w.value,
+    )
+
+    @function(on="in", emits="batched", batch=Batch(), delivery="at-least-once")
+    async def batched(values: list[dict[str, Any]], ctx: BatchContext) -> None:
+        for index, value in enumerate(values):
+            ctx[index].emit(value)
+
+    @function(on="in", emits="counted", windows=counts, key_by="page.name")
+    async def counted(view: dict[str, Any], ctx: Context) -> None:
+        await ctx.window(counts).add(ctx.key, ctx.record.timestamp_ms, 1)
+
+    @function(on="in", emits="timed", timers=True, key_by=lambda view: view["page"]["name"].upper())
+    async def timed(view: dict[str, Any], ctx: Context) -> None:
+        ctx.schedule(datetime.timedelta(seconds=30), ctx.record.topic)
+
+    async with Harness(batched, counted, timed) as harness:
+        await harness.publish_records(*(create_record({"page": {"name": "home"}}, key) for key in "ab"))
+        await harness.until_idle()
+        await harness.advance(200)
+        outputs = {
+            topic: sorted((record.key or b"", record.value) for record in await harness.records(topic))
+            for topic in ("batched", "counted", "timed")
+        }
+    assert [key for key, _ in outputs["batched"]] == [b"a", b"b"]
+    assert outputs["counted"] == [(b"home", b"2")]
+    assert outputs["timed"] == [(b"HOME", b"in")] * 2
+
+
+async def test_a_compacted_topic_needs_an_explicit_key() -> None:
+    async with Harness(declare_identity(dict), topics=[COMPACTED]) as harness:
+        await harness.publish({}, topic="in", key="k")
+        with pytest.raises(errors.DeclarationError, match="Expected an explicit key"):
+            await harness.until_idle()
+
+
+@pytest.mark.parametrize(
+    ("hint", "expected"), [(bytes | Tombstone, [b"1", None]), (bytes | None, [b"1"]), (bytes, [b"1"])]
+)
+async def test_a_tombstone_is_forwarded_or_logged(hint: Any, expected: list[bytes | None]) -> None:
+    with capture_logs() as logs:
+        assert await run(declare_identity(hint), 1, None) == (expected, [])
+    warnings = [line for line in logs if line.get("reason") == "tombstone" and line["log_level"] == "warning"]
+    assert len(warnings) == (None not in expected)
+
+
+async def test_copied_headers_are_kept_but_not_those_that_describe_another_record() -> None:
+    @function(on="placed", emits="out")
+    async def forward(value: bytes, ctx: Context) -> None:
+        ctx.emit(value, headers=ctx.record.headers)
+        ctx.emit("other", headers=dict(ctx.record.headers) | {"traceparent": b"mine"})
+
+    async with Harness(forward, events=[Placed]) as harness:
+        await harness.publish(Placed(id="a", cents=1), headers={"tenant": "acme"})
+        await harness.until_idle()
+        (original,) = await harness.records("placed")
+        same, other = await harness.records("out")
+    for record in (same, other):
+        headers = dict(record.headers)
+        assert len(headers) == len(record.headers)
+        assert headers["tenant"] == b"acme"
+        assert headers["ce_causationid"] == dict(original.headers)["ce_id"] != headers["ce_id"]
+    assert dict(same.headers)["content-type"] == b"application/avro"
+    assert not {"content-type", "ce_type", "traceparent"} & dict(other.headers).keys()
+
+
+class OrderCreated(Event, topic="in", format="json"):
+    type: Literal["created"]
+    id: str
+
+
+class OrderDeleted(Event, topic="in", format="json"):
+    type: Literal["deleted"]
+    order_id: str
+
+
+@pytest.mark.parametrize(
+    ("hint", "options", "count"),
+    [
+        (Created | Deleted, {}, 2),
+        (OrderCreated | OrderDeleted, {}, 2),
+        (Created | Deleted, {"key_by": {Created: "id", Deleted: "order_id"}}, 2),
+        (Created, {}, 1),
+        (OrderCreated, {}, 1),
+        (OrderCreated, {"filter": {"value": {"id": ["a"]}}}, 1),
+        (dict, {"filter": {"value": {"type": ["created"]}}}, 1),
+    ],
+)
+async def test_a_literal_field_selects_the_class(hint: Any, options: dict[str, Any], count: int) -> None:
+    values = [{"type": "created", "id": "a", "cents": 1}, {"type": "deleted", "order_id": "a"}, {"type": "shipped"}]
+    outputs, letters = await run(declare_identity(hint, **options), *values)
+    assert ([json.loads(output or b"") for output in outputs], letters) == (values[:count], [])
+
+
+async def test_a_join_of_plain_topics_and_a_class_shares_rows_by_key() -> None:
+    @function(on=["orders", "refunds", Placed], tables="totals", key_by={"orders": "buyer", "refunds": "payee"})
+    async def total(event: dict[str, Any] | Placed, ctx: Context) -> None:
+        cents = event.cents if isinstance(event, Placed) else event["cents"]
+        totals = ctx.table("totals")
+        totals.put(ctx.key, await totals.get(ctx.key, 0) + (-cents if ctx.record.topic == "refunds" else cents))
+
+    async with Harness(total) as harness:
+        await harness.publish_records(
+            create_record({"buyer": 7, "cents": 100}, None, "orders", headers=[("ce_type", b"theirs")]),
+            create_record({"payee": 7, "cents": 30}, "other", "refunds"),
+            create_record({"cents": 30}, None, "refunds"),
+        )
+        await harness.publish(Placed(id="7", cents=1))
+        await harness.until_idle()
+        assert await harness.table(total, "totals") == {"7": 71}
+        (letter,) = await harness.dead_letters(total)
+        assert "KeyError: 'payee'" in letter.error_message
+
+
+@pytest.mark.parametrize("pattern", ["logs.*", re.compile(r"LOGS\.(web|db|errors)", re.IGNORECASE)])
+async def test_a_pattern_reads_later_topics_but_not_the_own_output(pattern: Any) -> None:
+    async with Harness(declare_identity(str, on=pattern, emits="logs.errors")) as harness:
+        await harness.until_idle()
+        for topic in ("logs.web", "logs.db"):
+            await harness.publish(topic, topic=topic, key="k")
+            await harness.until_idle()
+        assert await harness.emitted("logs.errors", str) == ["logs.web", "logs.db"]
+
+
+@pytest.mark.parametrize("others", [[], ["in"]])
+async def test_a_pattern_without_a_topic_is_logged_and_shown(others: list[str]) -> None:
+    declared = declare_identity(str, on=["logs-.*", *others])
+    with capture_logs() as logs:
+        async with Harness(declared, topics=[TopicSpec(name="logs-web"), TopicSpec(name="in")]) as harness:
+            await eventually(lambda: any(line.get("action") == "topics.unmatched" for line in logs), "a warning")
+            await harness.until_idle()
+            (runner,) = harness._runners
+            runner.update_gauges()
+            status = summarize_reports([runner.counters.report()])
+    assert status == ("waiting", "for input: no topic matches logs-.*; the dot is no wildcard, so write logs-*")
+
+
+@pytest.mark.parametrize(
+    ("hint", "options", "message"),
+    [
+        (dict, {"on": r"logs\.(web|db)"}, "re.compile"),
+        (dict, {"on": "logs.{level}"}, "no topic can have the name"),
+        (dict, {"on": "a,b"}, "several names as a list"),
+        (dict, {"on": ()}, 'as in on="orders"'),
+        (dict, {"emits": re.compile("a")}, "no regular expression"),
+        (Payment | Order, {}, "a different Literal in each"),
+        (asyncio.Lock, {}, "expected bytes, str, dict, list"),
+        (Payment, {"key_by": "paymentId"}, "one of its fields: payment_id, cents"),
+        (bytes, {"key_by": "id"}, "bytes has no fields"),
+        (dict | None, {"key_by": "id"}, "a tombstone of"),
+        (dict, {"batch": Batch(), "delivery": "exactly-once"}, "annotate its first parameter with list"),
+    ],
+)
+def test_a_declaration_that_cannot_work_is_rejected(hint: Any, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(FunctionDefinitionError, match=message):
+        declare_identity(hint, **options)
+
+
+@pytest.mark.parametrize(
+    ("expression", "glob"),
+    [(r"logs\.(web|db)", "logs.*"), ("^ab?c", "a*"), ("logs|other", "*"), ("(?i)logs", "*"), ("a.b", "a*")],
+)
+def test_the_glob_of_a_regular_expression_matches_at_least_its_topics(expression: str, glob: str) -> None:
+    assert topic_patterns.to_glob(topic_patterns.parse(re.compile(expression))) == glob
+
+
+async def test_a_parameter_with_a_default_does_not_get_the_context() -> None:
+    def scale(value: int, factor: int = 3) -> int:
+        return value * factor
+
+    assert await run(function(on="in", emits="out")(scale), 2) == ([b"6"], [])
+
+
+def test_the_topology_follows_topics_and_patterns() -> None:
+    writer = declare_identity(dict, name="writer", emits="mid.*", ordering="none")
+    for on in ("mid.a", "mid*", "*.a"):
+        reader = declare_identity(dict, name="reader", on=on, ordering="time")
+        assert Topology([writer, reader]).get_writers("reader", "mid.a") == {"writer"}
+    with pytest.raises(MissingOrderingError):
+        Topology([writer, declare_identity(dict, name="reader", on="mid.a", tables="rows")])
+    assert not Topology([writer, declare_identity(dict, on="other.*", ordering="time")]).forwards_origin("writer")
+
+
+@function(on="in", emits="out.*", cpu_bound=True)
+def in_child(payment: Payment | Tombstone, ctx: SyncContext) -> None:
+    ctx.emit(payment, topic="out.a")
+
+
+async def test_a_cpu_bound_handler_forwards_models_and_tombstones() -> None:
+    value = b'{"paymentId": "p", "cents": 1, "other": 2}'
+    async with Harness(in_child) as harness:
+        await harness.publish_records(create_record(value), create_record(None))
+        await harness.until_idle(60)
+        assert [(record.key, record.value) for record in await harness.records("out.a")] == [
+            (b"k", value),
+            (b"k", None),
+        ]
+
+
+async def test_invoke_and_replay_take_plain_records() -> None:
+    def declare(factor: int) -> AnyFunction:
+        @function(on="in", emits="out.*", tables="totals", key_by="id")
+        async def total(order: dict[str, Any], ctx: Context) -> None:
+            totals = ctx.table("totals")
+            totals.put(ctx.key, cents := await totals.get(ctx.key, 0) + order["cents"] * factor)
+            ctx.emit({"total": cents}, topic=f"out.{ctx.key}")
+
+        return total
+
+    async with Harness(declare(1)) as harness:
+        await harness.publish({"id": "a", "cents": 2}, {"id": "a", "cents": 3}, topic="in")
+        await harness.until_idle()
+        process = harness.process
+        starts = dict.fromkeys(await recording.list_source_partitions(harness.bus, declare(1)), 0)
+        recorded = await recording.capture(process, declare(1), starts)
+        for factor, expected in ((1, set()), (2, {"outputs", "rows"})):
+            result = await replay.replay(recorded, declare(factor), process.registry)
+            differences, count = replay.compare_with_recorded(recorded, result, process.registry)
+            assert ({difference.what.split()[0] for difference in differences}, count) == (expected, 2)
+        invocation = await invoke.invoke(declare(1), b'{"id": "a", "cents": 5}', process=process)
+        assert invocation.tables == {"totals": {"a": 10}}
+        assert [(output["topic"], output["data"]) for output in invocation.outputs] == [("out.a", {"total": 10})]
+        await invoke.invoke(declare(1), {"id": "b", "cents": 1}, process=process, emit=True)
+        assert await harness.client.read("out.b") == [{"total": 1}]
