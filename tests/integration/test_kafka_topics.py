@@ -306,7 +306,8 @@ async def start(bus: Bus, directory: Path, names: naming.Names, **options: Any) 
     source = define(await create_topic(bus, names("in")))
     output = define(await create_topic(bus, names("out")))
     options.setdefault("tables", "totals")
-    declared = function(name=names("f"), on=source, emits=output, timers=True, **options)(count_later)
+    on = [source, *options.pop("patterns", ())]
+    declared = function(name=names("f"), on=on, emits=output, timers=True, **options)(count_later)
     process = Process(name=names("f"), data_dir=directory, registry=TypeRegistry([source, output]), bus=bus)
     settings = dataclasses.replace(DEFAULT, topics_s=0.05)
     task = asyncio.create_task(runner.run_functions(process, [declared], stopping=process.stopping, settings=settings))
@@ -383,7 +384,7 @@ async def test_a_function_requests_nothing_about_foreign_topics(
     async with buses.open_bus(cluster) as bus:
         patterns = [f"{names('in')}*"] if has_pattern else []
         process, task = await start(
-            bus, cluster.data_dir, names, tables=TableSpec("totals", standby=True), topics=patterns
+            bus, cluster.data_dir, names, tables=TableSpec("totals", standby=True), patterns=patterns
         )
         try:
             await bus.delete_topic(f"{names('f')}.dlq")  # the function must then look at its topics

@@ -66,9 +66,9 @@ keyed = pytest.mark.parametrize("make", KEYED.values(), ids=KEYED)
 
 
 @keyed
-@pytest.mark.parametrize("source", [{}, {"topics": ["shop.orders", "*pay*"]}])
-async def test_keyed_state_needs_topics_of_equal_size(make: Callable[..., AnyFunction], source: dict[str, Any]) -> None:
-    async with Harness(make(name="both", on=[Order, Payment], **source), topics=topic_pair(3, 4)) as harness:
+@pytest.mark.parametrize("patterns", [[], ["*pay*"]])
+async def test_keyed_state_needs_topics_of_equal_size(make: Callable[..., AnyFunction], patterns: list[str]) -> None:
+    async with Harness(make(name="both", on=[Order, Payment, *patterns]), topics=topic_pair(3, 4)) as harness:
         await harness.publish(Order(number=1), Payment(number=1))
         expected_message = r"both: shop.orders has 3 partitions, shop.payments 4: .*Give them the same number"
         with pytest.raises(DeclarationError, match=expected_message):

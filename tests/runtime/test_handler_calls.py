@@ -287,7 +287,7 @@ async def do_nothing() -> None: ...
     [
         (Noted, {}, "emitted Noted, but declares nothing"),
         (Noted, {"replies": Billed}, "replied with Noted"),
-        (lambda: {"user": "ada"}, {"emits": Billed}, "found dict; return an event"),
+        (lambda: {"user": "ada"}, {"emits": Billed}, "found dict; add its topic"),
         (lambda: [Billed(), None], {"emits": Billed}, "only events"),
         (lambda: Billed, {}, "return an instance"),
         (do_nothing, {}, "await it"),

@@ -96,7 +96,7 @@ def test_a_contradiction_is_rejected(style: str) -> None:
         ("(batch=Batch())", "A", "", "gets a list of events"),
         ("(batch=Batch())", "list[A]", "list[B]", "cannot return events"),
         ("(A)", "A", "", "only keyword arguments"),
-        ("(on='a')", "", "", "on= contains 'a', expected an event class"),
+        ("(on='a')", "'Unknown'", "", "selects the decoding.*name 'Unknown' is not defined"),
     ]:
         with pytest.raises(FunctionDefinitionError, match=message):
             define(style, options, event, result)

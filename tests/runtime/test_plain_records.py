@@ -313,10 +313,12 @@ async def test_outputs_of_batches_windows_and_timers_have_the_key_of_their_cause
 
 
 async def test_a_compacted_topic_needs_an_explicit_key() -> None:
-    async with Harness(declare_identity(dict), topics=[COMPACTED]) as harness:
+    declared = declare_identity(dict)
+    async with Harness(declared, topics=[COMPACTED]) as harness:
         await harness.publish({}, topic="in", key="k")
-        with pytest.raises(errors.DeclarationError, match="Expected an explicit key"):
-            await harness.until_idle()
+        await harness.until_idle()
+        (letter,) = await harness.dead_letters(declared)
+    assert "key=ctx.key" in letter.error_message
 
 
 @pytest.mark.parametrize(

@@ -57,8 +57,6 @@ def generate_function(rng: random.Random, name: str) -> AnyFunction:
 
 
 def is_taken(reader: AnyFunction, cls: type[Event]) -> bool:
-    if reader.topic_patterns:
-        return cls in reader.on and cls.__event__.topic.startswith("graph.")
     return cls in reader.on or cls.__event__.topic in reader.raw_topics
 
 

@@ -104,13 +104,11 @@ def _list_annotated_classes(annotation: Annotation) -> Classes:
     members = [member for member in annotation.members if member is not Tombstone]
     if members and all(map(is_event_class, members)):
         return tuple(members)
-    if annotation.problem:
-        raise ValueError(
-            f"on= is empty, so expected event types as the annotation of the handler's first parameter, found "
-            f"{annotation.problem}; define or import the event types before the handler, or set on="
-        )
+    others = ", ".join(getattr(member, "__name__", repr(member)) for member in members if not is_event_class(member))
     raise ValueError(
-        'expected the topic that the function reads, as in on="orders", or an event type as its annotation'
+        f"on= is empty, so expected event types as the annotation of the handler's first parameter, found "
+        f'{annotation.problem or others or "none"}; name the topic, as in on="orders", define or import the event types '
+        "before the handler, or declare a model with event_type(…)"
     )
 
 

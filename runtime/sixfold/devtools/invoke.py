@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import functools
+import itertools
 import traceback
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -90,7 +91,7 @@ async def invoke(
     """
     if emit and process.bus is None:
         raise errors.UsageError("publishing the outputs needs a bus; omit --emit, or start one")
-    for cls in function.written_classes if emit else ():
+    for cls in itertools.filterfalse(plain.is_plain, function.emits) if emit else ():
         await resolver.get_schema_prefix(process, cls)
     if topic := _select_plain_topic(function, event, event_type):
         record, parsed = await _read_plain_record(function, topic, event, process)
@@ -133,7 +134,7 @@ async def invoke_from(
         if record.topic not in sources and not accepts_any_topic:
             consumed = ", ".join(sources) or "none"
             raise errors.UsageError(f"{function.name} does not consume topic {record.topic}; it consumes {consumed}")
-    for cls in function.written_classes if emit else ():
+    for cls in itertools.filterfalse(plain.is_plain, function.emits) if emit else ():
         await resolver.get_schema_prefix(process, cls)
     inputs = [await _apply_key_by(function, record, process) for record in records]
     delivered = [record for record in inputs if record is not None]

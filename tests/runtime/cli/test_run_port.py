@@ -225,7 +225,7 @@ class Placed(Event, topic="placed", key="order_id"):
     [
         ({"on": Placed, "start": "latest"}, {("f", "placed", "latest")}),
         ({"on": Placed, "retry": Retry(mode="topic")}, {("f", "placed", "earliest"), ("f", "f.retry", "earliest")}),
-        ({"on": Placed, "topics": "placed.*"}, {("f", None, "earliest")}),
+        ({"on": [Placed, "placed.*"]}, {("f", None, "earliest")}),
         (
             {"on": Placed, "key_by": {Placed: "customer"}},
             {("f.key-by", "placed", "earliest"), ("f", "f.by-key", "earliest")},

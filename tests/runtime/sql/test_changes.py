@@ -34,7 +34,7 @@ async def run(directory: Path, *functions: AnyFunction, source: str = "") -> Non
         await harness.until_idle()
 
 
-@pytest.mark.parametrize(("old", "new"), [({}, {}), ({}, KEY_BY), (KEY_BY, {}), ({}, {"topics": "bank.*"})])
+@pytest.mark.parametrize(("old", "new"), [({}, {}), ({}, KEY_BY), (KEY_BY, {}), ({}, {"on": "bank.*"})])
 async def test_a_renamed_function_stops_until_it_has_a_start(bank: Bank, tmp_path: Path, old: Any, new: Any) -> None:
     await run(tmp_path, declare(bank, "old", **old), source="/cli")
     for _ in range(2):

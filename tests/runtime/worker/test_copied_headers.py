@@ -156,7 +156,7 @@ async def test_a_type_that_was_copied_counts_only_for_the_same_value() -> None:
         await deliver(harness, copy(closed, topic="accounts"), changed, copy(changed, ("ce_type", b"opened")))
         (letter,) = await harness.dead_letters(note)
     assert events == [Closed(account="a"), Opened(account="b")]
-    assert "a header that was copied from another record does not count" in letter.error_message
+    assert "one that was copied from another record does not count" in letter.error_message
 
 
 async def test_a_changed_structured_event_is_read_in_the_form_that_it_has() -> None:

@@ -216,7 +216,7 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
         ("other_type", "info", 1),
         ("other_type", "info", 10),
         ("other_type", "info", 100),
-        ("tombstone", "info", 1),
+        ("tombstone", "warning", 1),
         ("unknown_type", "warning", 1),
     ]
 

@@ -217,13 +217,13 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
         ({"delivery": "sometimes"}, "expected one of at-least-once, effectively-once, exactly-once"),
         ({"tables": ["rows"], "delivery": EffectivelyOnce(dedupe_s=0)}, "dedupe_s is 0, expected 1 or more seconds"),
         ({"tables": ["sixfold-seen"]}, "'sixfold-seen' is reserved"),
-        ({"timers": True}, "add the types of the scheduled events"),
+        ({"timers": True}, "add the topics or the types of the scheduled events"),
         ({"on_decrypt_error": "skip"}, "on_decrypt_error='skip', expected one of error, keep"),
         ({"on": (), "every": "0 3 * *"}, "has 4 fields, expected 5"),
         ({"on": (), "every": "61 3 * * *"}, "is not a cron expression"),
         ({"on": (), "every": datetime.timedelta(0)}, "expected 0.1 s to a year"),
-        ({"handler": lambda order: None}, "take: the handler takes (order), expected (event, ctx)"),
-        ({"handler": lambda order, ctx, more: None}, "expected (event, ctx)"),
+        ({"handler": lambda: None}, "take: the handler takes (), expected (event) or (event, ctx)"),
+        ({"handler": lambda order, ctx, more: None}, "expected (event) or (event, ctx)"),
         ({"handler": lambda order, ctx: None, "cpu_bound": True, "tables": ["t"]}, "no tables"),
         ({"cpu_bound": True}, "needs a sync handler"),
         ({"filter": {"country": ["de"]}}, "take: filter: country: not a field of a record; expected one of topic, "),
@@ -232,8 +232,9 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
         ({"filter": [5]}, "filter: the pattern: expected an object, found 5"),
         *(
             ({option: ["orders"]}, f"take: {option}= contains 'orders', expected an event class")
-            for option in ("on", "emits", "replies", "reads")
+            for option in ("replies", "reads")
         ),
+        *(({option: [7]}, f"take: {option}= contains 7, expected the name of a topic") for option in ("on", "emits")),
     ],
 )
 def test_an_invalid_declaration_is_rejected(arguments: dict[str, Any], message: str) -> None:
