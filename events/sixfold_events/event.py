@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal, NamedTuple, Never, Protocol, TypeAlias, TypeGuard, dataclass_transform
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from sixfold_events import type_hints
 from sixfold_events.options import unknown_option_error
@@ -81,6 +82,8 @@ class Declaration(NamedTuple):
     """Whether an event is the current row of its key, and replaces the earlier one."""
     is_plain: bool = False
     """Whether its records have no class and name no type; see `plain.py`."""
+    has_default_format: bool = False
+    """Whether neither the class nor a base class has `format=`."""
 
     @property
     def has_record_key(self) -> bool:
@@ -93,6 +96,9 @@ class Declaration(NamedTuple):
         return self.has_record_key or self.format == "connect-json"
 
 
+_DEFAULTS = Declaration("", "", key=None, version=1, compatibility="FULL", format="avro", has_default_format=True)
+
+
 class EventDefinitionError(TypeError):
     """The declaration of an event class is invalid. The message names the class and the fix."""
 
@@ -103,19 +109,28 @@ def derive_type_name(class_name: str) -> str:
 
 
 def build_declaration(
-    name: str,
+    cls: type,
     field_names: Sequence[str],
     event_type: str | None,
     topic: str | None,
-    key: Key | None,
+    key: Key | UnsetType | None,
     version: int,
     compatibility: str,
-    format: Format | Message,  # noqa: A002
+    format: Format | Message | UnsetType,  # noqa: A002
     topic_options: TopicOptions,
     *,
-    rows: bool = False,
+    rows: bool | UnsetType = UNSET,
 ) -> Declaration:
-    """Checks the options of the event class `name` and fills in the defaults. Raises EventDefinitionError."""
+    """Checks the options of the event class `cls` and fills in the defaults. Raises EventDefinitionError.
+
+    The nearest declared base class gives the defaults of `format` and `key`. `rows` is inherited with the key.
+    """
+    name = cls.__name__
+    base = next((parent.__event__ for parent in cls.__mro__[1:] if is_event_class(parent)), _DEFAULTS)
+    if key is UNSET:
+        key = base.key
+    if rows is UNSET:
+        rows = base.rows and key == base.key
     event_type = event_type or (topic if rows else None) or derive_type_name(name)
     if compatibility not in ("BACKWARD", "FULL"):
         raise EventDefinitionError(f"{name}: compatibility is {compatibility!r}, expected BACKWARD or FULL")
@@ -123,28 +138,38 @@ def build_declaration(
         raise EventDefinitionError(f"{name}: version is {version}, expected 1 or more")
     if key is not None and not is_key_of(key, field_names):
         raise EventDefinitionError(f"{name}: key={key!r} is not one of its fields: {', '.join(field_names) or 'none'}")
-    event_format: Format = "protobuf"
-    message: Message | None = None
-    if isinstance(format, str) and format != "protobuf" and format in typing.get_args(Format):
-        event_format = format
-    elif not isinstance(format, str) and hasattr(format, "FromString"):
-        message = format
-    else:
-        raise EventDefinitionError(
-            f"{name}: format={format!r}, expected avro, json, json-schema, connect-json, cloudevents, or the class that "
-            "protoc generated for a Protobuf message"
-        )
+    event_format, message = (base.format, base.message) if format is UNSET else _parse_format(name, format)
     topic_options.check(name, key)
     if rows and key is None:
         raise EventDefinitionError(f"{name}: rows=True needs the primary key of the rows; add key=")
     declaration = Declaration(
-        event_type, topic or event_type, key, version, compatibility, event_format, message, topic_options, rows
+        event_type,
+        topic or event_type,
+        key,
+        version,
+        compatibility,
+        event_format,
+        message,
+        topic_options,
+        rows,
+        has_default_format=format is UNSET and base.has_default_format,
     )
     if declaration.has_record_key and event_format not in ("avro", "json", "connect-json"):
         raise EventDefinitionError(
             f"{name}: rows=True and a key of several fields need the format avro, json or connect-json, found {event_format}"
         )
     return declaration
+
+
+def _parse_format(name: str, format: Format | Message) -> tuple[Format, Message | None]:  # noqa: A002
+    if isinstance(format, str) and format != "protobuf" and format in typing.get_args(Format):
+        return format, None
+    if not isinstance(format, str) and hasattr(format, "FromString"):
+        return "protobuf", format
+    raise EventDefinitionError(
+        f"{name}: format={format!r}, expected avro, json, json-schema, connect-json, cloudevents, or the class that "
+        "protoc generated for a Protobuf message"
+    )
 
 
 def list_paths(key: Key | None) -> tuple[str, ...]:
@@ -164,6 +189,11 @@ def is_key_of(key: object, field_names: Sequence[str]) -> bool:
     return set(list_outer_fields(key)) <= set(field_names)
 
 
+def is_event_class(value: object) -> TypeGuard[type[Event]]:
+    """Whether `value` is a subclass of `Event`, or was declared with `event_type`. A model's subclass is not."""
+    return isinstance(value, type) and "__event__" in value.__dict__ and value is not Event and value is not Tombstone
+
+
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(msgspec.field,))
 class EventMeta(msgspec.StructMeta):
     """Makes event classes frozen and keyword-only, and stores their declaration in `__event__`."""
@@ -175,24 +205,25 @@ class EventMeta(msgspec.StructMeta):
         namespace: dict[str, Any],
         *,
         topic: str | None = None,
-        key: Key | None = None,
+        key: Key | UnsetType | None = UNSET,
         version: int = 1,
         type: str | None = None,  # noqa: A002 (CloudEvents' own word)
         compatibility: str = "FULL",
-        format: Format | Message = "avro",  # noqa: A002 (the word of Kafka's own tools)
-        rename: Rename = None,
+        format: Format | Message | UnsetType = UNSET,  # noqa: A002 (the word of Kafka's own tools)
+        rename: Rename | UnsetType = UNSET,
         partitions: int | None = None,
         retention: datetime.timedelta | Literal["forever"] | None = None,
         compact: bool | None = None,
-        rows: bool = False,
+        rows: bool | UnsetType = UNSET,
         **unknown: Never,
     ) -> EventMeta:
         if unknown:
             raise unknown_option_error(name, next(iter(unknown)), EventMeta.__new__, EventDefinitionError)
-        cls = super().__new__(mcls, name, bases, namespace, frozen=True, kw_only=True, rename=rename)
+        renaming: dict[str, Any] = {} if rename is UNSET else {"rename": rename}  # msgspec inherits it
+        cls = super().__new__(mcls, name, bases, namespace, frozen=True, kw_only=True, **renaming)
         options = TopicOptions(partitions, retention, compact)
         cls.__event__ = build_declaration(  # type: ignore[attr-defined]
-            name, cls.__struct_fields__, type, topic, key, version, compatibility, format, options, rows=rows
+            cls, cls.__struct_fields__, type, topic, key, version, compatibility, format, options, rows=rows
         )
         return cls
 
@@ -220,6 +251,9 @@ class Event(msgspec.Struct, metaclass=EventMeta):
     current row of its key, as in Debezium's topics; see docs/coming-from/debezium.md.
 
     `partitions=12`, `retention=timedelta(days=30)` or `"forever"`, and `compact=True` declare settings of the topic.
+
+    A subclass inherits `format`, `rename`, and `key` with `rows`. `key=None` removes the key. It has its own type,
+    topic and version.
     """
 
     __event__: ClassVar[Declaration]
@@ -256,11 +290,6 @@ behind them annotates all three kinds as `Event`. It may use `__event__` and the
 
 
 EVENT_CLASS_HINT = "a subclass of Event, or a pydantic model or dataclass that is itself declared with event_type(…)"
-
-
-def is_event_class(value: object) -> TypeGuard[type[Event]]:
-    """Whether `value` is a subclass of `Event`, or was declared with `event_type`. A declaration is not inherited."""
-    return isinstance(value, type) and "__event__" in value.__dict__ and value is not Event and value is not Tombstone
 
 
 def is_event(value: object) -> TypeGuard[Event]:
@@ -449,7 +478,7 @@ def get_encrypted_fields(cls: type[Event]) -> Mapping[str, Field]:
         if not declared:
             continue
         if cls.__event__.format != "avro":
-            raise EventDefinitionError(f"{field_path}: encrypted fields exist only in Avro; remove format=")
+            raise EventDefinitionError(f'{field_path}: encrypted fields exist only in Avro; declare format="avro"')
         if name in list_outer_fields(cls.__event__.key):
             raise EventDefinitionError(
                 f"{field_path}: the record's key is never encrypted; choose another field as key="

@@ -7,6 +7,8 @@ import datetime
 from collections.abc import Callable
 from typing import Any, Literal, TypeVar
 
+from msgspec import UNSET, UnsetType
+
 from sixfold_events import avro, json_format, models
 from sixfold_events.event import EventDefinitionError, Format, Key, TopicOptions, build_declaration
 from sixfold_events.options import reject_unknown
@@ -18,15 +20,15 @@ T = TypeVar("T", bound=type)
 def event_type(
     *,
     topic: str | None = None,
-    key: Key | None = None,
+    key: Key | UnsetType | None = UNSET,
     version: int = 1,
     type: str | None = None,  # noqa: A002 (as for Event)
     compatibility: str = "FULL",
-    format: Format = "avro",  # noqa: A002
+    format: Format | UnsetType = UNSET,  # noqa: A002
     partitions: int | None = None,
     retention: datetime.timedelta | Literal["forever"] | None = None,
     compact: bool | None = None,
-    rows: bool = False,
+    rows: bool | UnsetType = UNSET,
 ) -> Callable[[T], T]:
     """Declares a pydantic model or a dataclass as an event class, with the options of `Event`::
 
@@ -36,7 +38,8 @@ def event_type(
 
         event_type(topic="payments")(Payment)  # a class of another package
 
-    The class itself is returned; it only gets the attribute `__event__`. A subclass needs its own declaration. `key` is
+    The class itself is returned; it only gets the attribute `__event__`. A subclass needs its own declaration, which
+    inherits `format`, and `key` with `rows`. `key` is
     the name of an attribute, not an alias. Raises EventDefinitionError for an invalid option, and for a class that the
     format cannot store. docs/guides/models.md has the rules.
     """
@@ -45,7 +48,7 @@ def event_type(
         _check_class(cls)
         options = TopicOptions(partitions, retention, compact)
         declaration = build_declaration(
-            cls.__name__,
+            cls,
             models.list_field_names(cls),
             type,
             topic,

@@ -19,6 +19,7 @@ from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import Bus, NewRecord, UnknownTopicError
 from sixfold.bus.reader import TopicView
+from sixfold.schema_registry import topic_format
 from sixfold_events import Event, avro, canonical, cloudevents, keys
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import SchemaAnnounced
@@ -30,12 +31,14 @@ _announced: weakref.WeakKeyDictionary[Bus, set[type[Event]]] = weakref.WeakKeyDi
 async def announce(bus: Bus, classes: Iterable[type[Event]], clock: clocks.Clock) -> None:
     """Stores the schemas of `classes` on the bus, except those that were already announced.
 
-    Raises the errors of `Bus.publish`.
+    Raises the errors of `topic_format.check` and `Bus.publish`.
     """
     announced_types = _announced.setdefault(bus, set())
     new_types = [cls for cls in topics.filter_user_types(classes) if cls not in announced_types]
     if not new_types:
         return
+    for cls in new_types:
+        await topic_format.check(bus, cls)
     records = [
         _build_record(name, schema, clocks.now_ms(clock))
         for cls in new_types

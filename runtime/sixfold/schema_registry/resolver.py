@@ -19,7 +19,7 @@ from sixfold.bus.base import BusError
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.process import Process
-from sixfold.schema_registry import announcements, topic_schemas
+from sixfold.schema_registry import announcements, topic_format, topic_schemas
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, format_subject_name, from_environment
 from sixfold.topics import filter_user_types
 from sixfold_events import DecodeError, Event, avro, canonical, keys, protobuf_format
@@ -256,6 +256,8 @@ class SchemaResolver:
         registry = self._process.registry
         foreign = await topic_schemas.fetch_value_schema(client, cls, registry.list_topic_classes(topic))
         if foreign is None:
+            if self._process.bus is not None:
+                await topic_format.check(self._process.bus, cls)
             schema = avro.build_schema(cls)
             registered = await self._register_once(
                 cls, format_subject_name(self._settings.subjects, topic, schema), schema

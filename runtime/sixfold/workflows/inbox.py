@@ -40,7 +40,7 @@ class Parent(msgspec.Struct, frozen=True, kw_only=True):
     number: int
 
 
-class Message(Event):
+class Message(Event, format="avro"):
     """An input of a run. Create it with the class that `get_message_class` returns.
 
     Clients send `start` and `signal` (with `name` and `data`), `cancel`, `terminate` and `resume`. `terminate` ends a
@@ -75,7 +75,7 @@ class Message(Event):
     """For a signal: whether its sender waits for `run.reply`."""
 
 
-class StatusChanged(Event):
+class StatusChanged(Event, format="avro"):
     """A run has ended or is stuck. `rejected` tells a parent or a client that the id of its start is in use."""
 
     run_id: str
