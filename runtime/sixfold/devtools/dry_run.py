@@ -24,6 +24,7 @@ from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import is_broadcast
+from sixfold.invocation import unawaited
 from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.dry_run_mode import MODE, DryRunError, Mode, inbox_error
 from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
@@ -289,10 +290,14 @@ class DryRun:
         limit = asyncio.timeout(limit_s)
         context = copy_context()
         context.run(MODE.set, self._mode)
+        context.run(unawaited.CALLS.set, effects.unawaited_calls)
         try:
             async with limit:
                 call = handler_call.call_handler(event, effects, _get_thread_pool().submit)
-                return await await_in_steps(call, context.run)  # as in a worker
+                with unawaited.explain_failure(self.function.name, effects.unawaited_calls):
+                    result = await await_in_steps(call, context.run)  # as in a worker
+            unawaited.check(self.function.name, effects.unawaited_calls)  # of a hook, after its `yield`
+            return result
         except SystemExit as error:
             raise retry.to_handler_exited_error(error) from error
         except TimeoutError as error:

@@ -18,6 +18,7 @@ from typing import cast
 from sixfold import encryption, errors
 from sixfold.bus.base import BusError, Record
 from sixfold.declaration.key_by import is_broadcast
+from sixfold.invocation import unawaited
 from sixfold.invocation.context import BatchContext
 from sixfold.invocation.effects import BatchEffects
 from sixfold.state.ownership import Owner
@@ -286,7 +287,8 @@ class BatchProcessor(Processor):
             if self._process.tracing is not None:
                 system = tracing.get_messaging_system(self._process.bus_url)
                 call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, effects.records)
-            handler_call.apply_worker_result(effects, await call(events, effects))
+            with unawaited.explain_failure(self._function.name, effects.unawaited_calls):
+                handler_call.apply_worker_result(effects, await call(events, effects))
         except BaseException as raised:
             error = to_attempt_error(slot, raised)
         finally:

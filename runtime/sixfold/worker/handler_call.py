@@ -15,6 +15,7 @@ import structlog
 
 from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, Hook, format_callable, is_async
+from sixfold.invocation import unawaited
 from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
@@ -189,8 +190,9 @@ async def run_in_thread(submit: Submit, target: Callable[..., Any], *arguments: 
 def apply_result(effects: Effects | BatchEffects, result: Any) -> bool:
     """Emits the events or values that a handler returned, or replies with one. Returns False if `result` is another value.
 
-    Raises ResultError and UndeclaredEmitError.
+    Raises ResultError and UndeclaredEmitError, and DeclarationError if the handler has not awaited a call.
     """
+    unawaited.check(effects.function.name, effects.unawaited_calls)
     events = _list_returned_events(effects.function, result)
     if not events:
         return events is not None
@@ -267,9 +269,9 @@ def _list_returned_events(function: AnyFunction, result: Any) -> Sequence[Any] |
         return events
     elif events:
         advice = "the list must contain only events"
-    elif inspect.isawaitable(result):
-        if inspect.iscoroutine(result):
-            result.close()
+    elif any(map(inspect.isawaitable, values)):
+        for coroutine in filter(inspect.iscoroutine, values):
+            coroutine.close()
         advice = "await it in an `async def` handler"
     elif is_event_class(result):
         advice = "return an instance of this class"

@@ -15,6 +15,7 @@ import structlog
 
 from sixfold import errors, tracebacks
 from sixfold.declaration.functions import is_async
+from sixfold.invocation import unawaited
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal
 from sixfold.process import Process
@@ -79,6 +80,8 @@ class Attempt:
         """When the call exceeds its time limit, on the monotonic clock."""
         self._workflow = workflow
         self._parts = parts
+        self._description = f"the step {task.name}"
+        self._unawaited_calls: list[str] = []
 
     async def run(self, submit: handler_call.Submit, may_start: Callable[[], bool]) -> AttemptResult:
         """Calls the handler. `slot.task` must be the current task, and `slot.cancel_call` interrupts the call.
@@ -101,7 +104,10 @@ class Attempt:
             slot.started_s = process.clock.monotonic()
             self.deadline_s = slot.started_s + self.step.timeout_s
             await leftovers.wait(self.task.history_id)
-            return self._complete(self.step, await self._call(self.step, submit))
+            unawaited.CALLS.set(self._unawaited_calls)
+            with unawaited.explain_failure(self._description, self._unawaited_calls):
+                result = await self._call(self.step, submit)
+            return self._complete(self.step, self._check_awaited(result))
         except BaseException as raised:
             error = to_attempt_error(slot, raised)
             if slot.interrupt is not None:
@@ -131,7 +137,11 @@ class Attempt:
         argument = arguments[0] if arguments else None
         call = functools.partial(step.handler, *arguments, *[ctx] * step.takes_context)
         if inspect.iscoroutinefunction(step.handler):
-            return await handler_call.await_in_hooks(function, function.around, argument, ctx, call)
+
+            async def call_and_check() -> Any:
+                return self._check_awaited(await call())  # before a hook commits the step's work
+
+            return await handler_call.await_in_hooks(function, function.around, argument, ctx, call_and_check)
 
         def submit_and_note(call: Callable[[], Any]) -> futures.Future[Any]:
             self.slot.thread = submit(call)
@@ -158,10 +168,19 @@ class Attempt:
         def call() -> Any:
             result = step.handler(*arguments, *[ctx] * step.takes_context)
             portal.check_open()  # a hook must not commit the work of an attempt that has timed out
+            unawaited.check(self._description, self._unawaited_calls)
             return result
 
         hooks = [hook for hook in function.around if not is_async(hook)]
         return handler_call.call_in_hooks(function, hooks, arguments[0] if arguments else None, ctx, call)
+
+    def _check_awaited(self, result: object) -> object:
+        """Returns `result`. Raises DeclarationError if the step has dropped or returned a coroutine."""
+        if inspect.iscoroutine(result):
+            self._unawaited_calls.append(unawaited.get_name(result))
+            result.close()
+        unawaited.check(self._description, self._unawaited_calls)
+        return result
 
     def _complete(self, step: AnyStep, result: object) -> AttemptResult:
         """The step has had its effect. So it has completed, even if its result is wrong or cannot be stored."""

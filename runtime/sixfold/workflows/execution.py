@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from sixfold import errors, row_codec
+from sixfold.invocation import unawaited
 from sixfold.workflows import checksum, failures, history
 from sixfold.workflows.declaration import AnyWorkflow, encode_value
 from sixfold.workflows.determinism import DeterminismWarning
@@ -56,6 +57,7 @@ class Execution:
         self._main: Task | None = None
         self._body_outcome: Outcome | None = None
         self._is_cancel_requested = False
+        self._unawaited_calls: list[str] = []
         self._closing_tasks: list[asyncio.Task[Any]] = []
         """The tasks that close async generators."""
         self._changed_values: dict[bytes, str] = {}
@@ -199,6 +201,7 @@ class Execution:
                     self._finish(self._main)
         except DeterminismWarning as warning:  # the user has made it an error
             raise StuckError(str(warning)) from warning
+        self._check_awaited()
         if self.has_started and self.outcome is None and not self._operations.is_waiting:
             self._raise_unretrieved_bug()
             for task, error in self._loop.list_unretrieved_errors():
@@ -212,6 +215,14 @@ class Execution:
             )
         return self._operations.take_actions()
 
+    def _check_awaited(self) -> None:
+        """Raises StuckError for a call without `await`, unless an error or a cancellation may have prevented that."""
+        if not self._unawaited_calls:
+            return
+        call = self._unawaited_calls.pop()
+        if not (self._operations.is_replaying or self._loop.has_interrupted_task):
+            raise StuckError(unawaited.describe("the body", call))
+
     def _deliver(self, entry: Entry) -> None:
         match entry.kind:
             case "start":
@@ -219,7 +230,9 @@ class Execution:
                 self._run.version = entry.version
                 body = call_body(self._workflow, entry.data, self._run, self._loop)
                 # The context variables of the worker differ in a replay.
-                self._main = self._loop.create_task(body, context=contextvars.Context())
+                context = contextvars.Context()
+                context.run(unawaited.CALLS.set, self._unawaited_calls)
+                self._main = self._loop.create_task(body, context=context)
             case "signal":
                 self._workflow.get_signal_class(entry.name)  # no `receive` would ever return an unknown one
                 self._operations.add_signal(self._run.history_length - 1, entry)

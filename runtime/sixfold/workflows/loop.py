@@ -241,6 +241,8 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         self.problem: StuckError | None = None
         """Why the run is stuck, even if its code catches the error."""
         self.is_closing = False
+        self.has_interrupted_task = False
+        """Whether a task has ended with an error or a cancellation."""
         self._timers = timers
         self._handles: dict[int, _Timer] = {}
         self._ready: collections.deque[asyncio.Handle] = collections.deque()
@@ -443,6 +445,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
     def _on_task_done(self, task: Task) -> None:
         self.tasks.pop(task, None)
         task.creator = None  # otherwise a chain of tasks would stay in memory
+        self.has_interrupted_task |= task.cancelled() or task._exception is not None
         if task._log_traceback:
             self._failed_tasks.append(task)
             self._newly_failed_tasks.append(task)
