@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from sixfold_events import embedded_schema, json_format, keys, models, protobuf_format, round_trip
+from sixfold_events import embedded_schema, json_format, keys, models, numpy_scalars, protobuf_format, round_trip
 from sixfold_events.avro import SchemaIdPrefix, codec
 from sixfold_events.errors import DecodeError, EventDataError, to_data_error
 from sixfold_events.event import Declaration, Event, EventDefinitionError, Format, PlaintextError, Tombstone, get_key
@@ -116,7 +116,13 @@ class Encoder:
     def encode(self, event: Event, schema_prefix: SchemaIdPrefix | None) -> Payload:
         """Encodes the key and the fields of `event`. See the function `encode`."""
         value_prefix = None if self._format == "cloudevents" else schema_prefix
-        value = self._encode_value(event, value_prefix)
+        try:
+            value = self._encode_value(event, value_prefix)
+        except EventDataError:
+            converted = numpy_scalars.convert(event)
+            if converted is event:
+                raise
+            return self.encode(converted, schema_prefix)
         schema_headers = self._schema_headers if value_prefix is None else self._schema_headers + value_prefix.headers
         key_text = get_key(event, self._key_field)
         may_be_record = self._has_record_key or schema_prefix is not None

@@ -9,9 +9,11 @@ import builtins
 import datetime
 import enum
 import functools
+import numbers
 import re
 import typing
 import urllib.parse
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal, NamedTuple, Never, Protocol, TypeAlias, TypeGuard, dataclass_transform
@@ -318,6 +320,10 @@ class Tombstone(msgspec.Struct, frozen=True):
     key: str
     """The text of the key, such as `7`, or `7/2` for two fields. Bytes that are not UTF-8 are kept as surrogate escapes."""
 
+    def __post_init__(self) -> None:
+        if type(self.key) is not str and (text := find_key_text(self.key)) is not None:
+            msgspec.structs.force_setattr(self, "key", text)
+
     @property
     def __event__(self) -> Declaration:
         declaration: Declaration = self.type.__event__
@@ -346,6 +352,30 @@ def format_key(value: Any) -> bytes | None:
     if type(value) is str:
         return value.encode(errors="surrogateescape")
     return join_key(value if isinstance(value, tuple) else [value])
+
+
+KeyValue: TypeAlias = str | int | uuid.UUID | enum.Enum | datetime.date | tuple[Any, ...]
+"""A key as a handler has it: the value of a key field, or a tuple with those of several."""
+
+
+def find_key_text(key: object) -> str | None:
+    """Returns `format_key(key)` as text; None if `key` is no `KeyValue`.
+
+    Floats, decimals and times are none, because equal ones can have different texts.
+    """
+    values = key if isinstance(key, tuple) else (key,)
+    if not values or not all(map(_is_key_part, values)):
+        return None
+    try:
+        text = join_key(values)
+    except UnicodeEncodeError:
+        return None
+    return None if text is None else text.decode(errors="surrogateescape")
+
+
+def _is_key_part(value: object) -> bool:
+    is_known = isinstance(value, str | numbers.Integral | uuid.UUID | enum.Enum | datetime.date | None)
+    return is_known and not isinstance(value, datetime.datetime)
 
 
 def read_path(event: object, path: str) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import errno
 from collections.abc import Iterable
 
@@ -29,8 +30,10 @@ class TemporaryError(SixfoldError):
     decide.
     """
 
-    def __init__(self, message: str = "", *, delay_s: float | None = None) -> None:
+    def __init__(self, message: str = "", *, delay_s: float | datetime.timedelta | None = None) -> None:
         super().__init__(message)
+        if isinstance(delay_s, datetime.timedelta):
+            delay_s = delay_s.total_seconds()
         self.delay_s = None if delay_s is None else float(delay_s)  # the value of an HTTP header is text
         if self.delay_s is not None and not self.delay_s <= _DELAY_MAX_S:
             raise UsageError(f"delay_s={delay_s}, expected the seconds to wait, at most a year; {message}")

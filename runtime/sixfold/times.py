@@ -29,6 +29,11 @@ def to_datetime(time_ms: int) -> datetime.datetime:
     return _EPOCH + datetime.timedelta(milliseconds=min(time_ms, LAST_MS))
 
 
+def to_unix_ms(time: datetime.datetime) -> int:
+    """Converts a time with a zone to Unix milliseconds, rounded down."""
+    return (time - _EPOCH) // datetime.timedelta(milliseconds=1)
+
+
 def format_time(time_ms: int, precision: Literal["seconds", "milliseconds"] | None = None) -> str:
     """Formats Unix milliseconds as ISO 8601 text in UTC, rounded down to `precision`.
 

@@ -149,8 +149,8 @@ async def test_a_wrong_name_type_or_key_is_rejected() -> None:
             client.table(total, "hours")
         with pytest.raises(errors.UsageError, match="hours, recent"):
             client.window(total, Hopping(name="hours", size_s=2, step_s=1, grace_s=0, add=operator.add))
-        with pytest.raises(errors.UsageError, match="expected text as a key, found 7"):
-            await client.table(store, "totals").get(7)  # type: ignore[call-overload]
+        with pytest.raises(errors.UsageError, match=r"as a key, found 7\.5"):
+            await client.table(store, "totals").get(7.5)  # type: ignore[call-overload]
 
 
 async def test_a_client_reads_open_windows() -> None:

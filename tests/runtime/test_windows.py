@@ -179,13 +179,13 @@ class Model:
             return True
         sessions = [window for window in self.list_open() if window.key == event.key]
         is_inside = any(session.start_ms <= event.at_ms < session.end_ms for session in sessions)
-        return not is_inside and event.at_ms + round(self.spec.gap_s * 1000) <= self.closed_ms
+        return not is_inside and event.at_ms + self.spec.gap_ms <= self.closed_ms
 
     def _find_spans(self, event: Arrival) -> list[tuple[int, int]]:
         spec = self.spec
         at_ms = event.at_ms
         if isinstance(spec, Session):
-            gap_ms = round(spec.gap_s * 1000)
+            gap_ms = spec.gap_ms
             first_ms = last_ms = at_ms
             times = sorted(other.at_ms for other in self.accepted if other.key == event.key)
             for time_ms in times:
@@ -193,11 +193,11 @@ class Model:
             for time_ms in reversed(times):
                 first_ms = time_ms if 0 < first_ms - time_ms < gap_ms else first_ms
             return [(first_ms, last_ms + gap_ms)]
-        size_ms = round(spec.size_s * 1000)
+        size_ms = spec.size_ms
         starts = range(at_ms - size_ms + 1, at_ms + 1)
         if isinstance(spec, Sliding):
             return [(starts[0], at_ms + 1)]
-        step_ms = round(spec.step_s * 1000) if isinstance(spec, Hopping) else size_ms
+        step_ms = spec.step_ms if isinstance(spec, Hopping) else size_ms
         return [(start_ms, start_ms + size_ms) for start_ms in starts if start_ms % step_ms == 0]
 
     def _sum(self, key: str, start_ms: int, end_ms: int) -> Any:
@@ -645,10 +645,11 @@ async def test_one_budget_limits_the_stores_of_all_partitions() -> None:
     [
         (NOW_MS // 1000, "looks like seconds"),
         (NOW_MS * 1000, "looks like microseconds"),
-        (NOW_MS / 1000, "as an int"),
+        (NOW_MS / 1000, "looks like seconds"),
+        (float("nan"), "as an int"),
         (None, "as an int"),
         (True, "as an int"),
-        (datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC), "timestamp"),
+        (datetime.datetime(2026, 1, 1), "with a time zone"),  # noqa: DTZ001
         (-1, "1970"),
     ],
 )
@@ -666,7 +667,7 @@ def to_bill(window: ClosedWindow) -> Bill:
     [
         (Tumbling, {"size_s": 0}, "sums: size_s=0, expected seconds, from 0.001"),
         (Tumbling, {"size_s": float("inf")}, "size_s=inf"),
-        (Tumbling, {"size_s": datetime.timedelta(days=1)}, "expected seconds"),
+        (Tumbling, {"size_s": datetime.timedelta(0)}, "expected seconds"),
         (Tumbling, {"size_s": 1, "grace_s": -1}, "grace_s=-1"),
         (Tumbling, {"size_s": 1, "idle_s": -1}, "idle_s=-1"),
         (Tumbling, {"size_s": 1, "initial": collections.Counter()}, "found initial=Counter.*value_type=dict"),

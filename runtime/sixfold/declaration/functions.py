@@ -690,7 +690,8 @@ def function(
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
     - `tables`: a name or a `TableSpec`, several of them, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
-    - `delivery`: by default "effectively-once" for functions with `tables`, `windows` or `ordering="time"`, because
+    - `delivery`: by default "effectively-once" for functions with `tables`, `windows`, `ordering="time"`, or `key_by` and `timers`,
+      because
       handling an event twice would corrupt their rows or timers, and "at-least-once" for others. A function with both
       `batch` and `emits` has no default. `EffectivelyOnce` and `ExactlyOnce` set another `dedupe_s` than 300 seconds.
     - `every`: a cron expression in UTC, a `timedelta`, or a `Cron` with a time zone.
@@ -703,7 +704,8 @@ def function(
     table_specs = _to_table_specs(tables)
     ordering_name, delay_s = _parse_ordering(ordering)
     delivery_name, dedupe_s = _parse_delivery(delivery)
-    has_state = table_specs or specs or ordering_name == "time"  # without tables, time order is for timers
+    has_time_order = ordering_name == "time" or (ordering_name is None and key_by and timers)
+    has_state = table_specs or specs or has_time_order  # without tables, time order is for timers
 
     def declare(handler: Callable[P, R]) -> Function[P, R]:
         function_name = name or format_callable(handler).replace("_", "-")

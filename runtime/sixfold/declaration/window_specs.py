@@ -5,6 +5,7 @@ A spec is frozen data. `state/windows.py` stores and closes the windows. The nam
 
 from __future__ import annotations
 
+import datetime
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -41,8 +42,16 @@ def _omit_result(window: ClosedWindow) -> None:
     """The default of `result=`: a closed window becomes no event."""
 
 
-def _to_ms(seconds: float) -> int:
-    return round(seconds * 1000)
+Duration = float | datetime.timedelta
+"""Seconds, or a timedelta."""
+
+
+def _to_seconds(duration: Duration) -> float:
+    return duration.total_seconds() if isinstance(duration, datetime.timedelta) else duration
+
+
+def _to_ms(duration: Duration) -> int:
+    return round(_to_seconds(duration) * 1000)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,9 +64,9 @@ class _Spec:
     """Initial aggregate. Each window gets its own copy."""
     value_type: Any = None
     """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`; for an int, `int | float`."""
-    grace_s: float = _REQUIRED
+    grace_s: Duration = _REQUIRED
     """Required: how far the events of a key can be out of order. An event this long after a window's end closes it."""
-    idle_s: float | None = None
+    idle_s: Duration | None = None
     """How much longer a window waits for that event. Then the clock, or an event of another key, closes it.
 
     By default it waits without a limit, so a pause loses nothing, and the last window of each key stays open.
@@ -125,7 +134,10 @@ class _Spec:
                 "plain dict, list or class with fields, and declare its type, as in initial={}, value_type=dict[str, int]"
             ) from None
 
-    def _check_duration(self, option: str, seconds: float, *, minimum_s: float = 0.001) -> None:
+    def _check_duration(self, option: str, duration: Duration, *, minimum_s: float = 0.001) -> None:
+        """Also stores it as seconds, so that specs with the same durations are equal."""
+        seconds = _to_seconds(duration)
+        object.__setattr__(self, option, seconds)
         if not (isinstance(seconds, int | float) and minimum_s <= seconds <= _DURATION_MAX_S):
             raise WindowError(f"{self.name}: {option}={seconds!r}, expected seconds, from {minimum_s:g} to 100 years")
 
@@ -134,7 +146,7 @@ class _Spec:
 class Tumbling(_Spec):
     """Consecutive windows of fixed size. Each event belongs to one window."""
 
-    size_s: float
+    size_s: Duration
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -156,21 +168,22 @@ class Hopping(_Spec):
     Each event belongs to size / step windows, and counts in all or none of them: it is late when the first has closed.
     """
 
-    size_s: float
-    step_s: float
+    size_s: Duration
+    step_s: Duration
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_duration("size_s", self.size_s)
         self._check_duration("step_s", self.step_s)
-        if self.step_s > self.size_s:
+        size_s = _to_seconds(self.size_s)
+        step_s = _to_seconds(self.step_s)
+        if step_s > size_s:
             raise WindowError(
-                f"{self.name}: step_s={self.step_s:g} leaves gaps between windows of {self.size_s:g} s; use a "
-                "shorter step_s"
+                f"{self.name}: step_s={step_s:g} leaves gaps between windows of {size_s:g} s; use a shorter step_s"
             )
-        if self.size_s / self.step_s > WINDOWS_PER_EVENT_MAX:
+        if size_s / step_s > WINDOWS_PER_EVENT_MAX:
             raise WindowError(
-                f"{self.name}: each event would belong to {self.size_s / self.step_s:.0f} windows, expected "
+                f"{self.name}: each event would belong to {size_s / step_s:.0f} windows, expected "
                 f"{WINDOWS_PER_EVENT_MAX} or fewer; use a longer step_s"
             )
 
@@ -191,7 +204,7 @@ class Sliding(_Spec):
     is late if it is `size_s` plus `grace_s` older than its key's latest: its last window has then closed.
     """
 
-    size_s: float
+    size_s: Duration
     input_type: Any = None
     """Type of the values, which are stored in place of the aggregate. By default, the type of the aggregate."""
 
@@ -218,9 +231,9 @@ class Session(_Spec):
     its key, or if it is in no open session and `idle_s` has closed the sessions up to its own end.
     """
 
-    idle_s: float | None = 86400
+    idle_s: Duration | None = 86400
     """As for other windows, but a day by default, because most sessions are not followed by an event."""
-    gap_s: float
+    gap_s: Duration
     merge: Callable[[Any, Any], Any]
     """(aggregate of the earlier session, of the later one) → joint aggregate, if an event connects two sessions."""
 

@@ -7,6 +7,7 @@ cancelled, so it may outlive its attempt. Its `Portal` is closed then, and its `
 from __future__ import annotations
 
 import asyncio
+import datetime
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent import futures
@@ -21,6 +22,7 @@ from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.state import windows
 from sixfold.state.table import Table
+from sixfold_events.event import KeyValue
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -82,28 +84,30 @@ class SyncTable(Generic[T]):
         self._portal = portal
 
     @overload
-    def get(self, key: str) -> T | None: ...
+    def get(self, key: KeyValue) -> T | None: ...
 
     @overload
-    def get(self, key: str, default: T) -> T: ...
+    def get(self, key: KeyValue, default: T) -> T: ...
 
     @overload
-    def get(self, key: str, default: D) -> T | D: ...
+    def get(self, key: KeyValue, default: D) -> T | D: ...
 
-    def get(self, key: str, default: Any = None) -> Any:
+    def get(self, key: KeyValue, default: Any = None) -> Any:
         """See `Table.get`."""
         return self._portal.call(self._table.get, key, default)
 
-    def scan(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> list[tuple[str, T]]:
+    def scan(
+        self, prefix: KeyValue = "", *, after: KeyValue | None = None, limit: int | None = None
+    ) -> list[tuple[str, T]]:
         """See `Table.scan`."""
         return self._portal.call(self._table.scan, prefix, after=after, limit=limit)
 
-    def put(self, key: str, value: T, *, ttl_s: float | None = None) -> None:
+    def put(self, key: KeyValue, value: T, *, ttl_s: float | datetime.timedelta | None = None) -> None:
         """See `Table.put`."""
         self._portal.check_open()
         self._table.put(key, value, ttl_s=ttl_s)
 
-    def delete(self, key: str) -> None:
+    def delete(self, key: KeyValue) -> None:
         """See `Table.delete`."""
         self._portal.check_open()
         self._table.delete(key)
@@ -116,11 +120,11 @@ class SyncWindow:
         self._window = window
         self._portal = portal
 
-    def add(self, key: str, at_ms: int, value: Any) -> Any:
+    def add(self, key: KeyValue, at_ms: windows.Time, value: Any) -> Any:
         """See `Window.add`."""
         return self._portal.call(self._window.add, key, at_ms, value)
 
-    def get(self, key: str) -> list[windows.OpenWindow]:
+    def get(self, key: KeyValue) -> list[windows.OpenWindow]:
         """See `Window.get`."""
         return self._portal.call(self._window.get, key)
 

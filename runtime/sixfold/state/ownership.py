@@ -20,8 +20,9 @@ from sixfold import errors
 from sixfold.bus.base import Record
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.declaration.functions import BY_KEY_SUFFIX, NAMED_TIMERS_TABLE
+from sixfold.row_codec import RowValueError
 from sixfold_events import cloudevents, is_event, plain
-from sixfold_events.event import NULL_KEY_NAME, get_key
+from sixfold_events.event import NULL_KEY_NAME, find_key_text, get_key
 
 _SHOWN_MAX = 100
 """Characters of a key in an error message."""
@@ -202,10 +203,15 @@ def explain_missing_key(record: Record, event: Any, state: str) -> str:
     )
 
 
-def describe_invalid_key(key: object) -> str:
-    """Returns the message for a key of a row, a window or a timer that is not text."""
-    cure = f"use the name {NULL_KEY_NAME!r} for None" if key is None else "convert it"
-    return f"expected text as a key, found {key!r}; {cure}"
+def to_key_text(key: object, place: str) -> str:
+    """Returns the text of the key of a row, a window or a timer. Raises RowValueError, which begins with `place`."""
+    text = find_key_text(key)
+    if text is None:
+        cure = f"use the name {NULL_KEY_NAME!r} for None" if key is None else "convert it"
+        raise RowValueError(
+            f"{place}: expected text, an int, a UUID, an Enum or a date as a key, found {key!r}; {cure}"
+        )
+    return text
 
 
 def list_possible_keys(row_key: bytes) -> list[bytes]:

@@ -17,10 +17,12 @@ from sixfold.bus.base import Bus
 from sixfold.bus.partitioner import select_partition
 from sixfold.declaration.event_options import Broadcast
 from sixfold.declaration.functions import AnyFunction
+from sixfold.row_codec import RowValueError
 from sixfold.state import windows
-from sixfold.state.ownership import list_possible_keys
+from sixfold.state.ownership import list_possible_keys, to_key_text
 from sixfold.state.table import Table
 from sixfold_events import Event, models
+from sixfold_events.event import KeyValue
 from sixfold_events.types.system import FunctionReport
 
 T = TypeVar("T")
@@ -162,9 +164,11 @@ class _Query:
         now_ms = clocks.now_ms(self._clock)
         return Table(self._info.name, partition, self._reader, self._info.value_type, time_ms=now_ms)
 
-    def _check_text(self, key: object) -> None:
-        if not isinstance(key, str):
-            raise errors.UsageError(f"{self._describe()}: expected text as a key, found {key!r}; convert it with str()")
+    def _to_text(self, key: object) -> str:
+        try:
+            return to_key_text(key, self._describe())
+        except RowValueError as error:
+            raise errors.UsageError(str(error)) from None
 
     def _check_unambiguous(self, places: Iterable[tuple[str, int]]) -> None:
         """Raises AmbiguousRowError if `places`, which are pairs of key and partition, have a key in two partitions."""
@@ -188,21 +192,21 @@ class ReadOnlyTable(_Query, Generic[T]):
     """
 
     @overload
-    async def get(self, key: str) -> T | None: ...
+    async def get(self, key: KeyValue) -> T | None: ...
 
     @overload
-    async def get(self, key: str, default: T) -> T: ...
+    async def get(self, key: KeyValue, default: T) -> T: ...
 
     @overload
-    async def get(self, key: str, default: D) -> T | D: ...
+    async def get(self, key: KeyValue, default: D) -> T | D: ...
 
-    async def get(self, key: str, default: Any = None) -> Any:
+    async def get(self, key: KeyValue, default: Any = None) -> Any:
         """Returns the value of `key`, or `default` if there is none. Raises AmbiguousRowError and RowTypeError."""
         row = await self.find_row(key)
         return default if row is None else row.value
 
     async def scan(
-        self, prefix: str = "", *, after: str | None = None, limit: int | None = None
+        self, prefix: KeyValue = "", *, after: KeyValue | None = None, limit: int | None = None
     ) -> list[tuple[str, T]]:
         """Returns the rows whose keys begin with `prefix`, sorted by key. It reads all partitions.
 
@@ -213,10 +217,10 @@ class ReadOnlyTable(_Query, Generic[T]):
         self._check_unambiguous((row.key, row.partition) for row in rows)
         return [(row.key, row.value) for row in rows[:limit]]
 
-    async def find_row(self, key: str) -> Row | None:
+    async def find_row(self, key: KeyValue) -> Row | None:
         """Like `get`, but also returns the partition."""
         self._check_shared()
-        self._check_text(key)
+        key = self._to_text(key)
         partitions = await self._select_partitions(key)
         values = await asyncio.gather(*(self._open(partition).get(key, msgspec.UNSET) for partition in partitions))
         rows = [
@@ -227,13 +231,15 @@ class ReadOnlyTable(_Query, Generic[T]):
         self._check_unambiguous((row.key, row.partition) for row in rows)
         return rows[0] if rows else None
 
-    async def list_rows(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> list[Row]:
+    async def list_rows(
+        self, prefix: KeyValue = "", *, after: KeyValue | None = None, limit: int | None = None
+    ) -> list[Row]:
         """Like `scan`, but with the partition of each row. So it accepts a key that several partitions have."""
         rows = await self._scan_partitions(prefix, after, limit)
         return rows[:limit]
 
-    async def _scan_partitions(self, prefix: str, after: str | None, limit: int | None) -> list[Row]:
-        self._check_text(prefix)
+    async def _scan_partitions(self, prefix: KeyValue, after: KeyValue | None, limit: int | None) -> list[Row]:
+        prefix = self._to_text(prefix)
         if limit is not None and limit < 0:
             raise errors.UsageError(f"{self._describe()}: limit is {limit}, expected 0 or more rows")
         partitions = await self._select_partitions()
@@ -256,20 +262,20 @@ class ReadOnlyTable(_Query, Generic[T]):
 class ReadOnlyWindows(_Query):
     """The open windows of a function, as far as they are committed. `Client.window` returns it."""
 
-    async def get(self, key: str) -> list[windows.OpenWindow]:
+    async def get(self, key: KeyValue) -> list[windows.OpenWindow]:
         """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event.
 
         Raises AmbiguousRowError if several partitions have windows of the key.
         """
-        self._check_text(key)
+        key = self._to_text(key)
         partitions = await self._select_partitions(key)
         pages = await asyncio.gather(*(self._read_key(partition, key) for partition in partitions))
         self._check_unambiguous((key, partition) for partition, page in zip(partitions, pages, strict=True) if page)
         return sorted((window for page in pages for window in page), key=lambda window: window.start_ms)
 
-    async def list_windows(self, prefix: str = "", *, limit: int | None = None) -> list[PartitionWindow]:
+    async def list_windows(self, prefix: KeyValue = "", *, limit: int | None = None) -> list[PartitionWindow]:
         """Returns up to `limit` open windows whose keys begin with `prefix`, sorted by key and start."""
-        self._check_text(prefix)
+        prefix = self._to_text(prefix)
         partitions = await self._select_partitions()
         pages = await asyncio.gather(
             *(windows.scan_open(self._info.spec, self._open(partition), prefix, limit) for partition in partitions)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import datetime
 import math
 from typing import Any, Generic, NamedTuple, TypeVar, overload
 
@@ -11,8 +12,8 @@ from sixfold.bus.base import ROW_BYTES_MAX, Rows
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state import rows
 from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
-from sixfold.state.ownership import Owner, describe_invalid_key
-from sixfold_events.event import NULL_KEY_NAME
+from sixfold.state.ownership import Owner, to_key_text
+from sixfold_events.event import NULL_KEY_NAME, KeyValue
 
 __all__ = ["RowTooLargeError", "Table", "TableReader"]
 
@@ -29,7 +30,8 @@ class RowTooLargeError(errors.PermanentError):
 class Table(Generic[T]):
     """A key-value table of the function, limited to the partition of the handled record.
 
-    Changes are committed with the record's offset. Keys are text. Values have the table's type.
+    Changes are committed with the record's offset. Keys are text; an int, a UUID, an Enum, a date or a tuple of
+    these stands for the text that it has as an event's key. Values have the table's type.
     """
 
     def __init__(
@@ -60,15 +62,15 @@ class Table(Generic[T]):
         self._own_writes = self._overlay.rows if batch_writes is None else {}
 
     @overload
-    async def get(self, key: str) -> T | None: ...
+    async def get(self, key: KeyValue) -> T | None: ...
 
     @overload
-    async def get(self, key: str, default: T) -> T: ...
+    async def get(self, key: KeyValue, default: T) -> T: ...
 
     @overload
-    async def get(self, key: str, default: D) -> T | D: ...
+    async def get(self, key: KeyValue, default: D) -> T | D: ...
 
-    async def get(self, key: str, default: Any = None) -> Any:
+    async def get(self, key: KeyValue, default: Any = None) -> Any:
         """Returns the value of `key`, or `default` if there is none. It sees this handler's uncommitted writes.
 
         Raises RowTypeError if the stored value does not have the table's type.
@@ -83,7 +85,7 @@ class Table(Generic[T]):
         data = rows.unwrap(stored, self._time_ms)
         return default if data is None else self._decode(key, data)
 
-    def put(self, key: str, value: T, *, ttl_s: float | None = None) -> None:
+    def put(self, key: KeyValue, value: T, *, ttl_s: float | datetime.timedelta | None = None) -> None:
         """Stores a row when the handler returns. It expires after `ttl_s` seconds, or never.
 
         With `ttl_s`, the function must have `ordering=`, unless the table is shared.
@@ -99,6 +101,8 @@ class Table(Generic[T]):
         if ttl_s is None:
             self._write(encoded_key, data)
             return
+        if isinstance(ttl_s, datetime.timedelta):
+            ttl_s = ttl_s.total_seconds()
         if not (isinstance(ttl_s, int | float) and 0 < ttl_s <= TTL_S_MAX):
             raise RowValueError(
                 f"{self._describe_row(key)}: ttl_s is {ttl_s!r}, expected a number of seconds, above 0 and up to 100 years"
@@ -108,12 +112,12 @@ class Table(Generic[T]):
         self._write(encoded_key, rows.add_expiry(data, expires_ms))
         self._write(rows.create_index_entry(encoded_key, expires_ms, ttl_ms).encode(), b"")
 
-    def delete(self, key: str) -> None:
+    def delete(self, key: KeyValue) -> None:
         """Deletes the row `key`. The deletion is stored after the function's handler has returned."""
         self._write(self._encode_key(key), None)
 
     async def scan(
-        self, prefix: str = "", *, after: str | None = None, limit: int | None = None
+        self, prefix: KeyValue = "", *, after: KeyValue | None = None, limit: int | None = None
     ) -> list[tuple[str, T]]:
         """Returns the rows whose keys begin with `prefix`, sorted by key, including this handler's own writes.
 
@@ -123,7 +127,7 @@ class Table(Generic[T]):
         if limit is not None and limit < 0:
             raise errors.PermanentError(f"table {self.name!r}: limit is {limit}, expected 0 or more rows")
         encoded_prefix = self._encode_key(prefix)
-        first = b"" if after is None else after.encode() + b"\0"
+        first = b"" if after is None else self._to_text(after).encode() + b"\0"
         visible: list[tuple[bytes, bytes]] = []
         if self.owner is not None and self.owner.find_root(encoded_prefix) == encoded_prefix:
             self.owner.check(self.name, encoded_prefix + b"/")
@@ -167,17 +171,21 @@ class Table(Generic[T]):
             page_rows = min(4 * page_rows, PAGE_ROWS_MAX)
         return visible[:limit]
 
-    def _encode_key(self, key: str) -> bytes:
+    def _to_text(self, key: object) -> str:
+        return to_key_text(key, f"table {self.name!r}")
+
+    def _encode_key(self, key: Any) -> bytes:
         try:
-            encoded_key = key.encode()
+            encoded_key: bytes = key.encode()
         except (AttributeError, UnicodeEncodeError):
-            raise RowValueError(f"table {self.name!r}: {describe_invalid_key(key)}") from None
+            key = self._to_text(key)
+            encoded_key = key.encode()
         owner = self.owner
         if owner is not None and (encoded_key != owner.record.key or "/" in key or key == NULL_KEY_NAME):
             owner.check(self.name, encoded_key)
         return encoded_key
 
-    def _decode(self, key: str, data: bytes) -> T:
+    def _decode(self, key: KeyValue, data: bytes) -> T:
         try:
             return self.codec.decode_checked(data) if self.checks_fields else self.codec.decode(data)
         except RowTypeError as error:
@@ -195,8 +203,8 @@ class Table(Generic[T]):
         self._overlay.write(key, stored)
         self._own_writes[key] = stored
 
-    def _describe_row(self, key: str) -> str:
-        return f"table {self.name!r}, row {key[:100]!r}"
+    def _describe_row(self, key: KeyValue) -> str:
+        return f"table {self.name!r}, row {self._to_text(key)[:100]!r}"
 
 
 class WriteLog(NamedTuple):
@@ -222,13 +230,13 @@ class BatchTable(Table[T]):
         self._scan_positions: dict[bytes, int] = {}
         """The length of the log when this record has scanned a prefix."""
 
-    async def get(self, key: str, default: Any = None) -> Any:
+    async def get(self, key: KeyValue, default: Any = None) -> Any:
         encoded_key = self._encode_key(key)
         self._read_versions[encoded_key] = self._log.last_writers.get(encoded_key, -1)
         return await super().get(key, default)
 
     async def scan(
-        self, prefix: str = "", *, after: str | None = None, limit: int | None = None
+        self, prefix: KeyValue = "", *, after: KeyValue | None = None, limit: int | None = None
     ) -> list[tuple[str, T]]:
         self._scan_positions[self._encode_key(prefix)] = len(self._log.entries)
         return await super().scan(prefix, after=after, limit=limit)

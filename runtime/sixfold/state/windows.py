@@ -36,6 +36,8 @@ import bisect
 import copy
 import datetime
 import functools
+import math
+import numbers
 import struct
 from collections.abc import Coroutine
 from typing import Any, NamedTuple
@@ -47,10 +49,10 @@ from sixfold.bus.base import ROW_BYTES_MAX
 from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import Overlay
-from sixfold.state.ownership import Owner, describe_invalid_key
+from sixfold.state.ownership import Owner, to_key_text
 from sixfold.state.table import RowTooLargeError, Table
 from sixfold.state.window_store import CLOSING_END_MS, DUE_RANGE, Progress, WindowChanges, parse_index_key
-from sixfold_events.event import NULL_KEY_NAME
+from sixfold_events.event import NULL_KEY_NAME, KeyValue
 
 __all__ = [
     "DUE_RANGE",
@@ -258,6 +260,10 @@ def _request_closing(
         _create_due(changes, row, CLOSING_END_MS, progress)
 
 
+Time = float | datetime.datetime
+"""Unix milliseconds, or a datetime with a time zone."""
+
+
 class Window:
     """The windows of a spec in the partition of the handled record. `ctx.window` returns it."""
 
@@ -270,18 +276,19 @@ class Window:
         self._now_ms = now_ms
         self._owner = owner
 
-    def add(self, key: str, at_ms: int, value: Any) -> Coroutine[Any, Any, Any]:
+    def add(self, key: KeyValue, at_ms: Time, value: Any) -> Coroutine[Any, Any, Any]:
         """Adds `value` to the windows of `key` that contain the time `at_ms`, and returns the new aggregate.
 
         For `Hopping`, this is the aggregate of the earliest of these windows. Raises LateEventError if one of them is
-        closed, and InvalidTimeError if `at_ms` is not in Unix milliseconds. `key` follows the rule for row keys.
+        closed, and InvalidTimeError if `at_ms` is neither Unix milliseconds nor a datetime with a time zone. `key`
+        follows the rule for row keys.
         A call that raises an error changes nothing. Concurrent calls run in the order in which they start.
         The function stops if its handler returns without awaiting the result.
         """
         self._changes.pending_adds += 1
         return self._add(key, at_ms, value)
 
-    async def _add(self, key: str, at_ms: int, value: Any) -> Any:
+    async def _add(self, key: KeyValue, at_ms: Time, value: Any) -> Any:
         spec = self._spec
         changes = self._changes
         store = changes.store
@@ -289,7 +296,7 @@ class Window:
         try:
             encoded_key = self._encode_key(key)
             if type(at_ms) is not int or not _UNIX_SECONDS.stop <= at_ms <= _AT_MAX_MS:
-                _check_time(spec, at_ms)
+                at_ms = _to_unix_ms(spec, at_ms)
             if store.lock_users or not store.has_all_rows:  # a call that reads nothing never waits
                 await store.acquire()
                 has_lock = True
@@ -312,20 +319,21 @@ class Window:
                 store.release()
         return aggregate
 
-    async def get(self, key: str) -> list[OpenWindow]:
+    async def get(self, key: KeyValue) -> list[OpenWindow]:
         """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event."""
-        self._encode_key(key)
+        text = self._encode_key(key).decode()
         store = self._changes.store
         own_writes = Overlay()
         own_writes.update(self._changes.rows)
         table: Table[Any] = Table(self._spec.name, store.partition, store, batch_writes=own_writes)
-        return await list_open(self._spec, table, key)
+        return await list_open(self._spec, table, text)
 
-    def _encode_key(self, key: str) -> bytes:
+    def _encode_key(self, key: Any) -> bytes:
         try:
-            encoded_key = key.encode()
+            encoded_key: bytes = key.encode()
         except (AttributeError, UnicodeEncodeError):
-            raise RowValueError(f"window {self._spec.name!r}: {describe_invalid_key(key)}") from None
+            key = to_key_text(key, f"window {self._spec.name!r}")
+            encoded_key = key.encode()
         owner = self._owner
         if owner is not None and (encoded_key != owner.record.key or "/" in key or key == NULL_KEY_NAME):
             owner.check(self._spec.name, encoded_key)
@@ -618,12 +626,16 @@ async def _get_sessions(changes: WindowChanges, row: bytes) -> _Sessions:
     return _Sessions() if data is None else _SESSIONS_CODEC.decode(data)
 
 
-def _check_time(spec: Spec, at_ms: object) -> None:
-    """Raises InvalidTimeError if `at_ms` is evidently not in Unix milliseconds."""
-    if isinstance(at_ms, datetime.datetime):
-        advice = "pass round(time.timestamp() * 1000)"
-    elif isinstance(at_ms, bool) or not isinstance(at_ms, int):
-        advice = "pass the time of the event as an int"
+def _to_unix_ms(spec: Spec, time: Any) -> int:
+    """Converts a `Time`. Raises InvalidTimeError if it is evidently none."""
+    at_ms: int | None = None
+    is_number = type(time) is not bool and isinstance(time, numbers.Real)
+    if isinstance(time, datetime.datetime) and time.utcoffset() is not None:
+        at_ms = times.to_unix_ms(time)
+    elif is_number and abs(time) < math.inf:
+        at_ms = math.floor(time)
+    if at_ms is None:
+        advice = "pass the time of the event as an int, or as a datetime with a time zone"
     elif at_ms in _UNIX_SECONDS:
         advice = "this looks like seconds, so multiply it by 1000"
     elif at_ms > _AT_MAX_MS:
@@ -631,8 +643,8 @@ def _check_time(spec: Spec, at_ms: object) -> None:
     elif at_ms < 0:
         advice = "windows begin in 1970"
     else:
-        return
-    raise InvalidTimeError(f"window {spec.name!r}: at_ms is {at_ms!r}, expected Unix milliseconds; {advice}")
+        return at_ms
+    raise InvalidTimeError(f"window {spec.name!r}: at_ms is {time!r}, expected Unix milliseconds; {advice}")
 
 
 def _row_too_large_error(spec: Spec, row: bytes, size_bytes: int) -> RowTooLargeError:
@@ -651,10 +663,12 @@ def _late_event_error(
         "Raise grace_s if the events of a key are this far out of order. If they are the results of other windows, also "
         "give those a shorter idle_s"
     )
-    if spec.idle_s is not None and end_ms <= progress.closed_ms:
-        advice += f". If a producer has paused or is behind others, raise idle_s={spec.idle_s:g} or set it to None"
+    if spec.idle_ms is not None and end_ms <= progress.closed_ms:
+        advice += (
+            f". If a producer has paused or is behind others, raise idle_s={spec.idle_ms / 1000:g} or set it to None"
+        )
     return LateEventError(
         f"window {spec.name!r}: the event of key {key.decode()!r} at {at} is late. Its window ended at {end}, and with "
-        f"grace_s={spec.grace_s:g} the key's windows up to {closed} are closed. {advice}. To import history, publish it "
+        f"grace_s={spec.grace_ms / 1000:g} the key's windows up to {closed} are closed. {advice}. To import history, publish it "
         "in the order of its times with origin=, to empty topics, before the function first starts"
     )
