@@ -120,9 +120,12 @@ async def test_a_forgotten_await_stops_the_function(handler: Any, call: str) -> 
     await expect_stop(declared, f"did not await {call}")
 
 
-async def test_a_forgotten_await_stops_a_batch() -> None:
+@pytest.mark.parametrize("uses_result", [False, True])
+async def test_a_forgotten_await_stops_a_batch(uses_result: bool) -> None:
     @function(batch=Batch(window_s=0), tables="seen")
     async def count(visits: list[Visit], ctx: BatchContext) -> None:
+        if uses_result:
+            _ = ctx[0].table("seen").get("a") + 1
         ctx[0].table("seen").get("a")
 
     await expect_stop(count, r"count did not await ctx\.table")
@@ -183,10 +186,11 @@ async def test_an_error_before_an_await_stays_an_error_of_the_event() -> None:
 
     @function(tables="seen")
     async def count(visit: Visit, ctx: Context) -> None:
-        await asyncio.gather(ctx.table("seen").get("a"), reject())
+        if ctx.record.offset == 0:
+            await asyncio.gather(ctx.table("seen").get("a"), reject())
 
     async with Harness(count) as harness:
-        await harness.publish(Visit())
+        await harness.publish(Visit(), Visit())
         await harness.until_idle()
         assert len(await harness.dead_letters(count)) == 1
 

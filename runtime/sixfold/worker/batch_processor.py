@@ -287,8 +287,11 @@ class BatchProcessor(Processor):
             if self._process.tracing is not None:
                 system = tracing.get_messaging_system(self._process.bus_url)
                 call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, effects.records)
-            with unawaited.explain_failure(self._function.name, effects.unawaited_calls):
+            try:
                 handler_call.apply_worker_result(effects, await call(events, effects))
+            except Exception as failure:
+                unawaited.check_failure(self._function.name, effects.unawaited_calls, failure)
+                raise
         except BaseException as raised:
             error = to_attempt_error(slot, raised)
         finally:
