@@ -52,7 +52,7 @@ async def {function}(row: {name} | Tombstone, ctx: Context) -> None:
 """
 _FUNCTION = """
 
-@function(on={name})
+@function(on={on})
 async def {function}(event: {name}, ctx: Context) -> None:
     ctx.log.info("received", data=event)
 """
@@ -68,11 +68,19 @@ class Options(NamedTuple):
     rows: bool = False
     type: str = ""
     """The type that the records name; empty if they name none."""
+    is_plain: bool = False
+    """Whether the class only describes the value, and the function names the topic."""
 
 
 def write_module(schema: Mapping[str, Any], options: Options) -> str:
     """Returns the source of a module with an event class for the Avro `schema`, and a function that reads it."""
     return _ModuleGenerator(options).generate(canonical.expand_names({"type": "record", **schema}))
+
+
+def write_function(topic: str, annotation: str) -> str:
+    """Returns the source of a module with a function that reads the values of `topic` as a built-in type."""
+    code = _FUNCTION.format(on=_quote(topic), name=annotation, function=f"handle_{_to_field_name(topic)}")
+    return f"from sixfold import Context, function\n{code}"
 
 
 def to_pascal_case(name: str) -> str:
@@ -100,7 +108,9 @@ class _ModuleGenerator:
         self._used_names.update(_iter_field_names(schema))
         name = self._record(schema, outermost=True)
         template = _ROW_FUNCTION if self._options.rows else _FUNCTION
-        code = "\n".join(self._classes.values()) + template.format(name=name, function=self._function)
+        code = "\n".join(self._classes.values()) + template.format(
+            name=name, on=_quote(self._options.topic) if self._options.is_plain else name, function=self._function
+        )
         typing = [symbol for symbol in ("Annotated", "Any", "Literal") if re.search(rf"\b{symbol}\b", code)]
         modules = [module for module in ("datetime", "uuid") if f"{module}." in code]
         imports = [f"import {module}" for module in modules]
@@ -109,7 +119,7 @@ class _ModuleGenerator:
         imports += ["", "import msgspec"] if "msgspec." in code else []
         sixfold_names = [
             "Context",
-            "Event",
+            *["Event"] * (not self._options.is_plain),
             *["Field"] * ("Field(" in code),
             *["Tombstone"] * self._options.rows,
             "function",
@@ -136,7 +146,7 @@ class _ModuleGenerator:
             renamed = f"name={_quote(field['name'])}" if changed else ""
             lines.append(self._format_field(field, python[field["name"]], hints[field["name"]], renamed))
         options = [f'rename="{rename}"'] if rename else []
-        if outermost:
+        if outermost and not self._options.is_plain:
             base = "Event"
             options = self._format_options(name, record_name, python) + options
         else:

@@ -11,6 +11,8 @@ import types
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
+
 from sixfold.bus import Record
 from sixfold.declaration.functions import Function
 from sixfold.devtools import event_class, inferred_schema
@@ -105,9 +107,10 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
     newest = samples[-1].value if samples else Content(None, "avro")
     schema = _choose_schema(newest, registered.get("value"))
     if not samples and schema is None:
+        if annotation := _select_annotation(records):
+            source = event_class.write_function(topic, annotation)
+            return Module(source, _find_problem(source, records, registry), [])
         advice = reason or "publish one, or name its schema registry with --registry"
-        if not reason and any(record.value for record in records):
-            advice = "for other values, such as numbers, write a handler that gets their bytes: sixfold run --lambda"
         raise UsageError(f"{topic} has no record with a JSON object or a known Avro schema; {advice}")
 
     is_envelope = debezium.is_envelope(_index_fields(schema) or newest.data or {})
@@ -124,7 +127,9 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
         schema = _adjust_columns(row_schema, key, samples)
     elif schema is None:
         schema = _infer_event(topic, samples, row_schema if is_envelope else None)
-    options = event_class.Options(topic, newest.format, key, has_rows, samples[-1].type if samples else "")
+    event_type = samples[-1].type if samples else ""
+    is_plain = newest.format == "json" and not (event_type or has_rows or is_envelope)
+    options = event_class.Options(topic, newest.format, key, has_rows, event_type, is_plain)
     comments = [f"# {line}\n" for warning in warnings for line in textwrap.wrap(warning, 86)]
     source = "".join(comments) + event_class.write_module(schema, options)
 
@@ -133,6 +138,20 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
     if other_count and samples and not has_rows:
         warnings.append(f"{other_count} of {len(records)} records have another type or format, and need another class.")
     return Module(source, _find_problem(source, tried, registry), warnings)
+
+
+def _select_annotation(records: Sequence[Record]) -> str:
+    """Returns the narrowest built-in type of values without fields; empty if there are none, or they name a schema."""
+    values = [record.value for record in records if record.value is not None]
+    has_schema_headers = any("schema" in name or "apicurio" in name for record in records for name, _ in record.headers)
+    if not values or has_schema_headers or all(map(avro.count_schema_id_bytes, values)):
+        return ""
+    for hint in (int, float, list):
+        with contextlib.suppress(msgspec.DecodeError):
+            for value in values:
+                msgspec.json.decode(value, type=hint)
+            return hint.__name__
+    return "str" if all(value.decode(errors="replace").encode() == value for value in values) else "bytes"
 
 
 def _read_samples(records: Sequence[Record], registry: TypeRegistry) -> tuple[list[_Sample], str]:
@@ -265,8 +284,7 @@ def _find_problem(source: str, records: Sequence[Record], registry: TypeRegistry
         code = compile(source, _TRIAL_MODULE, "exec", dont_inherit=True)
         exec(code, vars(module))  # noqa: S102 (untrusted text is in it only as names and literals)
         (function,) = (value for value in vars(module).values() if isinstance(value, Function))
-        (cls,) = function.on
-        TypeRegistry([cls])
+        TypeRegistry(function.event_classes)
         decoder = create_decoder(function, registry)
         for record in records:
             event = decoder.decode(record)

@@ -25,7 +25,8 @@ def workspace(sixfold: Sixfold, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     directory.mkdir()
     monkeypatch.chdir(directory)
     yield directory
-    sixfold.run("down", "--data-dir", str(directory / "shop" / ".sixfold"))
+    for project in (directory, directory / "shop"):
+        sixfold.run("down", "--data-dir", str(project / ".sixfold"))
 
 
 def test_a_new_project_has_the_code_of_the_quickstart_and_no_sixfold_from_an_index(
@@ -38,7 +39,10 @@ def test_a_new_project_has_the_code_of_the_quickstart_and_no_sixfold_from_an_ind
     assert not sixfold.data_dir.exists()
 
     code = "".join(path.read_text() for path in directory.rglob("*.py"))
-    assert [block.text in code for block in QUICKSTART.blocks if block.kind in ("py", "python")] == [True, True]
+    assert [block.text in code for block in QUICKSTART.blocks if block.kind in ("py", "python") and not block.file] == [
+        True,
+        True,
+    ]
 
     [wheel] = directory.glob("vendor/*.whl")
     metadata = releases.run(sys.executable, "-m", "hatchling", "metadata", "dependencies", cwd=directory)
@@ -86,9 +90,13 @@ def test_the_printed_commands_work_with_the_wheel_of_the_project(sixfold: Sixfol
 
 @pytest.mark.slow
 def test_the_commands_of_the_quickstart_print_what_it_says(workspace: Path) -> None:
+    for block in QUICKSTART.blocks:
+        if block.file:
+            (workspace / block.file).write_text(block.text)
     script = "".join(block.text for block in QUICKSTART.blocks if block.kind == "bash")
     output = releases.run("bash", "-euc", script, cwd=workspace, PATH=PATH)
     for expected in (
+        '{"cents":250000}',
         "2 passed",
         "would emit limit.reached",
         "run.check-limit",

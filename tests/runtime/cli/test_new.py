@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import fastavro
+import msgspec
 import pytest
 from tests.runtime.cli.commands import Sixfold
 from tests.support import debezium
@@ -23,7 +24,7 @@ from sixfold import Tombstone, bus
 from sixfold.declaration.functions import Function
 from sixfold.devtools import event_class, topic_module
 from sixfold.worker.decoder import create_decoder
-from sixfold_events import Event, avro, is_event_class, json_format
+from sixfold_events import Event, avro, is_event_class, plain
 from sixfold_events.type_registry import TypeRegistry
 
 ORDER = {"orderId": "o-1", "lines": [{"sku": "milk", "count": 2}], "at": "2014-11-12T17:00:00Z", "class": "b", "net": 1}
@@ -82,17 +83,18 @@ def generate(records: Sequence[bus.NewRecord]) -> topic_module.Module:
 def decode_all(module: topic_module.Module, records: Sequence[bus.NewRecord]) -> list[Any]:
     """What the generated function gets for `records`."""
     assert module.problem == "", module.source
-    load_event_class(module.source, "Event")
+    load_event_class(module.source, "function")
     (function,) = (value for value in vars(sys.modules["written"]).values() if isinstance(value, Function))
-    return list(map(create_decoder(function, create_registry()).decode, to_stored(records)))
+    decoder = create_decoder(function, create_registry())
+    return [plain.get_value(decoder.decode(record)) for record in to_stored(records)]
 
 
 def test_the_class_of_json_samples_reads_all_of_them() -> None:
     """Names become Python's. What is missing in a sample is optional."""
     cls = load_event_class(from_json([ORDER, LATER], "orders"), "Orders")
-    assert (cls.__event__.topic, cls.__event__.format) == ("orders", "json")
+    assert not is_event_class(cls)
     for sample in (ORDER, LATER):
-        event: Any = json_format.codec(cls).decode_current(json.dumps(sample).encode())
+        event: Any = msgspec.json.decode(json.dumps(sample), type=cls)
         assert (event.order_id, event.class_, event.net, event.lines[0].sku) == ("o-1", "b", sample["net"], "milk")
         assert event.at.year == 2014
 
@@ -100,7 +102,7 @@ def test_the_class_of_json_samples_reads_all_of_them() -> None:
 def test_unusual_names_give_a_valid_class_and_never_become_code() -> None:
     sample = {"名": 1, "姓": 2, 'a "quoted" key': 3}
     cls = load_event_class(from_json([sample], "2024.orders"), "Record2024Orders")
-    assert json_format.codec(cls).decode_current(json.dumps(sample).encode()) == cast("Any", cls)(field=1, field_1=2)
+    assert msgspec.json.decode(json.dumps(sample), type=cls) == cast("Any", cls)(field=1, field_1=2)
     source = from_avro({"name": "A", "fields": [{"name": 'a"b', "type": "int"}]}, "a")
     assert 'name="a\\"b"' in source
 
@@ -156,7 +158,7 @@ def test_a_class_that_cannot_read_its_samples_is_no_success(sixfold: Sixfold) ->
 def test_odd_json_gets_advice_and_fausts_field_is_left_out(sixfold: Sixfold) -> None:
     sixfold.run_ok("topics", "create", "sensors", "--partitions", "1")
     sixfold.run_ok("publish", "--topic", "sensors", "--data", "90.5")
-    assert "--lambda" in sixfold.run_failing("generate", "function", "sensors", code=2)
+    assert "event: float" in sixfold.run_ok("generate", "function", "sensors")
     for celsius in (20, 20.5, "hot"):
         reading = {"celsius": celsius, "__faust": {"ns": "app.Reading"}}
         sixfold.run_ok("publish", "--topic", "sensors", "--data", json.dumps(reading))
@@ -173,7 +175,7 @@ def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: 
     file = tmp_path / "written_app.py"
     sixfold.run_ok("generate", "function", "orders", "--output", str(file))
     assert "exists already" in sixfold.run_failing("generate", "function", "orders", "--output", str(file), code=2)
-    assert 'key="order_id"' in file.read_text()
+    assert '@function(on="orders")' in file.read_text()
     event = sixfold.json("--app", str(file), "invoke", "handle-orders", "--from", "orders:0:0")
     assert event["error"] is None
     result = subprocess.run(
