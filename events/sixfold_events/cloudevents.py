@@ -284,6 +284,10 @@ def _try_parse_structured(value: bytes, headers: Iterable[Header]) -> Structured
         return None
 
 
+APPLICATION_SOURCES = (b"/apps/", b"/outboxes/", b"/cli\0", b"/dashboard\0")
+"""How the result of `get_identity` starts for the events of clients, relays and operators."""
+
+
 def get_identity(headers: Iterable[Header], value: bytes | None = None) -> bytes | None:
     """The unique identity of an event: source and id (CloudEvents 1.0.2, section 3.1); None without an id."""
     get_header = dict(headers).get

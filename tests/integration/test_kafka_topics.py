@@ -331,7 +331,7 @@ async def test_a_function_stops_when_its_changelog_loses_compaction(
 
 
 @pytest.mark.integrity
-async def test_a_function_may_use_undeclared_timers_only_if_their_changelog_exists(
+async def test_undeclared_timers_stop_a_function_and_create_no_changelog(
     kafka: Bus, names: naming.Names, tmp_path: Path
 ) -> None:
     source = define(await create_topic(kafka, names("in")))
@@ -339,22 +339,10 @@ async def test_a_function_may_use_undeclared_timers_only_if_their_changelog_exis
     undeclared = function(name=names("f"), on=source, emits=output, tables="totals")(count_later)
     await kafka.publish([create_record(source(key="a"), source="/test", clock=waiting.CLOCK)])
 
-    async def run(stopping: asyncio.Event) -> None:
-        process = Process(name=names("f"), data_dir=tmp_path, registry=TypeRegistry([source, output]), bus=kafka)
-        await runner.run_functions(process, [undeclared], stopping=stopping)
-
+    process = Process(name=names("f"), data_dir=tmp_path, registry=TypeRegistry([source, output]), bus=kafka)
     with pytest.raises(DeclarationError, match="add timers=True"):
-        await run(asyncio.Event())
+        await runner.run_functions(process, [undeclared], stopping=asyncio.Event())
     assert await kafka.count_table_partitions(names("f"), "sixfold-timers") == 0
-
-    await kafka.create_tables(names("f"), ["sixfold-timers"], 1)
-    stopping = asyncio.Event()
-    task = asyncio.create_task(run(stopping))
-    try:
-        await read_records(kafka, names("out"), 1)
-    finally:
-        stopping.set()
-        await task
 
 
 @pytest.mark.parametrize("has_pattern", [False, pytest.param(True, marks=pytest.mark.long)])

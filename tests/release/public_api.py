@@ -1,7 +1,7 @@
 """Describes the public API. docs/stability.md says what is public.
 
 `make docs` writes it to api.json, so that each change is a diff to review. It prints the
-changes that can break a caller; each needs a line in the changelog.
+changes that can break a caller; after the first release, each needs a line in the changelog.
 """
 
 from __future__ import annotations
@@ -238,4 +238,4 @@ def update_record(path: Path, current: Api) -> list[str]:
 
 if __name__ == "__main__":
     for change in update_record(RECORD, describe()):
-        sys.stdout.write(f"Needs a line in CHANGELOG.md: {change}\n")
+        sys.stdout.write(f"Can break a caller: {change}\n")

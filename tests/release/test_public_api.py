@@ -26,7 +26,7 @@ async def start(event, key=None, *, attempts=LIMIT) -> _Handle: ...
 @pytest.mark.slow
 def test_the_api_equals_its_record() -> None:
     recorded = json.loads(public_api.RECORD.read_bytes())
-    assert public_api.describe() == recorded, "run `make docs`, review the diff, and add what it prints to CHANGELOG.md"
+    assert public_api.describe() == recorded, "run `make docs`, and review the diff"
 
 
 def describe(source: str) -> public_api.Api:

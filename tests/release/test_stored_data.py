@@ -181,7 +181,7 @@ def continue_delivery(system: System) -> None:
 
 
 def test_the_stored_files_never_change(directory: Path) -> None:
-    """If a format has to change, write a conversion. Do not generate the files again."""
+    """After the first release, a change of a format needs a conversion; see stored/README.md."""
     assert compute_checksums(directory) == (directory / "SHA256SUMS").read_text()
 
 

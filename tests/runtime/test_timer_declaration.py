@@ -54,7 +54,7 @@ async def test_an_undeclared_timer_stops_the_function_and_fails_an_invocation(
 
 @pytest.mark.parametrize("delay", [MINUTE, DAY])
 @pytest.mark.parametrize("is_named", [False, True])
-async def test_a_function_with_stored_timers_keeps_using_timers_without_the_declaration(
+async def test_stored_timers_fire_without_the_declaration_and_allow_no_new_one(
     delay: datetime.timedelta, is_named: bool, tmp_path: Path
 ) -> None:
     def schedule(ctx: Context) -> None:
@@ -66,12 +66,10 @@ async def test_a_function_with_stored_timers_keeps_using_timers_without_the_decl
 
     remind = declare(schedule, delivery="at-least-once")
     async with Harness(remind, data_dir=tmp_path) as harness:
-        invocation = await invoke.invoke(remind, Order(number=1), process=harness.process)
-        assert len(invocation.timers) == 1
-        for count in (1, 2):
-            await harness.advance(2 * delay.total_seconds())
-            assert len(await harness.emitted(Bill)) == count
-            await harness.publish(Order(number=1))
+        await harness.advance(2 * delay.total_seconds())
+        assert len(await harness.emitted(Bill)) == 1
+        await harness.publish(Order(number=1))
+        with pytest.raises(DeclarationError, match="add timers=True"):
             await harness.until_idle()
 
 

@@ -383,19 +383,6 @@ async def test_a_harness_advances_by_the_given_time_and_then_awaits_closed_windo
         assert await harness.emitted(Usage) == [Usage(meter="a", start_ms=0, end_ms=MINUTE_MS, amount=2)]
 
 
-async def test_only_the_windows_of_version_0_1_0_close_by_the_clock() -> None:
-    partition = Partition(Tumbling(name="w", size_s=1, grace_s=0, initial=0, add=operator.add))
-    end_ms = NOW_MS + 1000
-    row = f"window/a/{NOW_MS}/{end_ms}"
-    rows = {"progress": [NOW_MS, None, 0, NOW_MS, -1, end_ms], row: 1, f"due/{end_ms:016d}/{row}": None}
-    partition.stored.rows.update({key.encode(): msgspec.msgpack.encode(value) for key, value in rows.items()})
-    assert await partition.add(NOW_MS + 1, "a", NOW_MS + 1, 2) == 3
-    await partition.add(NOW_MS + 2, "a", end_ms, 4)
-    partition.reload()
-    await partition.advance(NOW_MS + MINUTE_MS)
-    assert partition.closed == [(end_ms, ClosedWindow("a", NOW_MS, end_ms, 3))]
-
-
 async def test_a_longer_grace_period_reopens_no_window() -> None:
     partition = Partition(Tumbling(size_s=60, **SUM))
     await partition.add(NOW_MS, "oslo", NOW_MS, Decimal(1))
@@ -612,7 +599,7 @@ async def test_a_read_that_outlives_its_attempt_does_not_fill_the_cache() -> Non
 async def test_a_commit_has_the_windows_of_exactly_its_records() -> None:
     spec = SPECS["tumbling"]
     declared = function(on=Order, windows=spec)(ignore)
-    validator = OutputValidator(mock.Mock(), mock.Mock(), mock.Mock())
+    validator = OutputValidator(mock.Mock(), mock.Mock())
     state = PartitionState(0, StoredRows(), batch_bytes_max=1)
     partition = worker_partition.Partition(TopicPartition("orders", 0), state.reader, state=state)
     for record in partition.track([Record("orders", 0, offset, 0, None, b"", ()) for offset in range(3)]):

@@ -37,7 +37,7 @@ class RowSubscription(msgspec.Struct, frozen=True, kw_only=True):
     """Names that the two columns of system versioning have, or would get. The binlog does not mark them."""
 
 
-class DatabaseDefined(Event, topic="mysql.databases", key="name", version=2):
+class DatabaseDefined(Event, topic="mysql.databases", key="name"):
     """The settings of a database. The last event for a name counts."""
 
     name: str
@@ -101,7 +101,7 @@ class ServerActivity(msgspec.Struct, frozen=True, kw_only=True):
     deadlocks: int
 
 
-class DatabaseServerReported(Event, topic="mysql.servers", key="server", version=2):
+class DatabaseServerReported(Event, topic="mysql.servers", key="server"):
     """The status of one server, four times a second, on the topic `mysql.servers.DATABASE`."""
 
     server: str

@@ -29,18 +29,18 @@ FRONTIER_PREFIX = "time:"
 READ_PREFIX = "read:"
 """Part with the offset below which the checkpoint of a time-ordered function describes records."""
 TRUNCATED_PREFIX = "first-offset:"
-"""The first offset of a topic that had lost events before a function with tables first read it. Older versions ignore
-this part, because its hyphen does not match `_ANY_PREFIX`."""
+"""The first offset of a topic that had lost events before a function with tables first read it."""
 RECREATED_PREFIX = "re-created:"
-"""Part that is 1 if a function had rows but no committed offset when it began to read. Older versions ignore it."""
+"""Part that is 1 if a function had rows but no committed offset when it began to read."""
 LATE_INPUT_PREFIX = "late-input:"
-"""Part that is 1 if a function had rows from other inputs when it began to read this one. Older versions ignore it."""
+"""Part that is 1 if a function had rows from other inputs when it began to read this one."""
 KEYS_PREFIX = "keys:"
 """Part with the types that a `NAME.key-by` copies, and their keys (`state/declarations.py`)."""
 PARTITIONS_PREFIX = "partitions:"
 """Part with the topic's number of partitions when a function with `start="latest"` first read it."""
 _PREFIXES = (PREFIX, ATTEMPTS_PREFIX, FLOOR_PREFIX, FRONTIER_PREFIX, READ_PREFIX, KEYS_PREFIX, PARTITIONS_PREFIX)
 _ANY_PREFIX = re.compile(r"[a-z]+:")
+"""Matches the parts that a worker must know. It may ignore a part with a hyphen in its name."""
 TEXT_CHARS_MAX = 3_500
 """Maximum length of the part ``gaps:``. The rest is for attempts and for additions of the back end."""
 _BYTES_MAX = (TEXT_CHARS_MAX - len(PREFIX)) // 4 * 3

@@ -32,6 +32,8 @@ DELETED_KEY_HEADER = "sixfold-deleted-key"
 """In the copy of a tombstone: the text of its own key."""
 TOPIC_HEADER = "sixfold-topic"
 """In the copy of a plain record: the topic of the original. Its `ce_type`, if it has one, belongs to its producer."""
+ORIGINAL_KEY_HEADER = "sixfold-original-key"
+"""The key of the original record, if it is part of the event's identity. An inbox finds the row of the original by it."""
 TIMESTAMP_HEADER = "sixfold-timestamp"
 """In each copy: the timestamp that a handler would have seen in the original, in Unix milliseconds."""
 
@@ -161,7 +163,10 @@ def _copy_headers(record: Record, event: Event | Tombstone) -> list[Header]:
         added[TOPIC_HEADER] = event_type
     elif dict(record.headers).get("ce_type") != event_type:
         added["ce_type"] = event_type
-    if event.__event__.rows or cloudevents.get_identity(record.headers, record.value) is None:
+    identity = cloudevents.get_identity(record.headers, record.value)
+    if identity is not None and identity.startswith(cloudevents.APPLICATION_SOURCES):
+        added[ORIGINAL_KEY_HEADER] = record.key
+    if event.__event__.rows or identity is None:
         suffix = "-deleted" if isinstance(event, Tombstone) else ""
         added["ce_id"] = f"{binding.format_position_id(record)}{suffix}".encode()
     if isinstance(event, Tombstone):
@@ -179,7 +184,7 @@ def restore_timestamp(function: AnyFunction, record: Record) -> Record:
     """
     timestamp_ms = _find_origin_timestamp_ms(record) if function.ordering == "time" else record.timestamp_ms
     if record.topic == function.by_key_topic:
-        with contextlib.suppress(ValueError):  # an earlier version has written the copy
+        with contextlib.suppress(ValueError):  # another program has written the record
             timestamp_ms = int(dict(record.headers).get(TIMESTAMP_HEADER) or b"")
         if function.plain_inputs and (topic := dict(record.headers).get(TOPIC_HEADER)):
             record = msgspec.structs.replace(record, topic=topic.decode())

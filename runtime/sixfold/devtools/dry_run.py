@@ -37,7 +37,6 @@ from sixfold.state.deduplication import compute_identity_digests
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner, Ownership
 from sixfold.state.table import TableReader
-from sixfold.state.timer_check import TimerCheck
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry, settings
 from sixfold.worker.decoder import create_decoder
@@ -136,7 +135,6 @@ class DryRun:
         self._decoder = create_decoder(function, process.registry)
         self._handled_digests: set[int] = set()
         self._ownerships: dict[int, Ownership] = {}
-        self._timer_check = TimerCheck(function, process.bus)
 
     async def call(self, records: Sequence[Record], *, events: Sequence[Any] | None = None) -> list[DryRunResult]:
         """Calls the function with `records`, and returns one result for each. A batch function is called only once.
@@ -314,7 +312,7 @@ class DryRun:
 
     async def _build_result(self, effects: Effects, result: Any, duration_s: float) -> DryRunResult:
         if effects.timers:
-            await self._timer_check.admit(is_named=bool(effects.list_timer_names()))
+            effects.check_timers_declared()
         emitted = tuple(cast("Event | Tombstone", entry.event) for entry in effects.emitted)
         rows = dict(effects.encode_writes())
         for changes in effects.windows:

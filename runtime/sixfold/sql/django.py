@@ -45,7 +45,7 @@ class OutboxEvent(models.Model):  # type: ignore[misc]  # Django has no types
     created_at_ms = models.BigIntegerField()
     attempts = models.BigIntegerField()
     attempted_at_ms = models.BigIntegerField(null=True)
-    is_stopping_key = models.SmallIntegerField(null=True, db_index=True)
+    is_stopping_key = models.SmallIntegerField(null=True)
     error = models.TextField(null=True)
 
     class Meta:

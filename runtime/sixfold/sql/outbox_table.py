@@ -4,7 +4,7 @@ The column `is_stopping_key` has the state of a row:
 
 ======  =======  ==============================================================================
 NULL    ready    The relay publishes these in the order of their ids.
-1 or 0  failed   It cannot be published, and is retried. A relay of Sixfold 0.1.0 sets 0.
+1       failed   It cannot be published, and is retried.
 2       blocked  An earlier row of its key was not ready. It becomes ready when that one is gone.
 ======  =======  ==============================================================================
 
@@ -23,11 +23,6 @@ BATCH_ROWS = 200
 _UNBLOCKED_ROWS_MAX = 2000
 _FAILED = 1
 _BLOCKED = 2
-_FIND_TABLE = {
-    "postgresql": "SELECT 1 WHERE to_regclass(CAST(:name AS text)) IS NOT NULL",
-    "mysql": "SELECT 1 FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = :name",
-    "sqlite": "SELECT 1 FROM sqlite_master WHERE name = :name",
-}
 
 
 class Row(NamedTuple):
@@ -70,10 +65,6 @@ def set_isolation(cursor: Cursor) -> None:
     """Must be first in a transaction. At other levels, the relay could lock requests out, or see uncommitted rows."""
     if cursor.dialect != "sqlite":
         cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED", {})
-
-
-def has_binding_table(cursor: Cursor) -> bool:
-    return bool(cursor.execute(_FIND_TABLE[cursor.dialect], {"name": BINDING_TABLE}).rows)
 
 
 def select_bus_id(cursor: Cursor) -> str | None:
@@ -120,23 +111,21 @@ def measure(cursor: Cursor) -> Backlog:
     blocked_rows = counts.pop(_BLOCKED, 0)
     error = None
     if counts:
-        errors = cursor.execute(f"SELECT error FROM {OUTBOX_TABLE} WHERE is_stopping_key < {_BLOCKED} LIMIT 1", {}).rows
+        errors = cursor.execute(f"SELECT error FROM {OUTBOX_TABLE} WHERE is_stopping_key = {_FAILED} LIMIT 1", {}).rows
         error = errors[0][0] if errors else None
     return Backlog(oldest[0][0], sum(counts.values()), blocked_rows, error or "")
 
 
-def select_ready(cursor: Cursor, *, is_migrated: bool) -> list[Row]:
+def select_ready(cursor: Cursor) -> list[Row]:
     """PostgreSQL's statistics miss a new backlog. Unless an index has exactly this order, it would sort it for each batch."""
     if cursor.dialect != "postgresql":
         return _select("is_stopping_key IS NULL", cursor)
-    if is_migrated:
-        return _select("is_stopping_key IS NULL", cursor, order="is_stopping_key, id")
-    return _select("COALESCE(is_stopping_key, -1) < 0", cursor)
+    return _select("is_stopping_key IS NULL", cursor, order="is_stopping_key, id")
 
 
 def select_failed(after_id: int, cursor: Cursor) -> list[Row]:
     # The sum hides the index of the state, with which each batch would sort all failed rows.
-    return _select(f"id > {after_id:d} AND is_stopping_key + 0 < {_BLOCKED}", cursor)
+    return _select(f"id > {after_id:d} AND is_stopping_key + 0 = {_FAILED}", cursor)
 
 
 def find_predecessors(rows: Sequence[Row], cursor: Cursor) -> dict[str, Predecessor]:

@@ -91,7 +91,6 @@ class Relay:
         self._ready_poller = Poller(self._open_database, self._poll_ready_rows, clock)
         self._failed_poller = Poller(self._open_database, self._poll_failed_rows, clock)
         self._bus_id = ""
-        self._has_binding_table = False
         self._other_outboxes: set[str] = set()
         self._is_running = False
         self._backlog: Backlog | None = None
@@ -119,7 +118,7 @@ class Relay:
         async with self._open_database() as begin, self._failed_poller.lock, self._ready_poller.lock:
             await self._connect(self._ready_poller)
             has_progress = await self._maintain(begin, is_alone=True)
-            outcome = await self._relay(begin, self._ready_poller, self._select_ready, is_alone=True)
+            outcome = await self._relay(begin, self._ready_poller, outbox_table.select_ready, is_alone=True)
             return has_progress or outcome.has_progress or self._retried_id is not None
 
     def update_gauges(self, counters: Counters) -> None:
@@ -179,7 +178,7 @@ class Relay:
 
     async def _poll_ready_rows(self, begin: Begin) -> float:
         await self._connect(self._ready_poller)
-        outcome = await self._relay(begin, self._ready_poller, self._select_ready)
+        outcome = await self._relay(begin, self._ready_poller, outbox_table.select_ready)
         self._polled_s = self._clock.monotonic()
         first_id = outcome.selected[0].id if outcome.selected else 0
         if outcome.has_progress or not outcome.selected or first_id != self._first_ready_id:
@@ -219,15 +218,6 @@ class Relay:
 
     def _check_binding(self, cursor: Cursor) -> None:
         """Raises DeclarationError if the outbox belongs to another bus. The bus of a test is gone after it, so it binds none."""
-        self._has_binding_table = self._has_binding_table or outbox_table.has_binding_table(cursor)
-        if not self._has_binding_table:
-            if self._is_log_due("outbox.migration", 3600):
-                self._log.warning(
-                    f"the table {BINDING_TABLE} is missing, so a relay on another bus could take this outbox's events; "
-                    "create and apply a migration, with `alembic revision --autogenerate` or `manage.py makemigrations`",
-                    action="outbox.migration",
-                )
-            return
         bus_id = outbox_table.select_bus_id(cursor)
         if bus_id is None:
             if self._process.is_test:
@@ -283,10 +273,9 @@ class Relay:
         async with contextlib.AsyncExitStack() as stack:
             if batch.rows and batch.is_sqlite:
                 # SQLite has no locks on rows, and its own lock would stop the application while the bus is down.
-                locks = await _run(begin, self._list_locks)
+                lock = await _run(begin, self._create_lock)
                 with poller.waiting("another relay has locked the outbox; end it if it hangs"):
-                    for lock in locks:
-                        await stack.enter_async_context(lock.hold(self._clock))
+                    await stack.enter_async_context(lock.hold(self._clock))
                 batch = await _run(begin, read)
                 is_alone = True
 
@@ -296,15 +285,10 @@ class Relay:
                 return _Outcome(batch.rows)
             return _Outcome(batch.rows, await self._publish(begin, poller, batch, may_wait=is_alone))
 
-    def _list_locks(self, cursor: Cursor) -> list[FileLock]:
-        """All relays of an SQLite file share the second lock. Those of Sixfold 0.1.0 know only the first."""
-        locks = [FileLock(self._process.data_dir / f"{self._name}.outbox.lock")]
-        if path := outbox_table.find_sqlite_file(cursor):
-            locks.append(FileLock(Path(f"{path}-outbox.lock")))
-        return locks
-
-    def _select_ready(self, cursor: Cursor) -> list[Row]:
-        return outbox_table.select_ready(cursor, is_migrated=self._has_binding_table)
+    def _create_lock(self, cursor: Cursor) -> FileLock:
+        """All relays of an SQLite file share one lock. A database in memory has no directory for it."""
+        path = outbox_table.find_sqlite_file(cursor) or self._process.data_dir / self._name
+        return FileLock(Path(f"{path}-outbox.lock"))
 
     def _read_batch(self, select: Select, cursor: Cursor) -> _Batch:
         rows = select(cursor)

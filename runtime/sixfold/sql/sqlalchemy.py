@@ -55,7 +55,7 @@ class Outbox:
             sa.Column("created_at_ms", sa.BigInteger, nullable=False),
             sa.Column("attempts", sa.BigInteger, nullable=False),
             sa.Column("attempted_at_ms", sa.BigInteger),
-            sa.Column("is_stopping_key", sa.SmallInteger, index=True),
+            sa.Column("is_stopping_key", sa.SmallInteger),
             sa.Column("error", sa.Text),
             sa.Index("ix_sixfold_outbox_key_hash", "key_hash", "id", "is_stopping_key"),
             sa.Index("ix_sixfold_outbox_state", "is_stopping_key", "id"),

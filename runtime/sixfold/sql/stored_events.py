@@ -1,7 +1,7 @@
 """The form of an event in the user's database: JSON that an operator can read and correct.
 
 It also has the event as its class encoded it. That is what gets published, so no later version of the class judges the
-event again. Only an event that an operator has changed, or that Sixfold 0.1.0 has stored, is built from its JSON.
+event again. Only an event that an operator has changed is built from its JSON.
 """
 
 from __future__ import annotations
@@ -41,14 +41,13 @@ class StoredEvent(msgspec.Struct, frozen=True, omit_defaults=True):
 
     type: str
     version: int
+    topic: str
     data: Any = None
     deleted_key: str | None = None
     avro: bytes | None = None
     """In place of `data`, for values that JSON cannot hold, such as NaN."""
     schema: Any = None
     """Of `avro`."""
-    topic: str = ""
-    """Empty if an earlier version of Sixfold has stored the event."""
     record: StoredRecord | None = None
     traceparent: str = ""
 
@@ -61,9 +60,7 @@ def store(event: Any) -> StoredEvent:
     if isinstance(event, Tombstone):
         if event.key != event.key.encode(errors="replace").decode():
             raise EventDataError("expected a tombstone whose key is UTF-8 text, found other bytes; publish it directly")
-        return StoredEvent(
-            event.__event__.type, event.__event__.version, deleted_key=event.key, topic=event.__event__.topic
-        )
+        return StoredEvent(event.__event__.type, event.__event__.version, event.__event__.topic, deleted_key=event.key)
     cls: type[Event] = type(require_event(event))
     if encrypted := get_encrypted_fields(cls):
         raise errors.DeclarationError(
@@ -93,11 +90,9 @@ def find_class(stored: StoredEvent, classes: Iterable[type[Event]]) -> type[Even
     by_topic = {cls.__event__.topic: cls for cls in versions}
     if not by_topic:
         raise EventDataError(f"{name} is not declared here; add its class")
-    topics = ", ".join(sorted(by_topic))
-    if not stored.topic and len(by_topic) > 1:
-        raise EventDataError(f'{name} has classes for the topics {topics}; add one as "topic" to the stored JSON')
-    topic = stored.topic or next(iter(by_topic))
+    topic = stored.topic
     if topic not in by_topic:
+        topics = ", ".join(sorted(by_topic))
         raise EventDataError(
             f"expected a class of {name} for the topic {topic}, found one for {topics}; add that class, or change "
             '"topic" in the stored JSON'
@@ -162,7 +157,7 @@ def load(stored: StoredEvent, classes: Iterable[type[Event]]) -> Event | Tombsto
 def _to_readable(event: Event, value: bytes) -> StoredEvent:
     cls = type(event)
     declaration = cls.__event__
-    stored = StoredEvent(declaration.type, declaration.version, topic=declaration.topic)
+    stored = StoredEvent(declaration.type, declaration.version, declaration.topic)
     with contextlib.suppress(ValueError, TypeError):
         readable = replace(stored, data=_to_json_data(event))
         loaded = _convert(readable, cls)

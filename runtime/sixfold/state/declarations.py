@@ -47,7 +47,7 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
-    """Which events of its inputs reach the tables of a function. It has its own row, which 0.1.0 does not read."""
+    """Which events of its inputs reach the tables of a function. A change gives a warning, and no error."""
 
     patterns: tuple[str, ...]
     """The `hash_text` of each pattern of its filter."""

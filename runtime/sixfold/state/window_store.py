@@ -34,12 +34,10 @@ _DUE_START, _DUE_END = DUE_RANGE
 
 
 class Progress(msgspec.Struct, array_like=True, gc=False):
-    """The times of a partition's windows, in Unix milliseconds. Version 0.1.0 reads and writes the first six."""
+    """The times of a partition's windows, in Unix milliseconds."""
 
     now_ms: int = -1
     """The latest origin at which a value was added or a window was closed."""
-    legacy_lead_ms: int | None = None
-    """A copy of `lead_ms`, which only version 0.1.0 uses."""
     lead_ms: int = 0
     """The partition's time minus the origin time. It is never positive."""
     added_ms: int = -1
@@ -48,11 +46,6 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
     """The last end that the partition's time has closed. The windows of all keys are closed up to it."""
     first_end_ms: int | None = None
     """No row of the index ends before this event time; None if the index is empty."""
-    legacy_end_ms: int | None = None
-    """The last end that version 0.1.0 left in the index; None in a row of that version.
-
-    It did not list the windows of a key, so only the partition's time can close them.
-    """
 
     def observe(self, now_ms: int, at_ms: int) -> Progress:
         """Returns a copy after an event with the origin `now_ms`. A straggler counts at the latest origin."""
@@ -61,7 +54,7 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
         if at_ms > latest_ms:
             latest_ms = at_ms if at_ms < now_ms else now_ms
         lead_ms = latest_ms - now_ms
-        return Progress(now_ms, lead_ms, lead_ms, now_ms, self.closed_ms, self.first_end_ms, self.legacy_end_ms)
+        return Progress(now_ms, lead_ms, now_ms, self.closed_ms, self.first_end_ms)
 
     def include_end(self, end_ms: int) -> None:
         """Notes that a row of the index ends at `end_ms`."""
@@ -74,10 +67,9 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
             return None
         if end_ms == CLOSING_END_MS:
             return (self.added_ms // spec.closing_interval_ms + 1) * spec.closing_interval_ms
-        idle_ms = 0 if self.legacy_end_ms and end_ms <= self.legacy_end_ms else spec.idle_ms
-        if idle_ms is None:
+        if spec.idle_ms is None:
             return None
-        return max(end_ms + spec.grace_ms + idle_ms - self.lead_ms, self.added_ms + 1, self.now_ms)
+        return max(end_ms + spec.grace_ms + spec.idle_ms - self.lead_ms, self.added_ms + 1, self.now_ms)
 
 
 def parse_index_key(key: bytes) -> tuple[int, bytes]:
@@ -177,8 +169,6 @@ class WindowStore:
             return self.progress
         data = await self._reader.get_row(self.spec.name, self.partition, PROGRESS_ROW)
         progress = Progress() if data is None else msgspec.msgpack.decode(data, type=Progress)
-        if progress.legacy_end_ms is None:
-            progress.legacy_end_ms = 0 if progress.first_end_ms is None else await self._read_last_end_ms()
         if self.progress is None:
             self.progress = progress
             self.due_ms = progress.compute_due_ms(self.spec, progress.first_end_ms)
@@ -186,17 +176,6 @@ class WindowStore:
                 self.has_all_rows = True
                 self._index_end = _DUE_END
         return self.progress
-
-    async def _read_last_end_ms(self) -> int:
-        """Returns the last end in the index; 0 if it is empty."""
-        end_ms = 0
-        start = _DUE_START
-        name = self.spec.name
-        while page := await self.scan_rows(name, self.partition, start=start, end=_DUE_END, limit=INDEX_KEYS_MAX):
-            last_key, _ = page[-1]
-            end_ms, _ = parse_index_key(last_key)
-            start = last_key + b"\0"
-        return end_ms
 
     def find(self, row: bytes) -> bytes | msgspec.UnsetType | None:
         """Returns the value of `row`; None if it does not exist, and UNSET if only `read` can tell."""

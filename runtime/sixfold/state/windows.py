@@ -550,8 +550,7 @@ async def _close_fixed(changes: WindowChanges, row: bytes, limit: int, progress:
             progress.include_end(CLOSING_END_MS)
             break
         end_ms = ends.close_first()
-        if end_ms > progress.closed_ms:  # version 0.1.0 closes a window and leaves it in the list
-            closed.append(await _pop_window(changes, key, end_ms - spec.size_ms, end_ms))
+        closed.append(await _pop_window(changes, key, end_ms - spec.size_ms, end_ms))
     else:
         ends.closing_ms = 0
         changes.rows[_DUE_ROW % (CLOSING_END_MS, row)] = None

@@ -192,7 +192,7 @@ def _list_tables(function: AnyFunction, topology: Topology) -> list[str]:
 
 
 def _is_optional(function: AnyFunction, table: str) -> bool:
-    """Whether only an earlier version of the function can have created `table`; see `state/timer_check.py`.
+    """Whether only an earlier version of the function can have created `table`, before `timers=True` was removed.
 
     The ACLs still cover it. Without access, Kafka does not say whether a topic exists, so its timers would never fire.
     """

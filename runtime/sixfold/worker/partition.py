@@ -24,7 +24,6 @@ from sixfold.state.ownership import Ownership
 from sixfold.state.row_cache import ROWS_MAX
 from sixfold.state.rows import USAGE_KEY
 from sixfold.state.table import RowTooLargeError, TableReader
-from sixfold.state.timer_check import TimerCheck
 from sixfold.state.timer_store import TimerStore
 from sixfold.state.window_store import WindowBudget, WindowChanges, WindowedTables
 from sixfold.worker.settings import DEFAULT
@@ -46,15 +45,10 @@ class OutputValidator:
     """Checks outputs and rows against the size limits of topics, and that outputs for compacted topics have keys."""
 
     def __init__(
-        self,
-        function: AnyFunction,
-        copartitioning: Copartitioning,
-        timer_check: TimerCheck,
-        result_bytes_max: int = DEFAULT.result_bytes_max,
+        self, function: AnyFunction, copartitioning: Copartitioning, result_bytes_max: int = DEFAULT.result_bytes_max
     ) -> None:
         self.copartitioning = copartitioning
         """Checks that the rows of a key are stored in the partition of that key."""
-        self.timer_check = timer_check
         self._result_bytes_max = result_bytes_max
         self._limits: dict[str, int] = {}
         self._partitions: dict[str, int] = {}

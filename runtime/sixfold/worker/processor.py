@@ -12,7 +12,7 @@ import asyncio
 import datetime
 import functools
 import random
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from typing import Any
 
 import structlog
@@ -176,9 +176,8 @@ class Processor(abc.ABC):
         if self._function.output_patterns:
             await self._ensure_topics({output.event.__event__.topic for output in effects.list_outputs()})
         if effects.timers:
-            is_named = bool(effects.list_timer_names())
-            await self._outputs.timer_check.admit(is_named=is_named)
-            if is_named:
+            effects.check_timers_declared()
+            if effects.list_timer_names():
                 await self._outputs.copartitioning.admit_named_timers(effects.record)
         return self._encode_nowait(effects)
 
@@ -276,17 +275,15 @@ class Processor(abc.ABC):
 
         `pending` has the digests of the earlier records of the same batch.
         """
-        if not self._has_any_digest(item, item.digests[:-1], pending):
+        if not item.digests:
             return None
-        if self._has_any_digest(item, deduplication.list_content_digests(item.digests), pending):
-            return SkipReason.DUPLICATE
-        return SkipReason.CONFLICT
+        identity, content = item.digests
+        if not self._has_digest(item, identity, pending):
+            return None
+        return SkipReason.DUPLICATE if self._has_digest(item, content, pending) else SkipReason.CONFLICT
 
-    def _has_any_digest(self, item: queues.QueuedRecord, digests: Iterable[int], pending: Container[int]) -> bool:
-        for digest in digests:  # noqa: SIM110 (a generator costs more, and this runs for each record)
-            if digest in pending or self._run.has_digest(item.partition, item.record, digest):
-                return True
-        return False
+    def _has_digest(self, item: queues.QueuedRecord, digest: int, pending: Container[int]) -> bool:
+        return digest in pending or self._run.has_digest(item.partition, item.record, digest)
 
     def _skip_if_overtaken(self, item: queues.QueuedRecord) -> bool:
         """Completes a handled record without its results if a duplicate has finished meanwhile. Returns whether it did."""

@@ -17,7 +17,7 @@ from sixfold.bus.base import Bus, BusUnavailableError, Position, TopicPartition,
 from sixfold.publisher import Publisher
 from sixfold.workflows import failures, inbox, redrive, store, stored_values, timeline
 from sixfold.workflows.failures import RunNotResumableError
-from sixfold.workflows.history import Entry, Failure, Request
+from sixfold.workflows.history import Entry, Failure
 from sixfold.workflows.store import RunInfo, Status, StoredRun
 from sixfold.workflows.watcher import StatusWatcher, Subscription
 from sixfold_events import AnyEvent, DecodeError, Event, cloudevents
@@ -492,7 +492,6 @@ class RunHandle(RunControl, Generic[R]):
         codec = stored_values.get_codec(reply_type)
         reader = self._client.reader
         message = await self._send_signal(event, is_request=True)
-        request = Request(message.event_id, message.position.offset)
         info: RunInfo | None = None
         checked_restarts = 0
         async with self._limit_wait(timeout_s, lambda: info, "has not replied to the signal"):
@@ -502,20 +501,20 @@ class RunHandle(RunControl, Generic[R]):
                 info = await reader.read_info(self.id)
                 if not is_handled:
                     continue
-                if (data := await reader.read_reply(self.id, request)) is not None:
+                if (data := await reader.read_reply(self.id, message.event_id)) is not None:
                     return codec.decode(data, f"the reply of {self._label}")
                 if info is None:
                     continue
-                if info.restarts != checked_restarts and await self._check_restart(info, request):
+                if info.restarts != checked_restarts and await self._check_restart(info, message.event_id):
                     checked_restarts = info.restarts
-                await self._check_may_reply(info, request)
+                await self._check_may_reply(info, message.event_id)
         raise AssertionError
 
-    async def _check_restart(self, info: RunInfo, request: Request) -> bool:
+    async def _check_restart(self, info: RunInfo, event_id: str) -> bool:
         """Raises RunEndedError if only an earlier history had the request. Returns whether the current one has it."""
         reader = self._client.reader
-        has_request = await reader.has_request(self.id, request.event_id)
-        if has_request is False and await reader.read_reply(self.id, request) is None:
+        has_request = await reader.has_request(self.id, event_id)
+        if has_request is False and await reader.read_reply(self.id, event_id) is None:
             raise RunEndedError(
                 f"{self._label} has ended without a reply, and has started again without the signal; it may have "
                 "received the signal before, so check its effects before you send it again",
@@ -523,10 +522,10 @@ class RunHandle(RunControl, Generic[R]):
             )
         return bool(has_request)
 
-    async def _check_may_reply(self, info: RunInfo, request: Request) -> None:
+    async def _check_may_reply(self, info: RunInfo, event_id: str) -> None:
         if info.has_ended and not info.may_restart:
             unreceived = await self._client.reader.read_unreceived_signals(self.id)
-            if all(entry.event_id != request.event_id for entry in unreceived):
+            if all(entry.event_id != event_id for entry in unreceived):
                 problem = f"{self._label} has received the signal, and has ended as {info.status} without a reply"
                 raise RunEndedError(problem, info)
         self._check_running(info, "it keeps the signal, and does not reply")

@@ -24,7 +24,7 @@ from sixfold.workflows.failures import (
     StuckError,
     UnfinishedCompensationError,
 )
-from sixfold.workflows.history import Action, Command, Entry, Outcome, Request, Waiting
+from sixfold.workflows.history import Action, Command, Entry, Outcome, Waiting
 from sixfold.workflows.loop import Task, bug_error
 from sixfold.workflows.operations import Operations
 from sixfold.workflows.run import Run, call_body
@@ -89,7 +89,7 @@ class Execution:
         return len(self._operations.signals)
 
     @property
-    def replies(self) -> Mapping[Request, bytes]:
+    def replies(self) -> Mapping[str, bytes]:
         """The encoded values of `run.reply` after the last entry."""
         return self._operations.replies
 

@@ -116,8 +116,8 @@ class Entry(msgspec.Struct, omit_defaults=True):
     """For a step: when the attempt ended. It is before `time_ms` if the run was stuck."""
     event_id: str = ""
     """For a start or a signal: the id of the event."""
-    request_offset: int = -1
-    """For a signal whose sender waits for `run.reply`: its offset in the inbox. Only `event_id` identifies it."""
+    is_request: bool = False
+    """For a signal: whether its sender waits for `run.reply`."""
     commands: tuple[Command, ...] = ()
     """What the code did after this entry, ordered by number. `Execution.apply` sets it and the following fields."""
     received: tuple[int, ...] = ()
@@ -130,14 +130,6 @@ class Entry(msgspec.Struct, omit_defaults=True):
     """Of the state of `run.random()`, if the code used it after this entry."""
     new_defaults: tuple[tuple[str, int], ...] = ()
     """For a step or a child: as `Command.defaults`, for the fields that its argument has gained since its command."""
-
-
-class Request(NamedTuple):
-    """A signal whose sender waits for `run.reply`."""
-
-    event_id: str
-    offset: int
-    """Its offset in the inbox, by which 0.1.0 stores and finds the reply."""
 
 
 class Outcome(NamedTuple):

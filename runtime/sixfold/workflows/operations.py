@@ -12,7 +12,7 @@ import msgspec
 
 from sixfold.workflows.checksum import Checksums
 from sixfold.workflows.failures import ErrorClasses
-from sixfold.workflows.history import Action, Command, CommandKind, Entry, Request, Waiting
+from sixfold.workflows.history import Action, Command, CommandKind, Entry, Waiting
 from sixfold.workflows.loop import Future, Task, WorkflowLoop
 from sixfold_events import Event
 
@@ -51,7 +51,7 @@ class Operations:
         """The signals that were not received yet, by their positions in the history."""
         self.received: list[int] = []
         """The positions of the signals that were received after the current entry."""
-        self.replies: dict[Request, bytes] = {}
+        self.replies: dict[str, bytes] = {}
         """The values of `run.reply` after the current entry."""
         self.compensations = 0
         """Number of open blocks of `run.compensation`."""

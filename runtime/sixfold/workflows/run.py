@@ -18,7 +18,7 @@ from sixfold.workflows import compensation, failures, stored_values
 from sixfold.workflows.checksum import compute_checksums
 from sixfold.workflows.declaration import AnyStep, AnyWorkflow, Workflow, encode_any_value, encode_value
 from sixfold.workflows.failures import Again, OperatorRequiredError
-from sixfold.workflows.history import STATE_BYTES_MAX, Entry, Failure, Request, escape_surrogates
+from sixfold.workflows.history import STATE_BYTES_MAX, Entry, Failure, escape_surrogates
 from sixfold.workflows.loop import WorkflowLoop, get_current_loop, list_handovers
 from sixfold.workflows.operations import Operations
 from sixfold_events import AnyEvent, Event, models
@@ -53,8 +53,8 @@ class Run:
         self._seed = seed
         self._operations = operations
         self._loop = operations.loop
-        self._requests: dict[int, tuple[object, Request]] = {}
-        """The received signals that wait for a reply, by `id`."""
+        self._requests: dict[int, tuple[object, str]] = {}
+        """The received signals that wait for a reply and their event ids, by `id`."""
 
     @overload
     async def step(self, step: Callable[..., Coroutine[Any, Any, T]], argument: object = ..., /) -> T: ...
@@ -159,8 +159,8 @@ class Run:
         entry = await self._operations.take_signal(tuple(by_type))
         codec = stored_values.get_codec(by_type[entry.name])
         signal = _decode(self._loop, codec, entry.data, f"the signal {entry.name}")
-        if entry.request_offset >= 0:
-            self._requests[id(signal)] = signal, Request(entry.event_id, entry.request_offset)
+        if entry.is_request:
+            self._requests[id(signal)] = signal, entry.event_id
         return signal
 
     def reply(self, signal: AnyEvent, value: object = None, /) -> None:
@@ -171,11 +171,11 @@ class Run:
         self._check_caller()
         if type(signal) not in self._workflow.signals:
             self._loop.fail(f"run.reply got a {type(signal).__name__}, expected a result of run.receive, and a value")
-        _, request = self._requests.pop(id(signal), (None, None))
+        _, event_id = self._requests.pop(id(signal), (None, None))
         if not self._operations.is_replaying and not self._loop.is_closing:
             data = self._call_or_fail(encode_any_value, stored_values.get_codec(Any), value, "the reply")
-            if request is not None:
-                self._operations.replies[request] = data
+            if event_id is not None:
+                self._operations.replies[event_id] = data
 
     def emit(self, event: AnyEvent) -> None:
         """Publishes an event of a type in `emits=`, in the commit that stores the run's progress."""

@@ -7,8 +7,6 @@
 | `pending/TOKEN/INDEX` | `Pending`: an entry that waits, for example because the run is stuck |
 | `backlog/TOKEN/INDEX` | `Entry`: a signal that the run cannot take yet, or any more (`backlog.py`) |
 | `response/DIGEST` | the value of `run.reply`, by run and request |
-| `reply/OFFSET` | the same by the request's offset in the inbox; 0.1.0 writes and reads only this row |
-| `copied/OFFSET` | nothing; says that `reply/OFFSET` is a copy, which only 0.1.0 needs |
 | `held/TOKEN/DUE_MS/INDEX` | `Pending`: a signal that waits for an earlier timer (`deadlines.py`) |
 | `stuck/RUN_ID` | nothing; an index of the stuck runs |
 | `signal/DIGEST` | nothing; recognizes a signal that arrives twice |
@@ -34,7 +32,7 @@ from sixfold.bus.partitioner import select_partition
 from sixfold.state import queries
 from sixfold.state.table import Table
 from sixfold.workflows import history
-from sixfold.workflows.history import Entry, Failure, Request, Waiting
+from sixfold.workflows.history import Entry, Failure, Waiting
 from sixfold.workflows.inbox import INBOX_SUFFIX, STATUS_SUFFIX, Parent
 from sixfold_events import cloudevents
 
@@ -291,14 +289,6 @@ def _format_response_key(run_id: str, event_id: str) -> str:
     return f"response/{cloudevents.derive_event_id(run_id, event_id, 0)}"
 
 
-def _format_reply_key(offset: int) -> str:
-    return f"reply/{offset}"
-
-
-def _format_copied_key(offset: int) -> str:
-    return f"copied/{offset}"
-
-
 def format_held_key(token: str, due_ms: int, index: int) -> str:
     """Returns the key of a signal that waits for an earlier timer."""
     return f"held/{token}/{due_ms}/{index}"
@@ -315,19 +305,9 @@ def parse_queue_key(key: str) -> QueueEntry:
     return QueueEntry(int(due_ms), path)
 
 
-def put_reply(rows: Table[bytes], run_id: str, request: Request, reply: bytes) -> int:
-    """Stores a reply, and a copy for clients of 0.1.0. Returns their size in bytes."""
-    rows.put(_format_response_key(run_id, request.event_id), reply, ttl_s=REPLY_S)
-    rows.put(_format_copied_key(request.offset), b"", ttl_s=2 * REPLY_S)  # it must outlive the copy
-    rows.put(_format_reply_key(request.offset), reply, ttl_s=REPLY_S)
-    return 2 * len(reply)
-
-
-async def delete_stale_reply(rows: Table[bytes], offset: int) -> None:
-    """Deletes the rows that an earlier inbox has left at the `offset` of a new request."""
-    for key in (_format_reply_key(offset), _format_copied_key(offset)):
-        if await rows.get(key) is not None:
-            rows.delete(key)
+def put_reply(rows: Table[bytes], run_id: str, event_id: str, reply: bytes) -> None:
+    """Stores the reply to the request `event_id`."""
+    rows.put(_format_response_key(run_id, event_id), reply, ttl_s=REPLY_S)
 
 
 def put_running(rows: Table[bytes], task: Task, *, now_ms: int, process: int) -> None:
@@ -497,18 +477,10 @@ class RunReader:
                 return None
         return False
 
-    async def read_reply(self, run_id: str, request: Request) -> bytes | None:
-        """Returns the encoded reply; None if there is none.
-
-        A worker must have handled the request. Until then, its offset can have a reply from an earlier inbox.
-        """
+    async def read_reply(self, run_id: str, event_id: str) -> bytes | None:
+        """Returns the encoded reply to the request `event_id`; None if there is none."""
         rows = await self._open_partition(run_id)
-        if (reply := await rows.get(_format_response_key(run_id, request.event_id))) is not None:
-            return reply
-        reply = await rows.get(_format_reply_key(request.offset))
-        if reply is None or await rows.get(_format_copied_key(request.offset)) is not None:
-            return None
-        return reply  # from a worker of 0.1.0
+        return await rows.get(_format_response_key(run_id, event_id))
 
     async def iter_runs(self, prefix: str = "", *, after: str | None = None) -> AsyncIterator[RunInfo]:
         """Yields the runs whose ids begin with `prefix` and sort after `after`, in the order of their ids."""

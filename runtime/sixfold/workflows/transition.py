@@ -248,9 +248,7 @@ class Transition:
             if not self._head.has_started:
                 self._begin(self._create_start_for_signal())
         signal = self._create_event_entry("signal")
-        if message.is_request:
-            signal.request_offset = self._effects.record.offset
-            await store.delete_stale_reply(self._rows, signal.request_offset)
+        signal.is_request = message.is_request
         self._add_published(signal)
         return True
 
@@ -503,8 +501,9 @@ class Transition:
         self._append(entry)
         for action in actions:
             await self._execute(action)
-        for request, reply in execution.replies.items():
-            self._size_bytes += store.put_reply(self._rows, self._head.info.id, request, reply)
+        for event_id, reply in execution.replies.items():
+            store.put_reply(self._rows, self._head.info.id, event_id, reply)
+            self._size_bytes += len(reply)
         if entry.received:
             self._head.awaits_first_signal = False
         if execution.outcome is not None:

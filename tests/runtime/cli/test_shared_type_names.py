@@ -77,13 +77,6 @@ def test_an_event_in_an_outbox_keeps_its_topic(event: Order | Tombstone) -> None
         stored_events.load(stored, [User])
 
 
-def test_an_event_that_was_stored_without_a_topic_needs_a_single_class() -> None:
-    stored = stored_events.StoredEvent("created", 1, {"id": 1})
-    assert stored_events.load(stored, [Order]) == Order(id=1)
-    with pytest.raises(DecodeError, match="orders, users"):
-        stored_events.load(stored, [User, Order])
-
-
 def test_a_release_rejects_different_schemas_of_one_type() -> None:
     [problem] = event_checks.find_ambiguous_types(event_checks.list_usages([describe]))
     assert "type=" in problem

@@ -69,8 +69,11 @@ async def test_a_new_key_by_stops_the_function(bank: Bank, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("sources", [("/partner", "/partner"), ("/cli", "/apps/repair")])
-async def test_events_stay_known_where_a_new_key_by_is_accepted(bank: Bank, tmp_path: Path, sources: Any) -> None:
+@pytest.mark.parametrize("field", ["account", "number"])
+async def test_events_stay_known_where_a_new_key_by_is_accepted(
+    bank: Bank, tmp_path: Path, sources: Any, field: str
+) -> None:
     """That is without offsets, as here, or after `sixfold grow`."""
     await run(tmp_path / "old", declare(bank, "book"), source=sources[0])
-    await run(tmp_path / "new", declare(bank, "book", **KEY_BY), source=sources[1])
+    await run(tmp_path / "new", declare(bank, "book", key_by={Deposited: field}), source=sources[1])
     assert bank.read_numbers() == [1]

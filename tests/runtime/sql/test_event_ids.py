@@ -14,7 +14,6 @@ from sixfold import Context, Event, function
 from sixfold.clock import now_ms
 from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import Publisher
-from sixfold.state import deduplication
 from sixfold.testing import Harness
 
 DEPOSIT = Deposited(account="ada", number=1)
@@ -67,16 +66,6 @@ async def test_another_value_under_a_known_id_is_not_skipped_silently(count: Any
             await publish(harness, "/apps/bank")
             assert await publish(harness, "/apps/repair", Deposited(account="ada", number=2)) == 1
     assert any(log["log_level"] == "warning" and "skip" in log["event"] for log in logs), logs
-
-
-@pytest.mark.parametrize("versions", [("old", "new"), ("new", "old")])
-async def test_a_worker_that_knows_only_sources_shares_its_ids(count: AnyFunction, versions: tuple[str, str]) -> None:
-    async with Harness(count) as harness:
-        for version in versions:
-            with pytest.MonkeyPatch.context() as patch:
-                if version == "old":
-                    patch.setattr(deduplication, "_APPLICATION_SOURCES", ())
-                assert await publish(harness, "/apps/bank") == 1
 
 
 async def test_an_inbox_reports_copies_that_the_function_before_it_has_passed_on(bank: Bank) -> None:

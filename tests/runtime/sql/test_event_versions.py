@@ -99,7 +99,7 @@ async def relay_with(bank: Bank, event: Event) -> list[Any]:
 
 
 async def test_a_row_with_only_json_is_upgraded_but_never_downgraded(bank: Bank) -> None:
-    """Sixfold 0.1.0 stores such rows."""
+    """An operator can remove the encoded record."""
     old = create_old()
     new = create_new()
     bank.add(old)

@@ -98,17 +98,14 @@ async def test_an_embedded_log_keeps_its_id_and_a_copy_has_another(tmp_path: Pat
     assert await read_id(shutil.copytree(tmp_path / "data", tmp_path / "copy")) != bus_id
 
 
-async def test_the_tables_of_the_first_version_work_with_a_warning(bank: Bank) -> None:
-    execute(bank, "DROP TABLE sixfold_outbox_binding")
-    for index in bank.outbox.table.indexes:
-        if "id" in index.columns:
-            index.drop(bank.engine)
-    bank.add(deposit(1))
-    with structlog.testing.capture_logs() as lines:
-        async with Harness(bank.relay) as harness:
-            await harness.until_idle()
-            assert await read_numbers(harness) == [1]
-    assert [line["action"] for line in lines if "makemigrations" in line["event"]] == ["outbox.migration"]
+async def test_a_relay_without_the_binding_table_publishes_nothing_and_names_it(bank: Bank) -> None:
+    async with open_relays(bank, 1) as (harness, [relay]):
+        await harness.stop()
+        execute(bank, "DROP TABLE sixfold_outbox_binding")
+        bank.add(deposit(1))
+        with pytest.raises(sa.exc.DBAPIError, match="sixfold_outbox_binding"):
+            await relay.run_once()
+        assert len(bank.read(bank.outbox.table)) == 1
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Iterator
 from typing import Any
-from unittest import mock
 
 import pytest
 from tests.support import naming
@@ -14,11 +11,9 @@ from tests.support import naming
 from sixfold import Event, Run, RunEndedError, errors, workflow
 from sixfold.bus import Bus, changelog_topics
 from sixfold.operations import rewind
-from sixfold.state.table import Table
 from sixfold.testing import Harness
-from sixfold.workflows import store, stored_values
+from sixfold.workflows import store
 from sixfold.workflows.functions import build_functions
-from sixfold.workflows.history import Request
 
 pytestmark = pytest.mark.integrity
 INBOX = "echo.inbox"
@@ -55,23 +50,11 @@ async def recreate_inbox(harness: Harness) -> None:
     await harness.bus.create_topics([specs[INBOX]])
 
 
-@contextlib.contextmanager
-def reply_as_first_release() -> Iterator[None]:
-    def put_reply(rows: Table[bytes], run_id: str, request: Request, reply: bytes) -> int:
-        rows.put(f"reply/{request.offset}", reply)
-        return len(reply)
-
-    with mock.patch.object(store, "put_reply", put_reply):
-        yield
-
-
-@pytest.mark.parametrize("is_first_release", [False, True])
-async def test_a_request_does_not_get_a_stored_reply_with_its_offset(is_first_release: bool) -> None:
+async def test_a_request_does_not_get_a_stored_reply_with_its_offset() -> None:
     async with Harness(echo) as harness:
         handle = harness.client.get_run(echo, "a")
-        with reply_as_first_release() if is_first_release else contextlib.nullcontext():
-            for text in ("one", "two", "three"):
-                assert await handle.request(Requested(text=text)) == text
+        for text in ("one", "two", "three"):
+            assert await handle.request(Requested(text=text)) == text
         await recreate_inbox(harness)
         harness.start()
         assert await handle.request(Requested(text="new")) == "new"
@@ -108,14 +91,6 @@ async def test_a_second_start_with_the_offset_of_the_first_is_a_duplicate() -> N
         await recreate_inbox(harness)
         harness.start()
         assert await (await harness.client.start(echo, Opened())).is_duplicate()
-
-
-async def test_a_client_of_the_first_release_finds_its_reply() -> None:
-    async with Harness(echo) as harness:
-        await harness.client.get_run(echo, "a").request(Requested(text="one"))
-        _, owner = build_functions(echo)
-        rows = await harness.table(owner, store.TABLE)
-        assert stored_values.get_codec(str).decode(rows["reply/0"], "the reply") == "one"
 
 
 @pytest.mark.kafka

@@ -190,7 +190,7 @@ def test_a_run_that_has_replied_since_its_failure_cannot_continue() -> None:
 
     driver = Driver(decide)
     driver.start()
-    driver.apply("signal", name="driver.approved", data=decide.encode_event(Approved()), request_offset=0)
+    driver.apply("signal", name="driver.approved", data=decide.encode_event(Approved()), is_request=True)
     driver.fail("act", PermanentError())
     with pytest.raises(RunNotResumableError, match="replied to a request"):
         redrive.plan(driver.entries)

@@ -55,4 +55,11 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("id"),
         sqlite_autoincrement=True,
     )
-    op.create_index(op.f("ix_sixfold_outbox_is_stopping_key"), "sixfold_outbox", ["is_stopping_key"], unique=False)
+    op.create_index("ix_sixfold_outbox_key_hash", "sixfold_outbox", ["key_hash", "id", "is_stopping_key"], unique=False)
+    op.create_index("ix_sixfold_outbox_state", "sixfold_outbox", ["is_stopping_key", "id"], unique=False)
+    op.create_table(
+        "sixfold_outbox_binding",
+        sa.Column("id", sa.SmallInteger(), autoincrement=False, nullable=False),
+        sa.Column("bus_id", sa.Text(), nullable=False),
+        sa.PrimaryKeyConstraint("id"),
+    )

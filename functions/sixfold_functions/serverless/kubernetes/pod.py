@@ -162,11 +162,11 @@ class Pod:
 
 
 def _to_report(worker: WorkerInfo) -> WorkerReport:
+    status = worker.status
     return WorkerReport(
         assigned=assignments.to_assigned(worker.spec) if worker.spec else None,
-        status=replace(worker.status, reason=_hide_secrets(worker.status.reason), problem=""),
+        status=replace(status, reason=_hide_secrets(status.reason), problem=_hide_secrets(status.problem)),
         has_been_ready=worker.has_been_ready,
-        problem=_hide_secrets(worker.status.problem),
         load=worker.load,
     )
 

@@ -32,8 +32,6 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     """None if it is no longer wanted."""
     status: WorkerStatus
     has_been_ready: bool
-    problem: str
-    """That of `status`. The images of earlier versions report it here."""
     load: Load | None
 
 

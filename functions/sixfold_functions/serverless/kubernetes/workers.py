@@ -169,7 +169,7 @@ class PodWorkers:
             problem = pod.problem and f"version {spec.version.number}, pod {name}: {pod.problem}"
             state = _describe_starting(name, spec, reason, problem)
         else:
-            state = WorkerInfo(spec, replace(worker.status, problem=worker.problem), worker.has_been_ready, worker.load)
+            state = WorkerInfo(spec, worker.status, worker.has_been_ready, worker.load)
         if drift := self._find_drift(pod, spec):
             problem = f"version {spec.version.number}, pod {name}: {drift}"
             state = state._replace(status=replace(state.status, problem=problem))

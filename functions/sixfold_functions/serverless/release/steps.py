@@ -120,17 +120,19 @@ async def admit(plan: Plan, ctx: StepContext) -> None:
 
 @step(timeout_s=CHECKS_TIMEOUT_S)
 async def check(plan: Plan, ctx: StepContext) -> Rollout:
-    """Runs the checks, plans the canary, and exports the tables. In the catalog, it changes only the release's progress."""
+    """Runs the checks and plans the canary. In the catalog, it changes only the release's progress."""
     if plan.checks == "skip":
         return Rollout(plan=plan, version=plan.candidate)
-    rollout = await _unless_aborted(ctx, _check(plan, ctx))
-    if plan.checks != "only" and not plan.release.is_rollback:
-        await _unless_aborted(ctx, _export_tables(rollout, ctx))
-    return rollout
+    return await _unless_aborted(ctx, _check(plan, ctx))
+
+
+@step(timeout_s=CHECKS_TIMEOUT_S)
+async def export_tables(rollout: Rollout, ctx: StepContext) -> None:
+    """Exports the tables of the live version, before another one changes them."""
+    await _unless_aborted(ctx, _export_tables(rollout, ctx))
 
 
 async def _export_tables(rollout: Rollout, ctx: StepContext) -> None:
-    """It is no step of its own, because open runs of 0.1.0 must replay."""
     from sixfold_functions.serverless.host.local import open_platform
 
     catalog = await STORE.read(ctx.process)
@@ -486,7 +488,8 @@ async def finish(ending: Ending, ctx: StepContext) -> None:
 
 
 STEPS = (
-    *(admit, check, publish, shift_canary, watch_canary, plan_wider_canary, shift_all, wait_for_new_workers),
+    *(admit, check, export_tables, publish),
+    *(shift_canary, watch_canary, plan_wider_canary, shift_all, wait_for_new_workers),
     *(restore_alias, wait_for_old_workers, redrive, handle_left_letters, finish),
 )
 

@@ -34,6 +34,8 @@ async def _roll_out(plan: Plan, run: Run) -> Ending:
     rollout = await run.step(steps.check, plan)
     if plan.checks == "only":
         return Ending(ReleaseState.CHECKED)
+    if plan.checks != "skip" and not plan.release.is_rollback:
+        await run.step(steps.export_tables, rollout)
     rollout = await run.step(steps.publish, rollout)
     if rollout.is_unchanged:
         return Ending(ReleaseState.UNCHANGED)

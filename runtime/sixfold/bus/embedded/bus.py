@@ -125,9 +125,7 @@ class EmbeddedBus:
     async def read_id(self, topic: str) -> str:
         reply = await self._connection.call(protocol.ListTopics(), protocol.Topics)
         if not reply.log_id:
-            raise BusUnavailableError(
-                "the embedded log has no id: its owner is an older Sixfold, or has started on a full disk; restart it"
-            )
+            raise BusUnavailableError("the embedded log has no id: its owner has started on a full disk; restart it")
         return f"embedded:{reply.log_id}"
 
     async def read_broker_setting(self, name: str) -> str | None:

@@ -19,8 +19,6 @@ class _MemberData(msgspec.Struct, frozen=True):
     placement: Placement = ANY_PARTITION
     rejections: int = 0
     """How many assignments the member has rejected. The brokers start a rebalance only if its metadata changes."""
-    reads_counts: bool = False
-    """Whether the member accepts partition counts in its assignment. Version 0.1.0 does not."""
 
 
 class Assignor:
@@ -43,7 +41,7 @@ class Assignor:
 
     def metadata(self, topics: Iterable[str]) -> Any:
         """The data that this member sends to the group's leader."""
-        data = _encode(_MemberData(self._subscription.placement, self._rejections, reads_counts=True))
+        data = _encode(_MemberData(self._subscription.placement, self._rejections))
         return ConsumerProtocolMemberMetadata(self.version, sorted(topics), data)
 
     def assign(self, cluster: Any, members: Mapping[str, Any]) -> dict[str, Any]:
@@ -67,9 +65,8 @@ class Assignor:
                 for topic in sorted(subscription.topics)
                 if (existing := [number for number in numbers if number < counts[topic]])
             ]
-            user_data = _encode(subscription)
-            if member_data[member].reads_counts:
-                user_data += _encode({topic: counts[topic] for topic in subscription.topics})
+            own_counts = {topic: counts[topic] for topic in subscription.topics}
+            user_data = _encode(subscription) + _encode(own_counts)
             assignments[member] = ConsumerProtocolMemberAssignment(self.version, partitions, user_data)
         return assignments
 

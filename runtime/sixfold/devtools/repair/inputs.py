@@ -108,7 +108,7 @@ class Inputs:
                 yield entry
                 continue
             digests = deduplication.compute_identity_digests(entry.record)
-            identity = entry.record.topic, digests[-1:]
+            identity = entry.record.topic, digests
             if digests and entry.failed_ms is not None:
                 failed[identity] = entry
             first = failed.get(identity, entry)
