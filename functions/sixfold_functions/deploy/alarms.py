@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec.structs import replace
 
+from sixfold import addresses
 from sixfold.errors import UsageError, get_message
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
@@ -118,11 +119,7 @@ def new_alarm(name: str, now_s: float) -> Alarm:
 
 def with_query(alarm: Alarm, url: str, query: str) -> Alarm:
     """Returns the alarm with a Prometheus query. Raises UsageError for an invalid URL or query."""
-    try:
-        parts = urlsplit(url)
-        valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and url.isprintable()
-    except ValueError:
-        valid = False
+    valid = addresses.has_valid_address(url) and urlsplit(url).scheme in ("http", "https") and url.isprintable()
     if not valid or len(url) > TEXT_CHARS_MAX or set(url) & set("@?#"):  # a password must not reach the topic
         raise UsageError("expected Prometheus's URL without password or parameters, for example http://127.0.0.1:9090")
     if not query.strip() or len(query) > TEXT_CHARS_MAX:

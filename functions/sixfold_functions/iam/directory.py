@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 import structlog
 
+from sixfold import addresses
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
 from sixfold.process import Process
@@ -398,7 +399,7 @@ def find_issuer_url_problem(url: str) -> str | None:
         parts = urlsplit(url)
     except ValueError as error:
         return f"this is not a valid URL ({error}); expected https://HOST/PATH"
-    if parts.query or parts.fragment or parts.username or parts.password or not parts.hostname:
+    if parts.query or parts.fragment or parts.username or parts.password or not addresses.has_valid_address(url):
         return "its keys cannot be fetched from this URL; expected https://HOST/PATH without query, fragment and user"
     if parts.scheme != "https" and parts.hostname not in LOOPBACK:
         return "keys are fetched over https only (http is allowed on this machine); use https, or register the issuer with its keys"

@@ -20,8 +20,8 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
+from sixfold import addresses, platform
 from sixfold import clock as clocks
-from sixfold import platform
 from sixfold.concurrency import commands
 from sixfold.files import private_files
 from sixfold_events.types.mysql import DatabaseDefined
@@ -153,6 +153,8 @@ def is_loopback(host: str) -> bool:
 
 def listen(host: str, port: int = 0) -> socket.socket:
     """Returns a non-blocking socket that listens at `host`; by default on a free port. Raises EngineError."""
+    if host and not addresses.is_host(host):
+        raise EngineError(f"expected a host name or an IP address, found {host!r}; choose another address")
     try:
         listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:

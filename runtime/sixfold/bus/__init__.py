@@ -10,8 +10,8 @@ from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from sixfold import addresses, errors
 from sixfold import clock as clocks
-from sixfold import errors
 from sixfold.bus import changes
 from sixfold.bus.base import (
     EARLIEST,
@@ -88,6 +88,7 @@ def open_bus(
         from sixfold.bus.kafka.bus import KafkaBus
         from sixfold.bus.kafka.settings import KafkaSettings
 
+        _check_brokers(rest.strip("/"))
         read_settings = functools.partial(kafka_settings.read, dict(os.environ), data_dir)
         client_settings = read_settings()
         settings = KafkaSettings(
@@ -104,6 +105,14 @@ def open_bus(
             return cast("Bus", ThreadedBus(bus, clock))
         return bus
     raise errors.UsageError(f"bus {url!r}: expected embedded: or kafka://HOST:PORT[,HOST:PORT…]")
+
+
+def _check_brokers(bootstrap: str) -> None:
+    for address in filter(None, map(str.strip, bootstrap.split(","))):
+        if not addresses.is_address(address):
+            raise errors.UsageError(
+                f"expected HOST:PORT for each broker of the bus, found {address!r}; correct --bus or SIXFOLD_BUS"
+            )
 
 
 def read_session_timeout_s(data_dir: Path) -> float:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from sixfold import errors, kubernetes
+from sixfold import addresses, errors, kubernetes
 from sixfold_events import canonical
 
 E = TypeVar("E", bound=enum.Enum)
@@ -162,12 +162,10 @@ def with_url(settings: RegistrySettings, url: str) -> RegistrySettings:
 
 def _split(url: str) -> urllib.parse.SplitResult | None:
     """Returns the parts of an HTTP URL; None if it is invalid, or if a `/` in its password ends the host too early."""
-    try:
-        parts = urllib.parse.urlsplit(url)
-        is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
-    except ValueError:
+    if not addresses.has_valid_address(url):
         return None
-    return parts if is_valid and url.count("@") == parts.netloc.count("@") else None
+    parts = urllib.parse.urlsplit(url)
+    return parts if parts.scheme in ("http", "https") and url.count("@") == parts.netloc.count("@") else None
 
 
 def _read_secret(path: str, name: str) -> str:

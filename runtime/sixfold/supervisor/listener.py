@@ -11,7 +11,7 @@ import json
 import socket
 from collections.abc import Iterator
 
-from sixfold import errors
+from sixfold import addresses, errors
 
 _BACKLOG = 1024
 _HEALTH_TIMEOUT_S = 2.0
@@ -25,6 +25,8 @@ class PortInUseError(errors.SixfoldError):
 @contextlib.contextmanager
 def open_listener(host: str, port: int) -> Iterator[socket.socket]:
     """Opens a listening socket on `host` and `port`."""
+    if host and not addresses.is_host(host):
+        raise errors.UsageError(f"expected a host name or an IP address, found {host!r}; check --host")
     sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     with sock:
         # Allows a restart while old connections are in TIME_WAIT. A port with a listening process is still rejected.

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from sixfold import errors
+from sixfold import addresses, errors
 from sixfold.files.state_file import StateFile
 
 MODE = "SIXFOLD_TLS"
@@ -78,7 +78,8 @@ def read(options: Mapping[str, str | None]) -> TlsSettings:
 def get_public_url() -> str:
     """Returns the URL at which other machines reach the gateway; empty if it is not set. Raises UsageError."""
     url = os.environ.get(PUBLIC_URL, "").rstrip("/")
-    if url and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", url):
+    is_origin = re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", url)
+    if url and not (is_origin and addresses.has_valid_address(url)):
         raise errors.UsageError(f"{PUBLIC_URL}: expected https://HOST or https://HOST:PORT, found {url!r}")
     return url
 

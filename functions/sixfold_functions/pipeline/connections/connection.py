@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from sixfold import addresses
 from sixfold.auth import credentials
 from sixfold.errors import UsageError
 from sixfold.files import private_files
@@ -196,14 +197,10 @@ def _validate_url(option: str, url: str) -> str:
     Raises UsageError if it is invalid, or if it uses plain HTTP to another machine, which would expose the access
     token.
     """
-    try:
+    if addresses.has_valid_address(url) and not re.search(r"[^!-~]|[@?#]", url):
         parts = urlsplit(url)
-        host = parts.hostname or ""
-        is_plain = parts.port != 0 and not re.search(r"[^!-~]|[@?#]", url)
-        if host and is_plain and (parts.scheme == "https" or (parts.scheme == "http" and _is_loopback(host))):
+        if parts.scheme == "https" or (parts.scheme == "http" and _is_loopback(parts.hostname or "")):
             return url.rstrip("/")
-    except ValueError:
-        pass
     raise UsageError(
         f"{option}: expected https://HOST[/PATH] without a user, a password or a query; http is for this machine only"
     )

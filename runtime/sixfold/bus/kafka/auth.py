@@ -18,7 +18,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.kafka import aiokafka_internals, settings
-from sixfold.bus.kafka.connection import probe_broker
+from sixfold.bus.kafka.connection import format_address, probe_broker
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.concurrency import commands
 
@@ -286,7 +286,7 @@ async def diagnose_rejection(bootstrap: str, settings: KafkaSettings, timeout_s:
     first_rejection: Rejection | None = None
     for host, port, _ in conn.collect_hosts(bootstrap):
         try:
-            await probe_broker(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", timeout_s, timeout_s)
+            await probe_broker(format_address(host, port), timeout_s, timeout_s)
         except (OSError, TimeoutError):
             continue  # does not accept connections; try the next broker
         try:

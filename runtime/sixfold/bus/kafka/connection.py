@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import socket
 import threading
@@ -31,6 +32,7 @@ from sixfold.bus.base import (
 )
 from sixfold.bus.kafka import aiokafka_internals, error_codes, pacing
 from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.concurrency import tasks
 
 # Selects the bootstrap brokers that accept a connection at once.
 # aiokafka tries the brokers one after another, in any order. A broker on a failed machine can use up the whole timeout:
@@ -77,7 +79,7 @@ async def check_advertised(servers: str, client: Any, timeout_s: float) -> None:
     `client` is an aiokafka client, connected by the addresses in `servers`.
     """
     cluster = aiokafka_internals.get_network_client(client).cluster
-    advertised = [f"{broker.host}:{broker.port}" for broker in cluster.brokers()]
+    advertised = [format_address(broker.host, broker.port) for broker in cluster.brokers()]
     if not advertised or not set(advertised).isdisjoint(servers.split(",")):
         return
     results = await asyncio.gather(
@@ -93,30 +95,62 @@ async def check_advertised(servers: str, client: Any, timeout_s: float) -> None:
 async def probe_broker(broker_address: str, timeout_s: float, dns_timeout_s: float) -> None:
     """Checks that a Kafka broker accepts a connection, else raises OSError. `broker_address` is its address, `host:port`.
 
-    Raises TimeoutError if the DNS lookup takes longer than `dns_timeout_s`, or connecting takes longer than
-    `timeout_s`.
+    It tries all addresses of a name at once. Raises TimeoutError if the DNS lookup takes longer than `dns_timeout_s`,
+    or connecting takes longer than `timeout_s`.
     """
     host, port, _ = conn.get_ip_port_afi(broker_address)
     async with asyncio.timeout(dns_timeout_s):
-        address = await _resolve_host(host, port)
-    async with asyncio.timeout(timeout_s):
-        _, writer = await asyncio.open_connection(address, port)
+        addresses = await _resolve_host(host, port)
+    probes = [asyncio.create_task(_probe_address(address, port, timeout_s)) for address in addresses]
+    failures = []
+    try:
+        for probe in asyncio.as_completed(probes):
+            failure = await probe
+            if failure is None:
+                return
+            failures.append(failure)
+    finally:
+        await tasks.cancel_and_wait(*probes)
+    # A refusal shows that the machine runs. Other errors can mean that this machine has no IPv6, for example.
+    raise max(failures, key=lambda error: (isinstance(error, ConnectionRefusedError), is_unreachable(error)))
+
+
+async def _probe_address(address: str, port: int, timeout_s: float) -> OSError | None:
+    try:
+        async with asyncio.timeout(timeout_s):
+            _, writer = await asyncio.open_connection(address, port)
+    except OSError as error:
+        return error
     writer.close()
+    return None
 
 
-async def _resolve_host(host: str, port: int) -> str:
+def is_unreachable(error: OSError) -> bool:
+    """Whether an error of `probe_broker` means that the broker's machine does not respond."""
+    return isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
+
+
+def format_address(host: str, port: int) -> str:
+    """Returns `host:port`, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+async def _resolve_host(host: str, port: int) -> list[str]:
     """Resolves a name in a daemon thread. The event loop's own threads would delay the end of the process."""
     loop = asyncio.get_running_loop()
-    future: asyncio.Future[str | OSError] = loop.create_future()
+    future: asyncio.Future[list[str] | OSError] = loop.create_future()
 
-    def set_outcome(outcome: str | OSError) -> None:
+    def set_outcome(outcome: list[str] | OSError) -> None:
         if not future.done():  # the caller has timed out
             future.set_result(outcome)
 
     def resolve() -> None:
-        outcome: str | OSError
+        outcome: list[str] | OSError
         try:
-            outcome = str(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0])
+            results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            outcome = [str(socket_address[0]) for *_, socket_address in results]
+        except UnicodeError:  # a broker can advertise any name
+            outcome = socket.gaierror(socket.EAI_NONAME, f"{host!r} is no valid host name")
         except OSError as error:
             outcome = error
         with contextlib.suppress(RuntimeError):  # the event loop has ended meanwhile

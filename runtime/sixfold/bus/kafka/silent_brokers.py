@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import weakref
 from collections.abc import AsyncIterator
 from typing import Any
@@ -37,7 +36,7 @@ class SilentBrokerDetector:
     """Watches the connections of one bus. It sends nothing until `check` is called, or a connection opens slowly."""
 
     def __init__(self, bootstrap: str) -> None:
-        self._bootstrap = {_format_address(host, port) for host, port, _ in conn.collect_hosts(bootstrap)}
+        self._bootstrap = {connection.format_address(host, port) for host, port, _ in conn.collect_hosts(bootstrap)}
         self._connections = weakref.WeakSet[Any]()
         self._attempts: dict[asyncio.Timeout, str] = {}
         """The addresses of the connections that are being opened."""
@@ -53,7 +52,7 @@ class SilentBrokerDetector:
     @contextlib.asynccontextmanager
     async def watch_attempt(self, host: str, port: int) -> AsyncIterator[None]:
         """Guards a block that opens a connection. Raises TimeoutError as soon as the broker is known to be silent."""
-        address = _format_address(host, port)
+        address = connection.format_address(host, port)
         if address in self._silent:
             raise TimeoutError("its machine does not respond")
         async with asyncio.timeout(None) as attempt:
@@ -82,7 +81,7 @@ class SilentBrokerDetector:
         by_address: dict[str, list[Any]] = {}
         for kafka_connection in self._connections:
             if kafka_connection.connected():
-                address = _format_address(kafka_connection.host, kafka_connection.port)
+                address = connection.format_address(kafka_connection.host, kafka_connection.port)
                 by_address.setdefault(address, []).append(kafka_connection)
         return by_address
 
@@ -132,9 +131,5 @@ async def _is_probe_lost(address: str, timeout_s: float) -> bool:
     try:
         await connection.probe_broker(address, timeout_s, connection.DNS_TIMEOUT_S)
     except OSError as error:
-        return isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
+        return connection.is_unreachable(error)
     return False
-
-
-def _format_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
