@@ -1,8 +1,9 @@
 """Handlers that take batches: decides which records complete, are retried or are dead-lettered.
 
 Before the call, records that cannot be decoded or are too old go to the dead-letter topic one by one, and filtered
-records complete. If the whole batch fails, it is retried with the same records. If only some records fail, the others
-complete. The failed ones are retried, together with those that must stay in order behind them. Each record
+records complete. If the whole batch fails, it is retried with the same records, for each partition separately if `queues.py`
+has pooled several. If only some records fail, the others complete.
+The failed ones are retried, together with those that must stay in order behind them. Each record
 has its own count of attempts, which only its failures increase. If a result could be a sum over records that complete
 and records that do not, nothing completes: the failed records and the others are retried in separate calls.
 """

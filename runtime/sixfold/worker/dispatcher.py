@@ -91,6 +91,8 @@ class Dispatcher:
             on_batch_started=self._start_batch_window,
             on_batch_full=self._on_batch_full,
             tables=bool(function.tables) or function.ordering == "time",
+            # Rows, ids and exactly-once results are committed for each partition, so a sum must not span several.
+            pools_partitions=not function.has_keyed_state,
         )
         self._slots = [executor.WorkerSlot(number) for number in range(function.concurrency)]
         self._slow_s = settings.slow_s
@@ -161,6 +163,10 @@ class Dispatcher:
 
     def submit(self, items: Sequence[queues.QueuedRecord]) -> None:
         """Adds fetched records to the queues, and wakes idle tasks to handle them. See `queues.Submit`."""
+        if self._function.batch is not None:
+            now_s = self._process.clock.monotonic()
+            for item in items:
+                item.arrived_s = now_s
         self._queues.add(items)
         self._wake()
 
@@ -196,7 +202,8 @@ class Dispatcher:
         """Returns the records that wait only for a slot; of a queue with one partition number, only the first."""
         ready = self._queues.ready if self._has_ready_records else ()
         count = None if self._function.ordering in ("key", "none") else 1
-        return [item for queue in ready for item in itertools.islice(queue.items, count)]
+        members = [member for queue in ready for member in self._queues.list_members(queue)]
+        return [item for member in members for item in itertools.islice(member.items, count)]
 
     def list_running_partitions(self) -> set[int]:
         """Returns the partition numbers whose records are being handled."""
@@ -306,14 +313,28 @@ class Dispatcher:
         Returns the queue in which they wait: `queue`, or a new one.
         """
         postponed = self._queues.delay(queue, items)
-        self._delayed.add(postponed, at_s)
+        if postponed.sources:
+            postponed.due_s = at_s  # for `_split`
+        else:
+            self._delayed.add(postponed, at_s)
         self._release_waiting(postponed)
         return postponed
+
+    def _split(self, batch_queue: queues.RecordQueue) -> None:
+        """Ends a batch of several partitions. Only those with failed records wait for a retry."""
+        for source, items in self._queues.split(batch_queue).items():
+            if items and batch_queue.state is queues.QueueState.WAITING:
+                self._postpone(source, items, batch_queue.due_s)
+            else:
+                self._queues.put_back(source, items)
+                self._queues.resume(source)
+        self._wake()
 
     def _start_batch_window(self, queue: queues.RecordQueue) -> None:
         """Starts a timer that limits how long `queue` waits for more records to fill a batch."""
         assert self._function.batch is not None
-        self._delayed.add(queue, self._process.clock.monotonic() + self._function.batch.window_s)
+        arrived_s = min(member.items[0].arrived_s for member in self._queues.list_members(queue))
+        self._delayed.add(queue, arrived_s + self._function.batch.window_s)
 
     def _on_batch_full(self, queue: queues.RecordQueue) -> None:
         self._delayed.cancel(queue)
@@ -368,7 +389,9 @@ class Dispatcher:
                 self._call_lock.discard(slot)
                 if self._journal is not None:
                     self._journal.end(slot.number)
-            if queue.state is not queues.QueueState.WAITING:
+            if queue.sources:
+                self._split(queue)
+            elif queue.state is not queues.QueueState.WAITING:
                 self._queues.resume(queue)
             self._on_progress()
             self._on_change()

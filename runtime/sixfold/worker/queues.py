@@ -7,6 +7,9 @@ partitions (`merge.py`) share one. With "key", the hash of the key selects one o
 stay in order. With "none", all concurrent handler calls share one queue. Queues that have work and are not being
 processed are `ready`, and are served in the order in which they became ready. If the handler takes batches, a queue
 with too few records for a batch waits until the batch's time window ends.
+
+Without state, the queues of partitions fill a batch together. They take part in no other call until its call has ended.
+Its failed records then return to the queues of their partitions, so that further attempts delay no other partition.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import asyncio
 import enum
 import itertools
 import zlib
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -43,6 +46,8 @@ class QueuedRecord(msgspec.Struct, eq=False, gc=False):
     """Set when it is decoded ahead, if the function needs it and the headers have it."""
     digests: Digests = ()
     """Set when it is decoded, if the function deduplicates events."""
+    arrived_s: float = 0.0
+    """The monotonic time at which it was queued; set for batches only."""
 
 
 Submit = Callable[[Sequence[QueuedRecord]], None]
@@ -60,6 +65,8 @@ class QueueState(enum.Enum):
     IDLE = "idle"
     BATCHING = "gathering"
     """Has fewer records than a batch, and its window has not ended."""
+    POOLED = "pooled"
+    """Has fewer records than a batch, and fills one together with other queues."""
     READY = "ready"
     RUNNING = "running"
     WAITING = "waiting"
@@ -69,9 +76,11 @@ class QueueState(enum.Enum):
 class RecordQueue:
     """Records to be handled one after another."""
 
-    __slots__ = ("bytes", "chunks", "items", "key", "state")
+    __slots__ = ("bytes", "chunks", "due_s", "is_closed", "items", "key", "sources", "state")
 
-    def __init__(self, key: bytes | None = None) -> None:
+    def __init__(self, key: bytes | None = None, *, is_closed: bool = False) -> None:
+        self.is_closed = is_closed
+        """Whether it gets no further records, because it was created for one call."""
         self.key = key
         """The key of all its records, if a single key has its own queue."""
         self.items: deque[QueuedRecord] = deque()
@@ -80,6 +89,10 @@ class RecordQueue:
         self.chunks: deque[int] = deque()
         """The sizes of the batches to retry, which are at the front of the queue."""
         self.state = QueueState.IDLE
+        self.sources: dict[Partition, RecordQueue] = {}
+        """For a batch of several partitions: the queue of each. See `QueueSet.split`."""
+        self.due_s = 0.0
+        """For a batch of several partitions: when its failed records are retried."""
 
     @property
     def starts_with_suspect(self) -> bool:
@@ -106,13 +119,19 @@ class QueueSet:
         on_batch_full: Callable[[RecordQueue], None] = lambda queue: None,
         *,
         tables: bool = False,
+        pools_partitions: bool = False,
     ) -> None:
         """Creates the empty record queues of a function.
 
         Set `tables` if the function has tables. With ordering "partition", partitions with the same number then share
         a queue, because they share table rows. The callback `on_batch_started` is called when a queue starts to fill a
-        batch, and the callback `on_batch_full` when a batch is complete before its time window ends.
+        batch, and the callback `on_batch_full` when that wait ends early.
+
+        With `pools_partitions` and ordering "partition", a batch can have the records of several queues.
         """
+        self._pools_partitions = pools_partitions and batch is not None and ordering == "partition"
+        self._pool: list[RecordQueue] = []
+        """The queues that fill a batch together. `_shared` stands for them in `ready` and in the callbacks."""
         self._ordering = ordering
         self._batch = batch
         self._tables = tables
@@ -157,7 +176,13 @@ class QueueSet:
     @property
     def runnable_count(self) -> int:
         """An upper limit for the number of handler calls that could start now with the waiting records."""
-        return len(self.ready) + (0 if self._shared.state is QueueState.BATCHING else len(self._shared.items))
+        if self._shared.state is QueueState.BATCHING:
+            return len(self.ready)
+        return len(self.ready) + len(self._shared.items) + len(self._pool)
+
+    def list_members(self, queue: RecordQueue) -> Sequence[RecordQueue]:
+        """Returns the queues that have the records for which `queue` stands. Usually that is `queue` itself."""
+        return self._pool if self._pools_partitions and queue is self._shared else (queue,)
 
     def next(self) -> RecordQueue:
         """Returns the queue that has been ready for the longest time, and marks it as running.
@@ -171,8 +196,11 @@ class QueueSet:
         queue.state = QueueState.IDLE
         if self._batch is not None:
             # This batch gets its own queue; the shared queue keeps collecting for the other slots.
-            batch_queue = RecordQueue()
-            batch_queue.items.extend(self.take(queue, self._batch.size))
+            batch_queue = RecordQueue(is_closed=True)
+            if self._pools_partitions:
+                self._fill_from_pool(batch_queue, self._batch)
+            else:
+                self.put_back(batch_queue, self.take(queue, self._batch.size))
             batch_queue.state = QueueState.RUNNING
             self._wake(queue)
             return batch_queue
@@ -181,16 +209,50 @@ class QueueSet:
             self._wake(queue)
         return queue
 
-    def take(self, queue: RecordQueue, count: int) -> list[QueuedRecord]:
+    def _fill_from_pool(self, batch_queue: RecordQueue, batch: Batch) -> None:
+        """Moves one batch to `batch_queue`, from the queues that have waited longest."""
+        self._pool.sort(key=lambda queue: queue.items[0].arrived_s)
+        while self._pool and len(batch_queue.items) < batch.size:
+            source = self._pool[0]
+            if (
+                batch_queue.items
+                and batch_queue.bytes + estimate_backlog_bytes(source.items[0].record) > batch.bytes_max
+            ):
+                break
+            del self._pool[0]
+            source.state = QueueState.RUNNING
+            source_bytes = source.bytes
+            items = self.take(source, batch.size - len(batch_queue.items), used_bytes=batch_queue.bytes)
+            batch_queue.items.extend(items)
+            batch_queue.bytes += source_bytes - source.bytes
+            batch_queue.sources.update({item.partition: source for item in items})
+
+    def split(self, batch_queue: RecordQueue) -> dict[RecordQueue, list[QueuedRecord]]:
+        """Ends a batch of several partitions. Returns each of its sources with the records that are still unfinished.
+
+        Pass each source to `delay`, or to `put_back` and `resume`. Its share of each chunk becomes a chunk of its own.
+        """
+        sources = batch_queue.sources
+        remaining = iter(batch_queue.items)
+        for chunk in batch_queue.chunks:
+            counts = Counter(sources[item.partition] for item in itertools.islice(remaining, chunk))
+            for source, count in counts.items():
+                source.chunks.append(count)
+        unfinished: dict[RecordQueue, list[QueuedRecord]] = {source: [] for source in sources.values()}
+        for item in batch_queue.items:
+            unfinished[sources[item.partition]].append(item)
+        return unfinished
+
+    def take(self, queue: RecordQueue, count: int, *, used_bytes: int = 0) -> list[QueuedRecord]:
         """Removes the next batch of records from `queue`, and returns it.
 
-        The batch has at least one record and at most `count`. Its size is limited by the batch setting `bytes_max`.
+        The batch has at least one record and at most `count`. With `used_bytes`, it has at most the `bytes_max` of a batch.
         """
         assert self._batch is not None
         batch: list[QueuedRecord] = []
         size = 0
         items = queue.items
-        bytes_max = self._batch.bytes_max
+        bytes_max = self._batch.bytes_max - used_bytes
         while items and len(batch) < count:
             record_bytes = estimate_backlog_bytes(items[0].record)
             if batch and size + record_bytes > bytes_max:
@@ -235,7 +297,7 @@ class QueueSet:
 
         If records must stay in order, the queue is `queue`, from which they came. Otherwise a new queue is created.
         """
-        delayed_queue = RecordQueue() if self._ordering == "none" else queue
+        delayed_queue = RecordQueue(is_closed=True) if self._ordering == "none" else queue
         self.put_back(delayed_queue, items)
         delayed_queue.state = QueueState.WAITING
         return delayed_queue
@@ -253,21 +315,55 @@ class QueueSet:
             self._by_partition.pop(partition.state, None)
 
     def _wake(self, queue: RecordQueue) -> None:
-        if queue.state is QueueState.IDLE:
-            if queue.items and not self._has_full_batch(queue):
+        if self._pools_partitions and queue is not self._shared:
+            self._wake_partition(queue)
+        elif queue.state is QueueState.IDLE:
+            if not (queue.items or self._pool):
+                return
+            if self._is_complete(queue) or self._has_leaving_record(queue):
+                self._mark_ready(queue)
+            else:
                 queue.state = QueueState.BATCHING
                 self._on_batch_started(queue)
-            elif queue.items:
-                self._mark_ready(queue)
-        elif queue.state is QueueState.BATCHING and self._has_full_batch(queue):
+        elif queue.state is QueueState.BATCHING and self._is_complete(queue):
             self._mark_ready(queue)
             self._on_batch_full(queue)
 
-    def _has_full_batch(self, queue: RecordQueue) -> bool:
-        batch = self._batch
-        if batch is None or queue.chunks or batch.window_s == 0:
+    def _wake_partition(self, queue: RecordQueue) -> None:
+        """Makes `queue` ready if it has a batch of its own, and lets it fill the pool's batch otherwise."""
+        if queue.state is QueueState.IDLE and queue.items:
+            if self._starts_with_retry(queue) or self._is_full(queue):
+                self._mark_ready(queue)
+                return
+            queue.state = QueueState.POOLED
+            self._pool.append(queue)
+            if self._shared.state is QueueState.BATCHING:  # the window may end earlier for these records
+                self._shared.state = QueueState.IDLE
+                self._on_batch_full(self._shared)
+        if queue.state is QueueState.POOLED:
+            self._wake(self._shared)
+
+    def _is_complete(self, queue: RecordQueue) -> bool:
+        """Whether the next call would gain nothing from a wait for more records."""
+        if self._batch is None or self._batch.window_s == 0 or queue.is_closed:
             return True
-        return len(queue.items) >= batch.size or queue.bytes >= batch.bytes_max
+        return self._starts_with_retry(queue) or self._is_full(queue)
+
+    def _starts_with_retry(self, queue: RecordQueue) -> bool:
+        """No new record joins those of a failed or interrupted call."""
+        if queue.chunks or queue.starts_with_suspect:
+            return True
+        return bool(queue.items) and queue.items[0].record.offset in queue.items[0].partition.attempts
+
+    def _is_full(self, queue: RecordQueue) -> bool:
+        assert self._batch is not None
+        members = self.list_members(queue)
+        count = sum(len(member.items) for member in members)
+        return count >= self._batch.size or sum(member.bytes for member in members) >= self._batch.bytes_max
+
+    def _has_leaving_record(self, queue: RecordQueue) -> bool:
+        """Its partition gets no more records, and a rebalance may wait for it."""
+        return any(not item.partition.accepting for item in queue.items)
 
     def _mark_ready(self, queue: RecordQueue) -> None:
         queue.state = QueueState.READY
@@ -310,9 +406,9 @@ class DelayedQueues:
         task.cancel()
 
     def skip_rejected(self) -> None:
-        """Ends the delay of each queue that is empty, or whose first record's partition is leaving this worker."""
+        """Ends all windows, and the delay of each queue that is empty, or whose first record's partition is leaving."""
         for queue, (_, task) in list(self._waits.items()):
-            if not queue.items or not queue.items[0].partition.accepting:
+            if queue.state is QueueState.BATCHING or not queue.items or not queue.items[0].partition.accepting:
                 task.cancel()
                 del self._waits[queue]
                 self._release(queue)

@@ -8,6 +8,7 @@ import datetime
 import random
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 from tests.runtime.sample_events import (
@@ -15,6 +16,7 @@ from tests.runtime.sample_events import (
     Bill,
     Order,
     batched,
+    create_record,
     orders,
     read_billed_numbers,
     recording_function,
@@ -28,7 +30,9 @@ from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, 
 from sixfold.bus import BusUnavailableError, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.base import ROW_BYTES_MAX, Record
 from sixfold.declaration.functions import Ordering
-from sixfold.testing import LIMITS, Harness
+from sixfold.testing import LIMITS, Harness, simulation
+from sixfold.worker.partition import Partition
+from sixfold.worker.queues import QueueSet, to_queued
 
 QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)
 
@@ -57,6 +61,115 @@ async def test_a_batch_ends_at_its_size_its_window_or_its_bytes(batch: Batch, si
     async with Harness(take, topics=ONE) as harness:
         await deliver(harness, *(Order(number=n, text="x" * size) for n, size in enumerate(sizes)))
     assert calls == expected
+
+
+def to_partitions(*numbers: int) -> list[NewRecord]:
+    """Orders in the partitions of their last digits."""
+    return [create_record(Order(number=number), partition=number % 10) for number in numbers]
+
+
+@pytest.mark.parametrize("concurrency", [1, 3])
+async def test_a_function_without_state_fills_a_batch_from_all_partitions(concurrency: int) -> None:
+    calls: list[tuple[float, list[int]]] = []
+
+    @function(on=Order, batch=Batch(size=10, window_s=60), concurrency=concurrency)
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        calls.append((ctx.clock.monotonic(), [order.number for order in orders]))
+
+    numbers = [number for number in range(50) if number % 10 < 6]
+    async with Harness(take) as harness:
+        await deliver(harness, *to_partitions(*numbers))
+    assert [(time_s, len(batch)) for time_s, batch in calls] == [(0, 10)] * 3
+    handled = [number for _, batch in calls for number in batch]
+    assert sorted(handled, key=lambda number: number % 10) == sorted(numbers, key=lambda number: number % 10)
+
+
+async def test_a_batch_whose_sum_is_committed_once_has_one_partition() -> None:
+    @function(on=Order, emits=Bill, batch=Batch(size=10), delivery="exactly-once")
+    async def add_up(orders: list[Order], ctx: BatchContext) -> None:
+        partitions.append({record.partition for record in ctx.records})
+        ctx[0].emit(Bill(number=sum(order.number for order in orders)))
+
+    partitions: list[set[int]] = []
+    async with Harness(add_up) as harness:
+        await deliver(harness, *orders(8))
+    assert len(partitions) > 1
+    assert all(len(numbers) == 1 for numbers in partitions)
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+async def test_a_failed_record_holds_up_only_its_own_partition(*, is_reported: bool) -> None:
+    times_s: dict[int, float] = {}
+
+    @function(on=Order, batch=Batch(size=4, window_s=1), retry=Retry(attempts_max=2, backoff_s=30, jitter=0))
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        numbers = [order.number for order in orders]
+        if 0 in numbers and not is_reported:
+            raise PermanentError("zero")
+        if 0 in numbers:
+            ctx.fail(numbers.index(0), TemporaryError("zero"))
+        times_s.update(dict.fromkeys(numbers, ctx.clock.monotonic()))
+
+    async with Harness(take) as harness:
+        await deliver(harness, *to_partitions(0, 10, 1, 11, 21, 31))
+        assert [(letter.partition, letter.offset) for letter in await harness.dead_letters(take)] == [(0, 0)]
+    assert max(times_s[number] for number in (1, 11, 21, 31)) <= 1
+    assert times_s[10] >= (30 if is_reported else 0)
+
+
+def test_a_window_starts_at_the_arrival_of_its_first_record() -> None:
+    starts_s: dict[int, float] = {}
+
+    @function(on=Order, batch=Batch(size=10, window_s=5))
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        starts_s.update({order.number: ctx.clock.monotonic() for order in orders})
+        await ctx.clock.sleep(4)
+
+    async def run() -> None:
+        async with Harness(take) as harness:
+            await harness.until_idle()
+            for number in (0, 1, 10, 2):  # the third arrives during the first call
+                await harness.publish_records(*to_partitions(number))
+                await harness.clock.sleep(3 if number != 10 else 1)
+            await harness.until_idle()
+
+    simulation.run(run(), seed=0)
+    assert [starts_s[number] - starts_s[0] for number in (1, 10, 2)] == pytest.approx([0, 6, 6], abs=0.3)
+
+
+@pytest.mark.parametrize("ordering", ["partition", "key", "none"])
+@pytest.mark.parametrize("bisect", [False, True])
+async def test_the_records_of_a_crashed_call_wait_for_no_window(
+    ordering: Ordering, monkeypatch: pytest.MonkeyPatch, *, bisect: bool
+) -> None:
+    times_s: list[float] = []
+    track = Partition.track
+
+    def track_after_crash(partition: Partition, records: Any) -> Any:
+        partition.mark_suspects({record.offset: 1 for record in records})
+        return track(partition, records)
+
+    @function(on=Order, ordering=ordering, batch=Batch(size=500, window_s=5, bisect=bisect))
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        times_s.extend([ctx.clock.monotonic()] * len(orders))
+
+    monkeypatch.setattr(Partition, "track", track_after_crash)
+    async with Harness(take) as harness:
+        await deliver(harness, *orders(9))
+    assert times_s == [0] * 9
+
+
+def test_the_records_of_a_leaving_partition_wait_for_no_window() -> None:
+    """A rebalance waits for them if a later record is finished."""
+    queues = QueueSet("key", 1, Batch(size=2, window_s=5))
+    staying, leaving = (mock.Mock(accepting=True, attempts={}, suspects=set()) for _ in range(2))
+    queues.add(to_queued(staying, [Record("t", 0, offset, 0, b"a", b"", ()) for offset in range(2)]))
+    queue = queues.next()
+    queues.take(queue, 2)
+    queues.add(to_queued(leaving, [Record("t", 1, 0, 0, b"a", b"", ())]))
+    leaving.accepting = False
+    queues.resume(queue)
+    assert list(queues.ready) == [queue]
 
 
 async def test_unordered_batches_of_one_partition_run_concurrently() -> None:
