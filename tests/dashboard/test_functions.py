@@ -23,6 +23,7 @@ from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
 from sixfold.dashboard import panels, records
 from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.declaration.topology import Topology
+from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
 from sixfold.worker import runner
 from sixfold.worker.event_time import coordinator
@@ -159,6 +160,13 @@ async def test_all_dead_letters_are_counted_and_grouped(tmp_path: Path, monkeypa
             actions = find_actions(await fetch_page(system, "dead-letters", token))
             await send(system, "POST", "pages/dead-letters", token, {"action": actions["Discard the oldest 2"]})
             assert await shows("overview", "2 could not be handled")
+
+
+def test_a_halted_or_paused_function_does_not_count_as_running() -> None:
+    """Its process can still report it."""
+    names = ("ok", "waiting", "stalled", "halted", "paused")
+    statuses = [FunctionStatus(name=name, status=name, processes=("worker",)) for name in names]
+    assert panels.count_running([*statuses, FunctionStatus(name="idle", status="idle")]) == 3
 
 
 async def test_the_key_and_the_type_of_another_programs_avro_are_shown(tmp_path: Path) -> None:

@@ -156,12 +156,14 @@ class _FunctionsResponse(msgspec.Struct):
     functions: list[RunningFunction]
 
 
-app = typer.Typer(no_args_is_help=True)
+app = typer.Typer()
 
 
-@app.callback()
-def group() -> None:
+@app.callback(invoke_without_command=True)
+def group(ctx: typer.Context) -> None:
     """List functions. See also `sixfold top`, `pause`, `resume`, `rewind` and `invoke`."""
+    if ctx.invoked_subcommand is None:
+        list_functions(ctx=ctx, include_all=False, as_json=False)
 
 
 @command(app, "list")

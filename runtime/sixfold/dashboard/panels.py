@@ -12,7 +12,7 @@ import collections
 import contextlib
 import datetime
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import structlog
@@ -284,11 +284,16 @@ async def _show_overview(others: Sequence[Panel], view: View) -> Page:
     return Page("Overview", [*page_blocks[:1], notices, *page_blocks[1:]])
 
 
+def count_running(statuses: Iterable[FunctionStatus]) -> int:
+    """Counts the functions that a process runs. A process also reports those that have halted or are paused."""
+    return sum(bool(status.processes) and status.status not in ("halted", "paused") for status in statuses)
+
+
 async def _render_system(view: View) -> list[Block]:
     inventory, snapshot = await read_inventory(view)
     statuses = [entry.status for entry in snapshot.entries.values()]
     letter_counts = await inventory.count_dead_letters(snapshot)
-    running = sum(bool(status.processes) for status in statuses)
+    running = count_running(statuses)
     unhealthy_count = sum(not status.is_healthy for status in statuses)
     tiles = [
         Tile("Functions running", link(f"{running} of {len(statuses)}", "functions"), "bad" if unhealthy_count else ""),

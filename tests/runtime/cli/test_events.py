@@ -140,6 +140,13 @@ def test_any_topic_can_be_created_written_and_read(sixfold: Sixfold) -> None:
     assert "orders" in sixfold.run_failing("publish", "--topic", "order", "--data", "x", code=2)
 
 
+def test_functions_without_a_subcommand_prints_the_list(sixfold: Sixfold, app: list[str]) -> None:
+    listed = sixfold.run_ok(*app, "functions", "list")
+    assert "accept" in listed
+    assert sixfold.run_ok(*app, "functions") == listed
+    assert sixfold.run_ok("functions", *app) == listed
+
+
 def test_lists_and_samples_of_an_application_are_available_as_json(sixfold: Sixfold, app: list[str]) -> None:
     functions = {row["name"]: row for row in sixfold.json(*app, "functions", "list")}
     assert functions["accept"]["on"] == ["order.placed"]
