@@ -77,6 +77,7 @@ DAYS = Tumbling(
     name="days",
     size_s=DAY_S,
     grace_s=DAY_S,
+    idle_s=0,
     initial=0,
     add=operator.add,
     result=lambda window: Reported(subject=window.key, text=f"{window.value} cents in a day"),
