@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events import json_format, models, plain
+from sixfold_events import json_format, models, numpy_scalars, plain
 from sixfold_events.errors import DecodeError, EventDataError, to_data_error
 
 _SCALARS = frozenset({type(None), bool, int, str})
@@ -76,6 +76,7 @@ def _to_data(value: Any) -> Any:
         return {name: item if type(item) in _SCALARS else _to_data(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return [item if type(item) in _SCALARS else _to_data(item) for item in value]
+    value = numpy_scalars.convert(value)
     json_format.check_parts(value)
     if models.is_pydantic(cls):
         models.check_no_secrets(value)

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, TypedDict
 import pydantic
 import pytest
 from structlog.testing import capture_logs
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import Batch, BatchContext, Context, Event, SyncContext, Tombstone, Tumbling, errors, function
@@ -259,8 +260,8 @@ async def test_an_output_has_the_key_of_its_call_or_its_class_or_its_input() -> 
     @function(on="in", emits=["out", Noted, Placed])
     async def emit_all(value: dict[str, Any], ctx: Context) -> None:
         for options in ({}, {"key": 7}, {"key": None}):
-            ctx.emit(str(options), **options)  # type: ignore[arg-type]
-            ctx.emit(Noted(text=str(options)), **options)  # type: ignore[arg-type]
+            ctx.emit(str(options), **options)
+            ctx.emit(Noted(text=str(options)), **options)
         ctx.emit(Placed(id="own", cents=1))
 
     async with Harness(emit_all) as harness:
@@ -477,7 +478,7 @@ async def test_a_cpu_bound_handler_forwards_models_and_tombstones() -> None:
     value = b'{"paymentId": "p", "cents": 1, "other": 2}'
     async with Harness(in_child) as harness:
         await harness.publish_records(create_record(value), create_record(None))
-        await harness.until_idle(60)
+        await harness.until_idle(HANG_TIMEOUT_S)
         assert [(record.key, record.value) for record in await harness.records("out.a")] == [
             (b"k", value),
             (b"k", None),

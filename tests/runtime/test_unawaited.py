@@ -70,6 +70,16 @@ async def keep_in_variable(visit: Visit, ctx: Context) -> Counted | None:
     return Counted() if rows else None
 
 
+async def keep_own_in_variable(visit: Visit, ctx: Context) -> Counted | None:
+    is_posted = post()
+    return Counted() if is_posted else None
+
+
+async def keep_foreign_in_variable(visit: Visit, ctx: Context) -> Counted:
+    _ = asyncio.Event().wait()
+    return Counted()
+
+
 async def use_in_sum(visit: Visit, ctx: Context) -> None:
     ctx.table("seen").put(visit.page, ctx.table("seen").get(visit.page, 0) + 1)
 
@@ -108,6 +118,8 @@ async def expect_stop(declared: AnyFunction, message: str) -> None:
     [
         (use_as_condition, "ctx.table.*get"),
         (keep_in_variable, "ctx.table.*scan"),
+        (keep_own_in_variable, "post"),
+        (keep_foreign_in_variable, "Event.wait"),
         (use_in_sum, "ctx.table.*get"),
         (read_attribute, "ctx.resource"),
         (read_window, "ctx.window.*get"),

@@ -1,6 +1,6 @@
 """Converts `on=`, `emits=` and `key_by=`, with the handler's annotations, to classes.
 
-A topic that is given by its name or by a pattern gets a `PlainType`, unless the annotation has event classes for it. The
+A topic that is keys_by_name by its name or by a pattern gets a `PlainType`, unless the annotation has event classes for it. The
 functions raise EventDefinitionError or ValueError, whose message lacks the name of the function.
 """
 
@@ -136,9 +136,9 @@ def select_keys(key_by: Any, consumed: Classes) -> dict[type[Any], NewKey]:
     new_keys = {}
     for cls in consumed:
         names = (cls.__event__.topic, *cls.hints) if plain.is_plain(cls) else (cls,)
-        if given := {name: key_by[name] for name in names if name in key_by}:
-            new_keys[cls] = _parse_key(cls, _merge_keys(cls, given))
-            unused = {name: key for name, key in unused.items() if name not in given}
+        if keys_by_name := {name: key_by[name] for name in names if name in key_by}:
+            new_keys[cls] = _parse_key(cls, _merge_keys(cls, keys_by_name))
+            unused = {name: key for name, key in unused.items() if name not in keys_by_name}
     for name in unused:
         expected = ", ".join(cls.__name__ for cls in consumed) or "none"
         raise ValueError(
@@ -147,19 +147,21 @@ def select_keys(key_by: Any, consumed: Classes) -> dict[type[Any], NewKey]:
     return new_keys
 
 
-def _merge_keys(cls: Any, given: Mapping[Any, Any]) -> Any:
+def _merge_keys(cls: Any, keys_by_name: Mapping[Any, Any]) -> Any:
     """The models of one topic can each have a field of their own."""
-    first, *others = given.values()
-    is_complete = not plain.is_plain(cls) or cls.__event__.topic in given or given.keys() == set(cls.hints)
-    if not is_complete or (others and not all(isinstance(key, str) for key in given.values())):
+    first, *others = keys_by_name.values()
+    is_complete = (
+        not plain.is_plain(cls) or cls.__event__.topic in keys_by_name or keys_by_name.keys() == set(cls.hints)
+    )
+    if not is_complete or (others and not all(isinstance(key, str) for key in keys_by_name.values())):
         raise ValueError(
             f"key_by=: expected a field for each class of the topic {cls.__name__}, or one key for the topic"
         )
     if all(key == first for key in others):
         return first
-    for hint, key in given.items():
+    for hint, key in keys_by_name.items():
         _check_fields(hint, key)
-    return lambda value: read_path(value, given[type(value)])
+    return lambda value: read_path(value, keys_by_name[type(value)])
 
 
 def _parse_key(cls: Any, key: Any) -> NewKey:

@@ -690,10 +690,10 @@ def function(
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
     - `tables`: a name or a `TableSpec`, several of them, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
-    - `delivery`: by default "effectively-once" for functions with `tables`, `windows`, `ordering="time"`, or `key_by` and `timers`,
-      because
-      handling an event twice would corrupt their rows or timers, and "at-least-once" for others. A function with both
-      `batch` and `emits` has no default. `EffectivelyOnce` and `ExactlyOnce` set another `dedupe_s` than 300 seconds.
+    - `delivery`: by default "effectively-once" for functions with `tables`, `windows`, `ordering="time"`, or `key_by`
+      and `timers`, because handling an event twice would corrupt their rows or timers, and "at-least-once" for others. A
+      function with both `batch` and `emits` has no default.
+      `EffectivelyOnce` and `ExactlyOnce` set another `dedupe_s` than 300 seconds.
     - `every`: a cron expression in UTC, a `timedelta`, or a `Cron` with a time zone.
     - `rate`: for example "50/s", "100/10s", "600/m", "1/h" or "1000/d".
     - `start`: "earliest" (the default), "latest" or a time with a zone.

@@ -128,6 +128,7 @@ class DryRun:
             )
         if mode is Mode.REJECT and function.has_inbox:
             raise inbox_error(function.name)
+        unawaited.watch(function.module)
         self._mode = mode
         self.function = function
         self.rows = OverlayTables(reader)

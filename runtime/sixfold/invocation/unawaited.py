@@ -4,14 +4,17 @@ Python calls a private function of `warnings` when it frees a coroutine that has
 function, so a correct call costs nothing, and no filter of warnings can hide a wrong one.
 
 A coroutine is also freed if it was passed to a task that is cancelled before it gets there. So other coroutines than
-those of a context count only if the code drops them at once, as a statement or a condition.
+those of a context count only if the code drops them: at once, as a statement or a condition, or in a variable that it
+never passes on.
 """
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import contextvars
 import dis
+import functools
 import gc
 import inspect
 import itertools
@@ -41,6 +44,13 @@ _CONTEXT_CALLS = {
 _WINDOW_ADD = "Window._add"
 """`Window.add` counts its calls itself, because each must also have ended."""
 _DROPPING_INSTRUCTIONS = ("POP_TOP", "POP_JUMP", "JUMP_IF", "TO_BOOL", "UNARY_NOT")
+_DROPPING_NODES = (ast.If, ast.IfExp, ast.While, ast.Assert, ast.BoolOp, ast.UnaryOp, ast.Compare, ast.FormattedValue)
+_modules: set[str] = set()
+
+
+def watch(module: str) -> None:
+    """Makes the calls of `module` count whose coroutine only a variable holds."""
+    _modules.add(module)
 
 
 def check(owner: str, calls: list[str]) -> None:
@@ -102,12 +112,40 @@ def _is_dropping_result(frame: types.FrameType | None) -> bool:
     return False
 
 
+def _is_kept_in_variable(coroutine: types.CoroutineType[Any, Any, Any]) -> bool:
+    """The frame of that variable has ended, so only the source shows it."""
+    own_module = "" if coroutine.cr_frame is None else coroutine.cr_frame.f_globals.get("__name__", "")
+    return any(coroutine.__name__ in _list_kept_calls(module) for module in (own_module, *_modules))
+
+
+@functools.cache
+def _list_kept_calls(module: str) -> set[str]:
+    """Returns the names of the functions whose result `module` assigns to a variable that it at most tests or formats."""
+    try:
+        tree = ast.parse(inspect.getsource(sys.modules[module]))
+    except (KeyError, OSError, TypeError, SyntaxError):
+        return set()
+    names = set()
+    for scope in (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)):
+        users = (node for node in ast.walk(scope) if not isinstance(node, _DROPPING_NODES))
+        operands = (child for node in users for child in ast.iter_child_nodes(node) if isinstance(child, ast.Name))
+        used = {operand.id for operand in operands if isinstance(operand.ctx, ast.Load)}
+        for node in ast.walk(scope):
+            match node:
+                case (
+                    ast.Assign(targets=[ast.Name(id=variable)], value=ast.Call(func=callee))
+                    | ast.AnnAssign(target=ast.Name(id=variable), value=ast.Call(func=callee))
+                ) if variable not in used:
+                    names.add(getattr(callee, "attr", None) or getattr(callee, "id", ""))
+    return names
+
+
 def _on_unawaited(coroutine: types.CoroutineType[Any, Any, Any]) -> None:
     calls = CALLS.get(None)
     is_garbage = gc.is_finalized(coroutine)  # the collector frees the cycles of any code, at any time
     if calls == [] and not is_garbage and coroutine.__qualname__ != _WINDOW_ADD:
         caller = sys._getframe().f_back  # noqa: SLF001
-        if _is_context_call(coroutine) or _is_dropping_result(caller):
+        if _is_context_call(coroutine) or _is_dropping_result(caller) or _is_kept_in_variable(coroutine):
             calls.append(get_name(coroutine))
     if coroutine.cr_origin is None:  # `_warn` would name this line as the cause
         message = f"coroutine {coroutine.__qualname__!r} was never awaited"
