@@ -51,7 +51,17 @@ class UnknownSymbolError(DecodeError):
 
 def list_topics(classes: Iterable[type[Event]]) -> set[str]:
     """Returns the topics of those `classes` that belong to Sixfold."""
-    return {cls.__event__.topic for cls in classes if cls.__module__.startswith(_MODULES)}
+    return {
+        cls.__event__.topic for cls in classes if cls.__module__.startswith(_MODULES) and not cls.__event__.is_plain
+    }
+
+
+def is_own_topic(topic: str) -> bool:
+    """Whether `topic` is that of one of Sixfold's event classes that this process has imported."""
+    classes = Event.__subclasses__()
+    for cls in classes:
+        classes += cls.__subclasses__()
+    return topic in list_topics(cls for cls in classes if hasattr(cls, "__event__"))
 
 
 def try_decode(registry: TypeRegistry, record: Record) -> Event | None:

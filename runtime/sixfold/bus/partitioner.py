@@ -1,8 +1,13 @@
-"""Kafka's default partitioner: maps a key to a partition with murmur2."""
+"""The default partitioners of Kafka's clients. Each maps a key to a partition. Sixfold's own default is that of Java."""
 
 from __future__ import annotations
 
+import functools
 import struct
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+
+from sixfold.bus.base import Record
 
 _M = 0x5BD1E995
 _MASK = 0xFFFFFFFF
@@ -36,3 +41,44 @@ def select_partition(key: bytes, partitions: int) -> int:
             _hashes.clear()
         key_hash = _hashes[key] = murmur2(key) & 0x7FFFFFFF
     return key_hash % partitions
+
+
+def _select_by_crc32(key: bytes, partitions: int) -> int:
+    return zlib.crc32(key) % partitions
+
+
+def _select_by_fnv1a(key: bytes, partitions: int) -> int:
+    return _hash_fnv1a(key) % partitions
+
+
+@functools.lru_cache(maxsize=KEYS_CACHED // 2)
+def _hash_fnv1a(key: bytes) -> int:
+    """Returns the FNV-1a hash as sarama uses it: as a signed 32-bit number, without its sign."""
+    digest = 0x811C9DC5
+    for byte in key:
+        digest = (digest ^ byte) * 0x01000193 & _MASK
+    return min(digest, 2**32 - digest)
+
+
+MURMUR2 = "murmur2"
+PARTITIONERS: dict[str, Callable[[bytes, int], int]] = {
+    MURMUR2: select_partition,
+    "crc32": _select_by_crc32,
+    "fnv1a": _select_by_fnv1a,
+}
+"""By name. If several fit, the first is preferred."""
+_DESCRIPTIONS = {MURMUR2: "murmur2 (Java)", "crc32": "CRC32 (librdkafka)", "fnv1a": "FNV-1a (sarama)"}
+
+
+def list_fitting(records: Sequence[Record], partitions: int) -> list[str]:
+    """Returns the partitioners that put each of `records` with a key where it is."""
+    return [
+        name
+        for name, select in PARTITIONERS.items()
+        if all(record.key is None or select(record.key, partitions) == record.partition for record in records)
+    ]
+
+
+def describe(names: Iterable[str]) -> str:
+    """Returns the names of partitioners for a message."""
+    return " or ".join(_DESCRIPTIONS[name] for name in names)

@@ -49,6 +49,9 @@ STALL_TIMEOUT_S = 30.0
 """How long reading may make no progress: enough for another broker to take over (`KafkaSettings.failover_s`)."""
 OUTAGE_TIMEOUT_S = 300.0
 OUTAGE_RETRY_S = 1.0
+SAMPLED_PARTITIONS_MAX = 8
+SAMPLED_RECORDS = 16
+"""Of each partition."""
 _REPAIR_HEADER = ("sixfold_repair", b"1")
 """Marks a tombstone that deletes only the value in its own partition. The key may have a new value in another one."""
 
@@ -134,6 +137,16 @@ async def read_last_records(bus: Bus, ends: Mapping[TopicPartition, int], count:
             await consumer.seek(partition, max((await bus.offsets(partition)).start, end - count))
         records = [record async for page in read_to_end(consumer, ends) for record in page]
     return [record for record in records if record.offset < ends[TopicPartition(record.topic, record.partition)]]
+
+
+async def sample_keyed_records(bus: Bus, topic: str, partitions: int) -> list[Record]:
+    """Reads some of the last records with a key, which show the partitioner of a topic that has several partitions."""
+    if partitions <= 1:
+        return []
+    ranges = await bus.written_offsets([TopicPartition(topic, number) for number in range(partitions)])
+    filled = [partition for partition, offsets in ranges.items() if offsets.start < offsets.end]
+    ends = await end_offsets(bus, filled[:SAMPLED_PARTITIONS_MAX])
+    return [record for record in await read_last_records(bus, ends, SAMPLED_RECORDS) if record.key]
 
 
 async def record_at(bus: Bus, partition: TopicPartition, offset: int) -> Record | None:

@@ -46,6 +46,7 @@ from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import readers, restore, store
 from sixfold.bus.kafka.state.exporter import KafkaStateExporter
 from sixfold.bus.kafka.topic_listing import TopicLister
+from sixfold.bus.kafka.topic_partitioners import TopicPartitioners
 from sixfold.concurrency.waits import Wait
 
 
@@ -66,7 +67,7 @@ class KafkaBus:
         self._settings = settings or KafkaSettings()
         self._admin = admin.TopicAdmin(bootstrap, clock, self._settings)
         self._lister = TopicLister(self._admin)
-        self._publisher = producer.KafkaProducer(bootstrap, clock, self._settings, self._admin)
+        self._publisher = producer.KafkaProducer(bootstrap, clock, self._settings, self._admin, TopicPartitioners(self))
         self._fetch_tuner = connection.FetchTuner(self._settings)
         self._reader = offsets.OffsetReader(self._admin.connector, self._settings)
         self._session_timeouts_s: dict[str, float] = {}

@@ -14,7 +14,7 @@ from aiokafka import errors as kafka
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import partitioner, validation
+from sixfold.bus import validation
 from sixfold.bus.base import (
     BusRejectedError,
     NewRecord,
@@ -28,6 +28,7 @@ from sixfold.bus.kafka import admin, aiokafka_internals, connection, topic_confi
 from sixfold.bus.kafka.sender import Append, OwnershipCheck, Sender
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
+from sixfold.bus.kafka.topic_partitioners import TopicPartitioners
 from sixfold.concurrency.single_flight import SingleFlightLock
 
 STOP_TIMEOUT_S = 5.0
@@ -88,7 +89,15 @@ class _Confirmation(NamedTuple):
 class KafkaProducer:
     """Publishes records to Kafka: checks them, selects their partitions, and waits until they are stored."""
 
-    def __init__(self, servers: str, clock: clocks.Clock, settings: KafkaSettings, admin: admin.TopicAdmin) -> None:
+    def __init__(
+        self,
+        servers: str,
+        clock: clocks.Clock,
+        settings: KafkaSettings,
+        admin: admin.TopicAdmin,
+        partitioners: TopicPartitioners,
+    ) -> None:
+        self._partitioners = partitioners
         self._bootstrap = servers
         self._clock = clock
         self._settings = settings
@@ -119,6 +128,9 @@ class KafkaProducer:
         elif names:
             await self._wait_for_partition_count(*names)
         topics = {name: self._admin.get_cached(name) or await self._admin.find(name) for name in sorted(names)}
+        for name in sorted(names.difference(self._partitioners.by_topic)):
+            if any(record.topic == name and record.key is not None and record.partition is None for record in records):
+                await self._partitioners.detect(name, topics[name].partitions)
         numbers = []
         for record in records:
             topic = topics[record.topic]
@@ -184,7 +196,7 @@ class KafkaProducer:
                 raise validation.unknown_partition_error(record.topic, record.partition, partitions)
             return record.partition
         if record.key is not None:
-            return partitioner.select_partition(record.key, partitions)
+            return self._partitioners.by_topic[record.topic](record.key, partitions)
         counter = self._round_robin.get(record.topic, os.getpid())  # processes start with different partitions
         self._round_robin[record.topic] = counter + 1
         return counter % partitions
