@@ -55,6 +55,7 @@ SYSTEM = Capability(
         Store("directory", "tls", "the certificates of the gateway"),
         Store("topic", "*.dlq-handled", "one small record for each handled dead letter that its topic still has"),
         Store("topic", "*.sixfold-pause", "one record"),
+        Store("topic", "*.sixfold-partitioners", "a few records for each function with state"),
         Store("topic", "*.sixfold-rate", "the newest 10 MB of claims for permits"),
         Store("topic", "system.processes", "one record for each process name of the last week, or function"),
         Store("topic", "system.schemas", "one record for each version of an event type"),

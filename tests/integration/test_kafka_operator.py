@@ -7,13 +7,14 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
+import structlog
 from confluent_kafka import admin
 from tests.runtime.cli.commands import Sixfold, read_until
 from tests.support import secured, waiting
 from tests.support.waiting import eventually_sync
 
 from sixfold.bus import open_bus
-from sixfold.bus.base import BusRejectedError
+from sixfold.bus.base import BusRejectedError, NewRecord, TopicSpec
 from sixfold.process import Process
 from sixfold.worker import pause
 from sixfold_events.type_registry import TypeRegistry
@@ -41,6 +42,7 @@ OPERATOR = [
     ("group", "count", "literal", ("Read",)),
     ("topic", "count.totals.changelog", "literal", (*READ, *WRITE)),
     ("topic", "count.sixfold-seen.changelog", "literal", (*READ, *WRITE)),
+    ("topic", "count.sixfold-partitioners", "literal", (*READ, *WRITE)),
     ("transactional-id", "sixfold:count:", "prefixed", ("Write",)),
     ("topic", "count.dlq", "literal", READ),
     ("topic", "count.dlq-handled", "literal", (*READ, *WRITE)),
@@ -77,6 +79,18 @@ async def check_function_user(url: str, data_dir: Path) -> None:
     assert (own, type(other)) == (False, BusRejectedError)
 
 
+async def publish_key(url: str, data_dir: Path, *, creates_topic: bool = False) -> list[str]:
+    """Returns the warnings of two publishes."""
+    async with open_bus(url, data_dir=data_dir) as bus:
+        if creates_topic:
+            await bus.create_topics([TopicSpec(name="outbound")])
+        await waiting.eventually(lambda: bus.topics(["outbound"]), "the user may see the topic")
+        with structlog.testing.capture_logs() as logs:
+            for _ in range(2):
+                await bus.publish([NewRecord("outbound", b"", b"key")])
+    return [entry["action"] for entry in logs if entry["log_level"] == "warning"]
+
+
 def test_the_documented_acls_suffice_for_an_operator_and_a_function_can_pause_nothing(
     java: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +113,10 @@ def test_the_documented_acls_suffice_for_an_operator_and_a_function_can_pause_no
         grants = sixfold.json(*bus, *app, "generate", "acls")
         allow(broker, "ANONYMOUS", [(g["resource"], g["name"], g["pattern"], g["operations"]) for g in grants])
         allow(broker, secured.USER, [grant for grant in OPERATOR if "totals" not in grant[1]])
+        allow(broker, secured.USER, [("topic", "outbound", "literal", WRITE)])
+        asyncio.run(publish_key(bus[1], tmp_path, creates_topic=True))
+        log_in(secured.USER, secured.USER_PASSWORD)
+        assert asyncio.run(publish_key(bus[1], tmp_path)) == ["publish.partitioner_unknown"], "it may only write"
         monkeypatch.undo()
         asyncio.run(check_function_user(open_url, tmp_path))
         log_in(secured.USER, secured.USER_PASSWORD)

@@ -19,7 +19,7 @@ from tests.support.waiting import deliver, eventually
 from sixfold import Context, Event, Retry, event_type, function, topics, user_code
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Cleanup
-from sixfold.bus.partitioner import select_partition
+from sixfold.bus.partitioner import PARTITIONERS, select_partition
 from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.window_specs import Tumbling
@@ -30,6 +30,10 @@ from sixfold.topics import plan as topic_plan
 
 def topic_pair(orders: int, payments: int) -> list[TopicSpec]:
     return [TopicSpec(name="shop.orders", partitions=orders), TopicSpec(name="shop.payments", partitions=payments)]
+
+
+def find_unused_partition(key: bytes, partitions: int) -> int:
+    return min(set(range(partitions)) - {select(key, partitions) for select in PARTITIONERS.values()})
 
 
 WINDOW = Tumbling(name="windows", size_s=60, grace_s=0, initial=0, add=lambda count, _: count + 1)
@@ -96,9 +100,9 @@ class OrderModel:
 
 async def test_a_model_in_the_partition_of_another_key_stops_a_function_with_keyed_state() -> None:
     model: Any = OrderModel(number=1)
-    async with Harness(KEYED["join"](name="misplaced", on=OrderModel), topics=topic_pair(3, 3)) as harness:
-        await harness.publish_records(create_record(model, partition=(select_partition(b"1", 3) + 1) % 3))
-        with pytest.raises(DeclarationError, match="has the key '1', which belongs to partition"):
+    async with Harness(KEYED["join"](name="misplaced", on=OrderModel), topics=topic_pair(7, 7)) as harness:
+        await harness.publish_records(create_record(model, partition=find_unused_partition(b"1", 7)))
+        with pytest.raises(DeclarationError, match="has the key '1', whose partition fits no known partitioner"):
             await harness.until_idle()
 
 
@@ -133,8 +137,8 @@ async def test_without_keyed_state_topics_may_differ_in_size_and_grow() -> None:
 @pytest.mark.parametrize(
     ("partitioner", "advice"),
     [
-        (lambda key: zlib.crc32(key) % 7, "set partitioner=murmur2_random"),
-        (lambda key: (select_partition(key, 7) + 1) % 7, "set it to murmur2"),
+        (lambda key: zlib.crc32(key) % 7, "CRC32 (librdkafka) or FNV-1a (sarama), but other keys fit murmur2 (Java)"),
+        (lambda key: find_unused_partition(key, 7), "fits no known partitioner"),
     ],
 )
 @keyed
@@ -150,12 +154,13 @@ async def test_a_record_in_the_wrong_partition_for_its_key_stops_the_function(
             await harness.until_idle()
         assert f"stray: shop.orders:{position.partition}:{position.offset} has the key '4'" in str(caught.value)
         assert advice in str(caught.value)
+        assert '. Declare key_by={Order: "number"}' in str(caught.value)
         assert not await harness.dead_letters(consumer)
 
 
 async def test_the_documented_solution_for_co_partitioning_works(tmp_path: Path) -> None:
     path = tmp_path / "placed_by_customer.py"
-    path.write_text(Page(ROOT / "docs" / "guides" / "co-partitioning.md").blocks[0].text)
+    path.write_text(Page(ROOT / "docs" / "guides" / "co-partitioning.md").blocks[1].text)
     module = user_code.resolve_reference(str(path))
     placed = [module.OrderPlaced(customer="ada", cents=10**number) for number in range(6)]
     async with Harness(module.place_by_customer, module.balance) as harness:

@@ -110,7 +110,7 @@ async def test_a_join_on_two_keys_finds_every_row() -> None:
 @pytest.mark.parametrize("seed", seeds(3))
 async def test_the_documented_join_uses_the_rows_of_each_orders_moment(tmp_path: Path, seed: int) -> None:
     path = tmp_path / f"billing_{seed}.py"
-    path.write_text(Page(ROOT / "docs" / "guides" / "co-partitioning.md").blocks[1].text)
+    path.write_text(Page(ROOT / "docs" / "guides" / "co-partitioning.md").blocks[2].text)
     shop = user_code.resolve_reference(str(path))
     rng = random.Random(seed)
     currencies: dict[str, str] = {}

@@ -215,7 +215,17 @@ BY_KEY_SUFFIX = ".by-key"
 PAUSE_SUFFIX = ".sixfold-pause"
 HANDLED_SUFFIX = ".dlq-handled"
 RATE_SUFFIX = ".sixfold-rate"
-INTERNAL_TOPIC_SUFFIXES = (".dlq", ".retry", ".changelog", BY_KEY_SUFFIX, PAUSE_SUFFIX, HANDLED_SUFFIX, RATE_SUFFIX)
+PARTITIONERS_SUFFIX = ".sixfold-partitioners"
+INTERNAL_TOPIC_SUFFIXES = (
+    ".dlq",
+    ".retry",
+    ".changelog",
+    BY_KEY_SUFFIX,
+    PAUSE_SUFFIX,
+    HANDLED_SUFFIX,
+    RATE_SUFFIX,
+    PARTITIONERS_SUFFIX,
+)
 """Suffixes of topics that belong to a function. Topic patterns do not match them."""
 TIMERS_TABLE = "sixfold-timers"
 """Table in which `state/timers.py` stores scheduled events. Functions cannot declare it."""

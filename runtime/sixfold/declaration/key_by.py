@@ -21,7 +21,7 @@ import msgspec
 from sixfold import errors, origin
 from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record
-from sixfold.bus.partitioner import NULL_KEY_PARTITION, select_partition
+from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.declaration.event_options import Broadcast, KeyFunction
 from sixfold.declaration.functions import AnyFunction, Function, FunctionDefinitionError, Retry
 from sixfold_events import Event, Tombstone, cloudevents, plain
@@ -118,11 +118,11 @@ def copy_record(
     field = target.key_by[cls]
     if isinstance(field, Broadcast):
         key = get_key(event) if cls.__event__.has_record_key else record.key
-        copy = copy_to_key(target, record, event, key, partitions=partitions, now_ms=now_ms)
+        copy = copy_to_key(target, record, event, key, now_ms=now_ms)
         return [msgspec.structs.replace(copy, partition=number) for number in range(partitions)]
     if isinstance(event, Tombstone) and target.is_regrouped(cls) and cls.__event__.rows:
         return []
-    return [copy_to_key(target, record, event, compute_key(event, field, record), partitions=partitions, now_ms=now_ms)]
+    return [copy_to_key(target, record, event, compute_key(event, field, record), now_ms=now_ms)]
 
 
 def compute_key(event: Any, key: Key | KeyFunction, record: Record) -> bytes | None:
@@ -147,11 +147,11 @@ def get_copied_type(record: Record) -> bytes:
 
 
 def copy_to_key(
-    target: AnyFunction, record: Record, event: Event | Tombstone, key: bytes | None, *, partitions: int, now_ms: int
+    target: AnyFunction, record: Record, event: Event | Tombstone, key: bytes | None, *, now_ms: int
 ) -> NewRecord:
-    """Returns the record that brings `event` to the partition of `key`."""
+    """Returns the record that brings `event` to the partition of `key`. `Partitioners.place` chooses that."""
     value = None if isinstance(event, Tombstone) else record.value
-    number = NULL_KEY_PARTITION if key is None else select_partition(key, partitions)
+    number = NULL_KEY_PARTITION if key is None else None
     return NewRecord(target.by_key_topic, value, key, _copy_headers(record, event), number, now_ms)
 
 

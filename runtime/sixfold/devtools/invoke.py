@@ -20,7 +20,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher, tracebacks
 from sixfold.bus import binding, partitioner
-from sixfold.bus.base import NewRecord, Record, TopicPartition
+from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.event_options import Broadcast
 from sixfold.declaration.functions import AnyFunction
@@ -28,6 +28,7 @@ from sixfold.devtools import dry_run
 from sixfold.invocation.dry_run_mode import Mode, timers_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
+from sixfold.state.partitioners import Partitioners
 from sixfold.state.table import TableReader
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import output_topics
@@ -220,7 +221,14 @@ async def _apply_key_by(function: AnyFunction, record: Record, process: Process)
     if not copies:
         raise errors.UsageError(f"the deletion of a row does not name its group; use its copy in {topic}")
     copy, *_ = copies
-    return Record(topic, copy.partition or 0, -1, record.timestamp_ms, copy.key, copy.value, copy.headers)
+    number = copy.partition
+    if number is None:
+        number = await _predict_partition(process.require_bus(), function, copy.key or b"", partitions)
+    return Record(topic, number, -1, record.timestamp_ms, copy.key, copy.value, copy.headers)
+
+
+async def _predict_partition(bus: Bus, function: AnyFunction, key: bytes, partitions: int) -> int:
+    return partitioner.PARTITIONERS[await Partitioners(bus, function).predict()](key, partitions)
 
 
 def read_event(
@@ -346,7 +354,7 @@ async def _to_record(
     partition = 0
     if process.bus is not None and key is not None:
         spec = (await process.bus.topics([topic])).get(topic)
-        partition = partitioner.select_partition(key, spec.partitions) if spec is not None else 0
+        partition = await _predict_partition(process.bus, function, key, spec.partitions) if spec is not None else 0
     return Record(topic, partition, -1, attributes.time_ms, key, message.value, headers)
 
 

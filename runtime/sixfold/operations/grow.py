@@ -8,12 +8,12 @@ number, and under the events' own keys. `keep_state` creates that topic, and mov
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import msgspec
 
 from sixfold import errors, topics
-from sixfold.bus import offset_metadata, reader
+from sixfold.bus import reader
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
@@ -21,8 +21,7 @@ from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.operations import rewind
 from sixfold.process import Process
 from sixfold.state import declarations
-from sixfold.worker import changes, pause, progress, takeover
-from sixfold.worker.origins import find_writers
+from sixfold.worker import changes, key_by_offsets, pause
 from sixfold_events import Event
 
 _GUIDE = "docs/guides/co-partitioning.md shows how to build the state again"
@@ -67,7 +66,7 @@ async def keep_state(process: Process, function: AnyFunction) -> Growth:
         await _create_by_key_topic(bus, target, count)
         partitions = [TopicPartition(topic, number) for topic in pending for number in range(grown[topic])]
         with Wait(f"copying the offsets of {name}"):
-            await _move_positions(process, target, partitions, count)
+            await key_by_offsets.move(process, target, partitions, count)
     fields = {cls.__name__: field for cls, field in keys.items()}
     return Growth(function=name, partitions=count, topics=grown, key_by=fields)
 
@@ -137,36 +136,3 @@ async def _create_by_key_topic(bus: Bus, target: AnyFunction, count: int) -> Non
         await bus.delete_topic(name)
     sources = await bus.topics({item.topic for item in declarations.list_inputs(target)})
     await bus.create_topics([msgspec.structs.replace(topics.build_by_key_spec(target, sources), partitions=count)])
-
-
-async def _move_positions(
-    process: Process, target: AnyFunction, partitions: Sequence[TopicPartition], count: int
-) -> None:
-    """Reads the positions as a new owner would, because after a crash the tables can be ahead of the offsets."""
-    bus = process.require_bus()
-    unordered = dataclasses.replace(target, ordering="partition")
-    committed = await bus.committed(target.name)
-    offsets = {}
-    texts = {}
-    async with bus.assign(partitions, group=target.name, start=target.start) as consumer:
-        for partition in partitions:
-            is_new = partition.partition >= count and partition not in committed
-            offset = (await bus.offsets(partition)).start if is_new else consumer.position(partition)
-            metadata = await consumer.metadata(partition)
-            progress.check_parts(target, partition, metadata)
-            metadata = await progress.convert(
-                bus,
-                unordered,
-                partition,
-                base=offset,
-                metadata=metadata,
-                checkpoint=await takeover.read_checkpoint(consumer, partition.partition),
-                writers=find_writers(target, process, partition.topic),
-            )
-            finished = offset_metadata.encode(offset, offset_metadata.decode(offset, metadata))
-            offsets[partition] = offset
-            first_count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, count)
-            keys = declarations.encode_keys(target, partition.topic)
-            texts[partition] = ";".join(filter(None, (finished, first_count, keys)))
-    async with bus.assign(partitions, group=target.name + key_by.SUFFIX) as consumer:
-        await consumer.commit(offsets=offsets, metadata=texts)

@@ -19,7 +19,7 @@ from sixfold import errors
 from sixfold.bus import binding, reader
 from sixfold.bus.base import BusRejectedError, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.concurrency.waits import Wait
-from sixfold.declaration.functions import HANDLED_SUFFIX, PAUSE_SUFFIX, RATE_SUFFIX, TIMERS_TABLE
+from sixfold.declaration.functions import HANDLED_SUFFIX, PARTITIONERS_SUFFIX, PAUSE_SUFFIX, RATE_SUFFIX, TIMERS_TABLE
 from sixfold.process import Process
 from sixfold.search import positions, tree
 from sixfold.search.letters import LetterSearch
@@ -40,7 +40,7 @@ _SKEW_MS = 3_600_000
 """How much older than its cause an effect may seem. The bus rejects timestamps that are further ahead."""
 _TOPICS_AT_ONCE = 8
 _TIMERS_PER_READ = 2_000
-_CONTROL_SUFFIXES = (".changelog", HANDLED_SUFFIX, PAUSE_SUFFIX, RATE_SUFFIX)
+_CONTROL_SUFFIXES = (".changelog", HANDLED_SUFFIX, PARTITIONERS_SUFFIX, PAUSE_SUFFIX, RATE_SUFFIX)
 _POSITION = re.compile(r"([\w.-]+):(\d{1,9}):(\d{1,18})")
 
 

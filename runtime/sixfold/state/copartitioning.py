@@ -6,7 +6,7 @@ earlier events with its key only if all of them are in partitions with the same 
 - All topics that a function reads have the same number of partitions ("co-partitioned" in Kafka Streams).
 - This number does not change. Tables store the number with which they were created. Ids of events expire after
   `dedupe_s`, so a function without other state may restart with another number.
-- Producers select the partition as Kafka's default partitioner does: murmur2(key) mod partitions.
+- One partitioner fits all keys. `partitioners.py` finds it among the defaults of Kafka's clients.
 
 The first two conditions are checked when a worker starts, the third for each handled record. This also detects keys
 that moved because partitions were added while the worker was running.
@@ -15,18 +15,20 @@ that moved because partitions were added while the worker was running.
 from __future__ import annotations
 
 import contextlib
-import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from sixfold import errors, topics
-from sixfold.bus.base import Bus, BusError, Record, TopicSpec
-from sixfold.bus.partitioner import select_partition
+from sixfold.bus import partitioner
+from sixfold.bus.base import Bus, BusError, BusUnavailableError, DiskFullError, NewRecord, Record, TopicSpec
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.state import ownership
+from sixfold.state.partitioners import Partitioners
 from sixfold.telemetry.skipped_records import SkipReason
-from sixfold_events import Tombstone, cloudevents
+from sixfold_events import Event, Tombstone, cloudevents
 
 _REBUILD = (
     "publish the events again, by key, to a new topic, and read that one under another name=, whose state "
@@ -39,6 +41,10 @@ _UNCHECKED = (SkipReason, Tombstone)
 
 class CopartitioningError(errors.DeclarationError):
     """The state of a key would be split over several partitions, so handlers would not find it."""
+
+
+class UnconfirmedPartitionError(Exception):
+    """Only the bus can tell whether a record is in the right partition. `Copartitioning.decode_and_admit` asks it."""
 
 
 class Copartitioning:
@@ -54,6 +60,11 @@ class Copartitioning:
         self._copied_partitions: dict[str, int] = {}
         self._has_named_timers = self._confirmed_timers = False
         self._misplaced: Record | None = None
+        self.partitioners = Partitioners(
+            bus, function.target if isinstance(function, key_by.KeyByFunction) else function
+        )
+        self._own_inputs: set[str] = set()
+        """The topics that the function both writes and reads with state."""
 
     async def start(self, topic_specs: Mapping[str, TopicSpec], *, creates_tables: bool = True) -> None:
         """Checks that the input topics of a function with state have equal, unchanged numbers of partitions.
@@ -64,13 +75,16 @@ class Copartitioning:
         copied_topics = (cls.__event__.topic for cls in self._function.key_by)
         if count := self._partitions.get(self._function.by_key_topic):
             self._copied_partitions = dict.fromkeys(copied_topics, count)
+        if topics.has_partitioners_topic(self._function):
+            self._own_inputs = self._partitions.keys() & self._function.resolve_outputs(self._partitions)
         if self._function.has_keyed_state:
             await self._confirm(self._function.tables, creates_tables=creates_tables)
 
     def wrap_decoder(self, decode: Callable[[Record], Any]) -> Callable[[Record], Any]:
-        """Wraps `decode` so that it raises CopartitioningError for an event that is not in the partition of its key.
+        """Wraps `decode` so that it raises UnconfirmedPartitionError for an event that may be in the wrong partition.
 
-        Returns `decode` unchanged if the consuming function keeps no state by key, or rejects such events itself.
+        It raises CopartitioningError for a missing key. Returns `decode` unchanged if the consuming function keeps no
+        state by key, or rejects such events itself.
         """
         if not self._function.has_keyed_state or self._function.handles_wrong_partition:
             return decode
@@ -99,7 +113,7 @@ class Copartitioning:
 
     def may_be_misplaced(self, record: Record) -> bool:
         """Whether a decoder of `wrap_decoder` could reject `record`. That also depends on its event."""
-        return record.key is None or select_partition(record.key, self.partitions) != record.partition
+        return record.key is None or self.partitioners.select(record.key, self.partitions) != record.partition
 
     async def admit_named_timers(self, record: Record) -> None:
         """Checks a record whose handler has set or cancelled a named timer. Raises CopartitioningError."""
@@ -107,7 +121,72 @@ class Copartitioning:
         if not self._confirmed_timers:
             await self._confirm([NAMED_TIMERS_TABLE])
             self._confirmed_timers = True
-        self._check(record)
+        try:
+            self._check(record)
+        except UnconfirmedPartitionError:
+            await self._admit(record)
+
+    async def decode_and_admit(self, record: Record, decode: Callable[[], Awaitable[Any]]) -> Any:
+        """Returns the result of `decode`, which gives `record` to a decoder of `wrap_decoder`. Confirms its partition."""
+        try:
+            return await decode()
+        except UnconfirmedPartitionError:
+            await self._admit(record)
+            return await decode()
+
+    async def _admit(self, record: Record) -> None:
+        """Keeps only the partitioners that fit `record`. Raises CopartitioningError if none does, and TemporaryError."""
+        partitions = self._partitions.get(record.topic) or self._copied_partitions[record.topic]
+        fitting = partitioner.list_fitting([record], partitions)
+        with self._translate_bus_errors():
+            if await self.partitioners.claim(fitting, partitions):
+                return
+        self._misplaced = record
+        key = (record.key or b"")[:100].decode(errors="replace")
+        description = "no known partitioner"
+        if fitting:
+            description = (
+                f"{partitioner.describe(fitting)}, but other keys fit {partitioner.describe(self.partitioners.names)}"
+            )
+        problem = f"{_format_position(record)} has the key {key!r}, whose partition fits {description}"
+        raise self._error(
+            problem, self._advise_key_by(record.topic) or f"Give all producers one partitioner, and {_REBUILD}"
+        )
+
+    async def place_copy(self, copy: NewRecord, partitions: int) -> NewRecord:
+        """Returns a record for `NAME.by-key` with the partition of its state. Raises the errors of `_admit`."""
+        if copy.partition is not None or copy.key is None:
+            return copy
+        number = self.partitioners.select(copy.key, partitions)
+        if number is None:
+            with self._translate_bus_errors():
+                number = await self.partitioners.place(copy.key, partitions)
+        return msgspec.structs.replace(copy, partition=number)
+
+    @contextlib.contextmanager
+    def _translate_bus_errors(self) -> Iterator[None]:
+        """An error of the bus must not turn a record into a dead letter."""
+        try:
+            yield
+        except (BusUnavailableError, DiskFullError) as error:
+            raise errors.TemporaryError(str(error)) from error
+        except BusError as error:
+            raise CopartitioningError(
+                f"{self._function.name}: cannot store the partitioner of its keys: {error}. Create the function's topics "
+                "and ACLs, and start it again"
+            ) from error
+
+    async def place_outputs(self, outputs: list[NewRecord]) -> None:
+        """Sends what the function emits to its own input to the partition of its state. Raises BusError.
+
+        It changes the records in place, because a commit recognizes them by their identity.
+        """
+        if not self._own_inputs or self.partitioners.names == [partitioner.MURMUR2]:
+            return
+        for output in outputs:
+            if output.topic in self._own_inputs and output.key is not None and output.partition is None:
+                number = await self.partitioners.place(output.key, self._partitions[output.topic])
+                msgspec.structs.force_setattr(output, "partition", number)
 
     async def explain(self) -> None:
         """Checks whether a record was in the wrong partition because its topic's partition count has changed.
@@ -145,20 +224,26 @@ class Copartitioning:
                 )
 
     def _check(self, record: Record) -> None:
-        """Raises CopartitioningError if `record` is not in the partition of its key."""
+        """Raises UnconfirmedPartitionError unless all remaining partitioners put `record` where it is."""
         # Only a dead letter from before `sixfold grow` has a topic that the function now reads through `NAME.by-key`.
         partitions = self._partitions.get(record.topic) or self._copied_partitions.get(record.topic)
         if partitions is None or record.key is None:
             return
-        expected = select_partition(record.key, partitions)
-        if record.partition == expected or key_by.is_broadcast(self._function, record):
-            return
-        self._misplaced = record
-        key = record.key[:100].decode(errors="replace")
-        raise self._error(
-            f"{_format_position(record)} has the key {key!r}, which belongs to partition {expected} of {partitions} (murmur2)",
-            f"{_describe_likely_cause(record.key, record.partition, partitions)}. For existing records, {_REBUILD}",
-        )
+        if record.partition != self.partitioners.select(record.key, partitions) and not key_by.is_broadcast(
+            self._function, record
+        ):
+            raise UnconfirmedPartitionError
+
+    def _advise_key_by(self, topic: str) -> str:
+        """Returns the option that brings each event of `topic` to the state of its key; empty if there is none."""
+        function = self._function
+        classes = [cls for cls in function.on if cls.__event__.topic == topic]
+        is_possible = topics.has_partitioners_topic(function) and not function.topic_patterns
+        if not (is_possible and classes) or any(cls in function.key_by or cls.__event__.rows for cls in classes):
+            return ""
+        fields = [f"{cls.__name__}: {_format_own_key(cls)}" for cls in classes]
+        ordering = ', ordering="partition"' if function.batch is not None or function.uses_retry_topic else ""
+        return f"Declare key_by={{{', '.join(fields)}}}{ordering}; the function then continues with its state"
 
     def _needs_key(self, record: Record) -> bool:
         """Whether a function with tables needs the key of `record`, also if its handler uses no rows by key.
@@ -216,24 +301,6 @@ def _format_position(record: Record) -> str:
     return f"{record.topic}:{record.partition}:{record.offset}"
 
 
-def _describe_likely_cause(key: bytes, partition: int, partitions: int) -> str:
-    """Returns a hint for an error message: which Kafka client would put `key` in `partition`, and how to fix it."""
-    if zlib.crc32(key) % partitions == partition:
-        return "This is the default of librdkafka (confluent-kafka): set partitioner=murmur2_random in the producer"
-    if _fnv1a(key, partitions) == partition:
-        return (
-            "This is the partition that sarama and kafka-go's Hash select: use a murmur2 partitioner (kafka-go: "
-            "Murmur2Balancer)"
-        )
-    return "The producer uses another partitioner: set it to murmur2"
-
-
-def _fnv1a(key: bytes, partitions: int) -> int:
-    """Returns the partition that Go's Kafka clients select for `key`.
-
-    That is the key's FNV-1a hash as a signed 32-bit number, without its sign, modulo `partitions`.
-    """
-    digest = 0x811C9DC5
-    for byte in key:
-        digest = (digest ^ byte) * 0x01000193 & 0xFFFFFFFF
-    return min(digest, 2**32 - digest) % partitions
+def _format_own_key(cls: type[Event]) -> str:
+    key = cls.__event__.key
+    return "lambda event, record: record.key" if key is None else repr(key).replace("'", '"')

@@ -6,7 +6,7 @@ Rows come from the bus, not from a worker. So they are committed rows, and the f
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
 
 import msgspec
@@ -14,7 +14,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus.base import Bus
-from sixfold.bus.partitioner import select_partition
+from sixfold.bus.partitioner import PARTITIONERS
 from sixfold.declaration.event_options import Broadcast
 from sixfold.declaration.functions import AnyFunction
 from sixfold.row_codec import RowValueError
@@ -145,8 +145,8 @@ class _Query:
         self._partition = partition
         self._reader = CommittedRows(bus, info.function, as_of_s)
 
-    async def _select_partitions(self, key: str | None = None) -> Sequence[int]:
-        """Returns the partitions that can have `key`. For None, returns all: a prefix can begin keys of any partition."""
+    async def _select_partitions(self) -> Sequence[int]:
+        """Returns all partitions, or the one that the reader has named."""
         count = await self._bus.count_table_partitions(self._info.function, self._info.name)
         if count == 0:  # the function has not run yet
             return []
@@ -156,9 +156,27 @@ class _Query:
                     f"{self._describe()}: expected a partition from 0 to {count - 1}, found {self._partition}"
                 )
             return [self._partition]
-        if key is None or not self._info.is_keyed:
-            return range(count)
-        return sorted({select_partition(event_key, count) for event_key in list_possible_keys(key.encode())})
+        return range(count)
+
+    async def _find(self, key: str, read: Callable[[int], Awaitable[list[D]]]) -> list[D]:
+        """Returns what `read` finds in the partition that has `key`. Raises AmbiguousRowError.
+
+        One partitioner fits all state of a function, so the first that finds the key is right.
+        """
+        partitions = await self._select_partitions()
+        candidates = [set(partitions)]
+        if self._info.is_keyed and len(partitions) > 1:
+            owners = list_possible_keys(key.encode())
+            candidates = [{select(owner, len(partitions)) for owner in owners} for select in PARTITIONERS.values()]
+        unread = set(partitions)
+        for candidate in candidates:
+            numbers = sorted(candidate & unread)
+            unread -= candidate
+            pages = await asyncio.gather(*map(read, numbers))
+            self._check_unambiguous((key, number) for number, page in zip(numbers, pages, strict=True) if page)
+            if items := [item for page in pages for item in page]:
+                return items
+        return []
 
     def _open(self, partition: int) -> Table[Any]:
         now_ms = clocks.now_ms(self._clock)
@@ -220,15 +238,13 @@ class ReadOnlyTable(_Query, Generic[T]):
     async def find_row(self, key: KeyValue) -> Row | None:
         """Like `get`, but also returns the partition."""
         self._check_shared()
-        key = self._to_text(key)
-        partitions = await self._select_partitions(key)
-        values = await asyncio.gather(*(self._open(partition).get(key, msgspec.UNSET) for partition in partitions))
-        rows = [
-            Row(key, partition, value)
-            for partition, value in zip(partitions, values, strict=True)
-            if value is not msgspec.UNSET
-        ]
-        self._check_unambiguous((row.key, row.partition) for row in rows)
+        text = self._to_text(key)
+
+        async def read(partition: int) -> list[Row]:
+            value = await self._open(partition).get(text, msgspec.UNSET)
+            return [] if value is msgspec.UNSET else [Row(text, partition, value)]
+
+        rows = await self._find(text, read)
         return rows[0] if rows else None
 
     async def list_rows(
@@ -267,11 +283,9 @@ class ReadOnlyWindows(_Query):
 
         Raises AmbiguousRowError if several partitions have windows of the key.
         """
-        key = self._to_text(key)
-        partitions = await self._select_partitions(key)
-        pages = await asyncio.gather(*(self._read_key(partition, key) for partition in partitions))
-        self._check_unambiguous((key, partition) for partition, page in zip(partitions, pages, strict=True) if page)
-        return sorted((window for page in pages for window in page), key=lambda window: window.start_ms)
+        text = self._to_text(key)
+        key_windows = await self._find(text, lambda partition: self._read_key(partition, text))
+        return sorted(key_windows, key=lambda window: window.start_ms)
 
     async def list_windows(self, prefix: KeyValue = "", *, limit: int | None = None) -> list[PartitionWindow]:
         """Returns up to `limit` open windows whose keys begin with `prefix`, sorted by key and start."""

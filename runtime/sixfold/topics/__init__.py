@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from sixfold.bus import changelog_topics
+from sixfold.bus import changelog_topics, own_events
 from sixfold.bus.base import FAILURE_BYTES, Cleanup, TopicSpec
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import (
@@ -20,6 +20,7 @@ from sixfold.declaration.functions import (
     HANDLED_SUFFIX,
     INTERNAL_TOPIC_SUFFIXES,
     NAMED_TIMERS_TABLE,
+    PARTITIONERS_SUFFIX,
     PAUSE_SUFFIX,
     PROGRESS_TABLE,
     RATE_SUFFIX,
@@ -173,6 +174,10 @@ def _list_framework_uses(function: AnyFunction) -> Iterator[Use]:
     if function.rate is not None:
         claims = build_rate_spec(function.name)
         yield Use(claims.name, (*READ, "Write"), "permits of its rate limit", spec=claims)
+    target = function.target if isinstance(function, key_by.KeyByFunction) else function
+    if has_partitioners_topic(target):
+        spec = build_partitioners_spec(target.name)
+        yield Use(spec.name, (*READ, "Write"), "partitioners of its keys", spec=spec, is_state=True)
 
 
 def _list_tables(function: AnyFunction, topology: Topology) -> list[str]:
@@ -274,12 +279,12 @@ def collect_operator_topics(functions: Iterable[AnyFunction]) -> dict[str, Topic
 
 def build_pause_spec(name: str) -> TopicSpec:
     """Returns the settings of the topic that pauses the function `name`; see `pause.py`."""
-    return _build_operator_spec(name, PAUSE_SUFFIX)
+    return _build_compacted_spec(name, PAUSE_SUFFIX)
 
 
 def build_handled_spec(name: str) -> TopicSpec:
     """Returns the settings of the topic with the marks of the handled dead letters of the function `name`."""
-    return _build_operator_spec(name, HANDLED_SUFFIX)
+    return _build_compacted_spec(name, HANDLED_SUFFIX)
 
 
 def build_rate_spec(name: str) -> TopicSpec:
@@ -287,7 +292,19 @@ def build_rate_spec(name: str) -> TopicSpec:
     return TopicSpec(name=name + RATE_SUFFIX, partitions=1, retention_bytes=10_000_000)
 
 
-def _build_operator_spec(name: str, suffix: str) -> TopicSpec:
+def has_partitioners_topic(function: AnyFunction) -> bool:
+    """Whether `function` can have state by key, and an input that other clients may write. Sixfold's own use murmur2."""
+    has_state = function.has_keyed_state or function.timers or bool(function.key_by)
+    has_user_types = any(not own_events.list_topics([cls]) for cls in function.on)
+    return has_state and (has_user_types or bool(function.raw_topics))
+
+
+def build_partitioners_spec(name: str) -> TopicSpec:
+    """Returns the settings of the topic with the partitioners of the function `name`; see `state/partitioners.py`."""
+    return _build_compacted_spec(name, PARTITIONERS_SUFFIX)
+
+
+def _build_compacted_spec(name: str, suffix: str) -> TopicSpec:
     # The name of an event source mapping may be invalid in the name of a topic.
     prefix = changelog_topics.format_group_prefix(name)
     return TopicSpec(name=prefix.removesuffix(".") + suffix, partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)

@@ -22,6 +22,7 @@ from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation import unawaited
 from sixfold.invocation.context import BatchContext
 from sixfold.invocation.effects import BatchEffects
+from sixfold.state.copartitioning import UnconfirmedPartitionError
 from sixfold.state.ownership import Owner
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
@@ -156,7 +157,7 @@ class BatchProcessor(Processor):
                 if partition.deduplicator is not None and not partition.deduplicator.loaded:
                     await partition.deduplicator.load()
                 decoded.append(decode(original))
-            except UnknownSchemaError:
+            except (UnknownSchemaError, UnconfirmedPartitionError):
                 try:
                     decoded.append(await self._decode_with_lookup(original))
                 except Exception as error:

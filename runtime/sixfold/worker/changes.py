@@ -28,9 +28,10 @@ from sixfold.state import declarations, row_types, rows, timers, windows
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Declaration, Input, Selection
 from sixfold.state.overlay import TableReader
+from sixfold.state.partitioners import Partitioners
 from sixfold.state.queries import CommittedRows
 from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError
+from sixfold_events import DecodeError, plain
 from sixfold_events.event import get_key
 
 SAMPLE_RECORDS = 100
@@ -215,19 +216,22 @@ async def check_backlog(process: Process, function: AnyFunction, copartitioning:
         ):
             if copartitioning.may_be_misplaced(record):
                 with contextlib.suppress(DecodeError, errors.TemporaryError):  # its attempt reports these
-                    await resolver.decode_with_lookup(process, functools.partial(decode, binding.verify(record)))
+                    decode_record = functools.partial(decode, binding.verify(record))
+                    look_up = functools.partial(resolver.decode_with_lookup, process, decode_record)
+                    await copartitioning.decode_and_admit(record, look_up)
 
 
-async def check_key_by(process: Process, function: AnyFunction) -> None:
+async def check_key_by(process: Process, function: AnyFunction) -> set[str]:
     """Raises IncompatibleChangeError if a type has got or lost `key_by=`, has another key there, or leaves copies.
 
     `function` may also be a `NAME.key-by`. Both check it, so that no event is copied for a function that is rejected.
+    Returns the topics in which `NAME.key-by` must continue where NAME has stopped; see `key_by_offsets.py`.
     """
     target = function.target if isinstance(function, key_by.KeyByFunction) else function
     bus = process.require_bus()
     by_key_partitions = await list_partitions(bus, target.by_key_topic)
     if not target.key_by and not by_key_partitions:
-        return
+        return set()
     check = _KeyByCheck(process, target, by_key_partitions)
     await check.load()
     for item in declarations.list_inputs(target):
@@ -237,6 +241,7 @@ async def check_key_by(process: Process, function: AnyFunction) -> None:
         raise IncompatibleChangeError(f"{target.name}: {problem}")
     if function is not target and check.has_new_type():  # the previous version could not handle its copies
         await check_tables(process, target)
+    return check.moved_topics
 
 
 async def check_tables(process: Process, function: AnyFunction) -> list[str]:
@@ -262,6 +267,7 @@ class _KeyByCheck:
         self._function = function
         self._by_key_partitions = by_key_partitions
         self._direct_topics = {item.topic for item in declarations.list_inputs(function) if not item.is_copied}
+        self.moved_topics: set[str] = set()
 
     async def load(self) -> None:
         name = self._function.name
@@ -289,7 +295,12 @@ class _KeyByCheck:
     async def find_copied_problem(self, item: Input) -> str:
         stored_keys = self._get_stored_keys(item)
         if not stored_keys:
-            return _explain_new_group(item) if await self._was_handled_directly(item) else ""
+            was_handled = await self._was_handled_directly(item)
+            if await self._cures_conflict(item, was_handled=was_handled):
+                if self._needs_move(item.topic):
+                    self.moved_topics.add(item.topic)
+                return ""
+            return _explain_new_group(item) if was_handled else ""
         if stored_keys == {declarations.hash_text(item.key)} or not await self._depends_on_key():
             return ""
         if await _has_declared_keys(self._process, self._function, item, self._copy_ends):
@@ -315,6 +326,30 @@ class _KeyByCheck:
                         if declarations.hash_text(name) in removed_types:
                             return _explain_unhandled_copies(function, name)
         return ""
+
+    async def _cures_conflict(self, item: Input, *, was_handled: bool) -> bool:
+        """Whether the function has stopped for a misplaced record, and the copies of `item` will find its state."""
+        has_read = was_handled or any(partition.topic == item.topic for partition in self._handled)
+        copied_types = self._list_copied_types(item.topic)
+        is_shared = bool(copied_types) and declarations.hash_text(item.type) not in copied_types
+        if not has_read or is_shared or item.topic in self._direct_topics:
+            return False
+        partitioners = Partitioners(self._bus, self._function)
+        await partitioners.load()
+        # `sixfold release` checks the code before it creates `NAME.by-key`.
+        partitions = await list_partitions(self._bus, item.topic)
+        if len(self._by_key_partitions or partitions) not in partitioners.conflicts:
+            return False
+        ends = await reader.end_offsets(self._bus, partitions)
+        return not was_handled or await _has_declared_keys(self._process, self._function, item, ends)
+
+    def _list_copied_types(self, topic: str) -> set[str]:
+        texts = (text for partition, text in self._metadata.items() if partition.topic == topic)
+        return {type_hash for text in texts for type_hash in declarations.decode_keys(text)}
+
+    def _needs_move(self, topic: str) -> bool:
+        is_behind = any(self._copied.get(tp, -1) < offset for tp, offset in self._progress.items() if tp.topic == topic)
+        return is_behind or not self._list_copied_types(topic)
 
     async def _was_handled_directly(self, item: Input) -> bool:
         handled = {tp: offset for tp, offset in self._progress.items() if tp.topic == item.topic}
@@ -375,16 +410,20 @@ async def _has_declared_keys(
     cls = classes.get(item.topic) or next(iter(classes.values()))
     if cls.__event__.rows:
         return False
-    field = function.key_by.get(cls)
+    field: Any = function.key_by.get(cls)
+    decode: Callable[..., Any] = functools.partial(process.registry.decode_as, cls)
+    if plain.is_plain(cls):
+        decode = functools.partial(plain.Reader(cls).read, registry=process.registry)
     is_confirmed = False
     for record in map(binding.verify, await reader.read_last_records(process.require_bus(), ends, SAMPLE_RECORDS)):
-        if record.value is None or dict(record.headers).get("ce_type", item.type.encode()) != item.type.encode():
+        is_only_type = plain.is_plain(cls) and record.topic == item.topic
+        if record.value is None or not (is_only_type or key_by.get_copied_type(record) in (b"", item.type.encode())):
             continue
-        with contextlib.suppress(DecodeError):
-            event = await resolver.decode_with_lookup(
-                process, functools.partial(process.registry.decode_as, cls, record.value, record.headers)
-            )
-            if record.key != get_key(event, field if isinstance(field, str | tuple) else None):
+        with contextlib.suppress(DecodeError, errors.PermanentError):
+            event = await resolver.decode_with_lookup(process, functools.partial(decode, record.value, record.headers))
+            if event is None:  # no model of the handler fits
+                continue
+            if record.key != (get_key(event) if field is None else key_by.compute_key(event, field, record)):
                 return False
             is_confirmed = True
     return is_confirmed

@@ -41,9 +41,11 @@ class KeyByProcessor(RecordProcessor):
             return NO_RESULTS
         topic = target.by_key_topic
         partitions = self._outputs.get_partition_count(topic) or await self._fetch_partition_count(topic)
-        slot.started_s = now_s
         now_ms = clocks.now_ms(self._process.clock)
-        effects.copies = key_by.copy_record(target, record, event, partitions=partitions, now_ms=now_ms)
+        place = self._outputs.copartitioning.place_copy
+        copies = key_by.copy_record(target, record, event, partitions=partitions, now_ms=now_ms)
+        effects.copies = [await place(copy, partitions) for copy in copies]
+        slot.started_s = self._monotonic()
         if event.__event__.rows:
             table = effects.open_table(GROUPS_TABLE)
             await self._check_partitioning(table, record, event)
@@ -52,7 +54,7 @@ class KeyByProcessor(RecordProcessor):
                 tombstone = _to_tombstone(event)
                 left_groups = await _replace_groups(table, tombstone, [copy.key for copy in effects.copies])
                 deletions = [
-                    key_by.copy_to_key(target, record, tombstone, group, partitions=partitions, now_ms=now_ms)
+                    await place(key_by.copy_to_key(target, record, tombstone, group, now_ms=now_ms), partitions)
                     for group in left_groups
                 ]
                 effects.copies = [*deletions, *effects.copies]

@@ -162,8 +162,9 @@ class Processor(abc.ABC):
 
     async def _decode_with_lookup(self, record: Record) -> Any:
         """Returns the event of `record`, or a `SkipReason`. Fetches an unknown schema."""
+        decode = functools.partial(resolver.decode_with_lookup, self._process, functools.partial(self._decode, record))
         try:
-            return await resolver.decode_with_lookup(self._process, functools.partial(self._decode, record))
+            return await self._outputs.copartitioning.decode_and_admit(record, decode)
         except DecodeError as error:  # also if the schema was not found in time
             if record.topic in own_events.list_topics(self._function.on):
                 own_events.check_skippable(self._process.registry, record, error)

@@ -18,5 +18,5 @@ MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = 
         "sixfold.worker.event_time.partition.TimeOrderedPartition._is_listed", return_value=False
     ),
     "renamed-field-accepted": lambda: mock.patch("sixfold.state.row_types.RowCheck._check_dropped"),
-    "key-by-unchecked": lambda: mock.patch("sixfold.worker.changes.check_key_by", mock.AsyncMock()),
+    "key-by-unchecked": lambda: mock.patch("sixfold.worker.changes.check_key_by", mock.AsyncMock(return_value=set())),
 }

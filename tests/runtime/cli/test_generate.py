@@ -91,6 +91,7 @@ def test_a_function_gets_what_it_declares_and_no_more() -> None:
     assert exactly == {
         "topic in": READ,
         "topic f.sixfold-seen.changelog": OWN,
+        "topic f.sixfold-partitioners": OWN,
         "transactional-id sixfold:f:…": {"Write", "Describe"},
     }
     assert transactions.format_transactional_id("f", TopicPartition("in", 3)).startswith("sixfold:f:")

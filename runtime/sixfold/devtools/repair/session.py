@@ -34,6 +34,7 @@ from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_er
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows, timers
+from sixfold.state.partitioners import Partitioners
 from sixfold.worker import pause, retry
 from sixfold_events import plain
 
@@ -93,7 +94,8 @@ async def repair(
         await resolver.get_schema_prefix(process, cls)
     with row_store.open_database() as database:
         live = await Snapshot.take(database, bus, function)
-        session = _Session(process, function, live, path, await exporting.count_partitions(bus, function))
+        partitions = await exporting.count_partitions(bus, function)
+        session = _Session(process, function, live, path, partitions, await Partitioners(bus, function).predict())
         report = await session.advance()
         if not apply:
             on_report(report)
@@ -117,8 +119,10 @@ async def repair(
 
 
 class _Session:
-    def __init__(self, process: Process, function: AnyFunction, live: Snapshot, path: Path, partitions: int) -> None:
-        file = FileReader(path, function, live, partitions, is_for_repair=True)
+    def __init__(
+        self, process: Process, function: AnyFunction, live: Snapshot, path: Path, partitions: int, partitioner: str
+    ) -> None:
+        file = FileReader(path, function, live, partitions, partitioner, is_for_repair=True)
         file.read()
         if file.head is None or file.head.export != function.name:
             content = f"one of {file.head.export}" if file.head else "single rows"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import functools
 import re
 import stat
@@ -12,7 +13,7 @@ import msgspec
 
 from sixfold import errors, row_codec
 from sixfold.bus.base import ROW_BYTES_MAX, OffsetAndMetadata, TopicPartition
-from sixfold.bus.partitioner import NULL_KEY_PARTITION, select_partition
+from sixfold.bus.partitioner import NULL_KEY_PARTITION, PARTITIONERS
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
 from sixfold.operations.tables import json_values, lines
@@ -28,11 +29,29 @@ _REPAIR_ADVICE = ". Repair with the old row type, and change it afterwards, beca
 LINE_BYTES_MAX = 16 * ROW_BYTES_MAX
 
 
+def read_export_name(path: Path) -> str | None:
+    """Returns the function of which `path` is a whole export. `FileReader.read` reports what is wrong with a file."""
+    with contextlib.suppress(OSError, *json_values.ERRORS):
+        if path.is_file():
+            with path.open("rb") as file:
+                texts = iter(functools.partial(file.readline, LINE_BYTES_MAX), b"")
+                line = lines.decode(next(filter(bytes.strip, texts), b"").removeprefix(codecs.BOM_UTF8))
+            return line.export if isinstance(line, lines.Head) else None
+    return None
+
+
 class FileReader:
     """The content of a file, after `read`. Its timers are stored by name, and its deletions as tombstones."""
 
     def __init__(
-        self, path: Path, function: AnyFunction, live: Snapshot, partitions: int, *, is_for_repair: bool = False
+        self,
+        path: Path,
+        function: AnyFunction,
+        live: Snapshot,
+        partitions: int,
+        partitioner: str,
+        *,
+        is_for_repair: bool = False,
     ) -> None:
         self._is_for_repair = is_for_repair
         self.path = path
@@ -49,6 +68,7 @@ class FileReader:
         self._function = function
         self._live = live
         self._partitions = partitions
+        self._select = PARTITIONERS[partitioner]
         self._declarations = declarations.describe(function)
         self._windows = {spec.name: spec for spec in function.windows}
         self._codecs = {
@@ -265,9 +285,7 @@ class FileReader:
                 raise ValueError(f"expected the key {event_key[:100]!r}, or one that begins with it and a slash")
             owners = {event_key.encode()}
         null_key = NULL_KEY_NAME.encode()
-        return {
-            NULL_KEY_PARTITION if owner == null_key else select_partition(owner, self._partitions) for owner in owners
-        }
+        return {NULL_KEY_PARTITION if owner == null_key else self._select(owner, self._partitions) for owner in owners}
 
     def _put(self, table: str, number: int, key: bytes, stored: bytes | None) -> None:
         if number >= self._partitions:

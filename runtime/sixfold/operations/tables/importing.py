@@ -6,6 +6,7 @@ An export replaces all state, so the function must not have moved since. A file 
 from __future__ import annotations
 
 import collections
+import dataclasses
 import itertools
 import shlex
 from collections.abc import Callable, Mapping, Sequence
@@ -14,17 +15,19 @@ from pathlib import Path
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, topics
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Bus, OffsetAndMetadata, TopicPartition
+from sixfold.bus.partitioner import describe
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import BY_KEY_SUFFIX, INTERNAL_TABLES, AnyFunction
 from sixfold.operations import repeated_letters, rewind
 from sixfold.operations.tables import erasure, exporting, lines, row_store, writer
-from sixfold.operations.tables.file_reader import FileReader
+from sixfold.operations.tables.file_reader import FileReader, read_export_name
 from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
 from sixfold.state import rows, timers, windows
+from sixfold.state.partitioners import Partitioners
 from sixfold.state.window_store import parse_index_key
 from sixfold.topics import TICKS
 from sixfold.worker import pause
@@ -81,7 +84,9 @@ async def import_file(
     with row_store.open_database() as database:
         live = await Snapshot.take(database, bus, function)
         partitions = await exporting.count_partitions(bus, function)
-        file = FileReader(path, function, live, partitions)
+        source = dataclasses.replace(function, name=read_export_name(path) or function.name)
+        partitioner = await Partitioners(bus, source).predict()
+        file = FileReader(path, function, live, partitions, partitioner)
         file.read()
         command = _format_command(function, file, force=force)
         planner = _Planner(bus, function, file, live, clock, force=force)
@@ -98,6 +103,7 @@ async def import_file(
             on_plan(plan)
             if not planner.has_work:
                 return
+            await _claim_partitioner(bus, function, partitioner, partitions)
             await bus.create_tables(function.name, sorted({*function.tables, *planner.changed_tables}), partitions)
             numbers = range(partitions)
             revision = Revision(time_ms=max(clocks.now_ms(clock), live.revision.time_ms + 1), command=command)
@@ -106,6 +112,19 @@ async def import_file(
                 planner.writes.put_row(table, number, rows.IMPORTED_KEY, b"")
             interruption.resumes &= not file.retyped_tables  # the running code may have the old type
             await interruption.write(numbers, planner.commit)
+
+
+async def _claim_partitioner(bus: Bus, function: AnyFunction, name: str, partitions: int) -> None:
+    """Makes the function accept only records that find the imported rows."""
+    if partitions == 1 or not topics.has_partitioners_topic(function):
+        return
+    await bus.create_topics([topics.build_partitioners_spec(function.name)])
+    partitioners = Partitioners(bus, function)
+    if not await partitioners.claim([name], partitions):
+        raise errors.UsageError(
+            f"the rows are placed by {describe([name])}, but {function.name} has handled keys that fit only "
+            f"{describe(partitioners.names)}; import an export under an unused name=, and other files again"
+        )
 
 
 def _format_command(function: AnyFunction, file: FileReader, *, force: bool) -> str:
