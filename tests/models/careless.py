@@ -20,7 +20,9 @@ import msgspec
 from sixfold import ALL, Context, EffectivelyOnce, Event, ExactlyOnce, TableSpec, Tumbling, errors, function
 from sixfold import clock as clocks
 from sixfold.bus.base import NewRecord
+from sixfold.bus.partitioner import MURMUR2, PARTITIONERS
 from sixfold.declaration.functions import AnyFunction
+from sixfold.publisher import create_record
 from sixfold.testing import Harness
 
 KINDS = ("forward", "total", "history", "window", "join", "timeout", "broadcast")
@@ -49,6 +51,8 @@ class Input(NamedTuple):
     has_upstream: bool = False
     """Whether a function converts them first, to a class with the key `customer`."""
     has_key_by: bool = False
+    partitioner: str = MURMUR2
+    """That of the client that writes the records."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -100,6 +104,7 @@ def draw(rng: random.Random) -> tuple[Program, list[Step]]:
         name = rng.choice(list(inputs))
         is_repeated = skips_duplicates and not inputs[name].is_foreign and rng.random() < 0.2
         steps.append(Step(name, number, rng.choice(customers), rng.randint(1, 99), 2 if is_repeated else 1))
+    inputs |= {name: item._replace(partitioner=rng.choice(list(PARTITIONERS))) for name, item in inputs.items()}
     return program, steps
 
 
@@ -276,7 +281,7 @@ async def run(program: Program, steps: list[Step], bus: str, prefix: str, partit
             await harness.stop()
         application.start_ms = (clocks.now_ms(harness.clock) // WINDOW_MS - 1) * WINDOW_MS
         for step in steps:
-            await _publish(harness, application, step, is_foreign=program.inputs[step.type].is_foreign)
+            await _publish(harness, application, step, program.inputs[step.type], partitions)
             await asyncio.sleep(INTERVAL_S)
         if not is_live:
             harness.start()
@@ -291,13 +296,15 @@ async def run(program: Program, steps: list[Step], bus: str, prefix: str, partit
     return Run(Results((event.customer, event.number, event.value) for event in events), rejection)
 
 
-async def _publish(harness: Harness, application: Application, step: Step, *, is_foreign: bool) -> None:
+async def _publish(harness: Harness, application: Application, step: Step, item: Input, partitions: int) -> None:
     event = application.published[step.type](customer=step.customer, number=step.number, value=step.value)
     for _ in range(step.copies):
-        if is_foreign:
+        if item.is_foreign:
             await harness.publish_records(NewRecord(event.__event__.topic, msgspec.json.encode(event)))
         else:
-            await harness.publish(event, event_id=f"event-{step.number}")
+            record = create_record(event, source="/test", clock=harness.clock, event_id=f"event-{step.number}")
+            number = PARTITIONERS[item.partitioner](record.key, partitions) if record.key else record.partition
+            await harness.publish_records(msgspec.structs.replace(record, partition=number))
 
 
 async def check(seed: int, bus: str) -> list[str]:
