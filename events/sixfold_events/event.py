@@ -354,7 +354,7 @@ def format_key(value: Any) -> bytes | None:
     return join_key(value if isinstance(value, tuple) else [value])
 
 
-KeyValue: TypeAlias = str | int | uuid.UUID | enum.Enum | datetime.date | tuple[Any, ...]
+KeyValue: TypeAlias = str | bytes | int | uuid.UUID | enum.Enum | datetime.date | tuple[Any, ...]
 """A key as a handler has it: the value of a key field, or a tuple with those of several."""
 
 
@@ -367,14 +367,14 @@ def find_key_text(key: object) -> str | None:
     if not values or not all(map(_is_key_part, values)):
         return None
     try:
-        text = join_key(values)
-    except UnicodeEncodeError:
+        text = join_key([value.decode() if isinstance(value, bytes) else value for value in values])
+    except UnicodeError:
         return None
     return None if text is None else text.decode(errors="surrogateescape")
 
 
 def _is_key_part(value: object) -> bool:
-    is_known = isinstance(value, str | numbers.Integral | uuid.UUID | enum.Enum | datetime.date | None)
+    is_known = isinstance(value, str | bytes | numbers.Integral | uuid.UUID | enum.Enum | datetime.date | None)
     return is_known and not isinstance(value, datetime.datetime)
 
 

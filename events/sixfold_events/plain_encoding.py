@@ -7,7 +7,7 @@ the model                                               its JSON
 ======================================================  =================================================
 is as it was read                                       that of the record
 the same, but its class has validators or serializers   its own, with the other fields of the record
-was changed, or is new                                  its own, by its aliases
+was changed, or is another                              its own, by its aliases
 ======================================================  =================================================
 """
 
@@ -42,7 +42,7 @@ def encode(value: Any, handled: plain.PlainEvent | None = None) -> Encoded:
             return Encoded(value.encode())
         is_read_model = handled is not None and type(value) is type(handled.value) and models.has_fields(type(value))
         if is_read_model and handled is not None and handled.source is not None:
-            return _encode_forwarded(value, handled.source, handled.snapshot)
+            return _encode_forwarded(value, handled, handled.source)
         return Encoded(_encode(_to_data(value)))
     except msgspec.ValidationError as error:
         raise to_data_error(error) from None
@@ -52,13 +52,24 @@ def encode(value: Any, handled: plain.PlainEvent | None = None) -> Encoded:
         ) from None
 
 
-def _encode_forwarded(model: Any, source: bytes, snapshot: Any) -> Encoded:
-    cls: Any = type(model)
+def _is_unchanged(model: Any, handled: plain.PlainEvent, source: bytes) -> bool:
+    """Equal values can have another JSON, such as a time in another zone, or a default that was assigned."""
+    if model is not handled.value:
+        return False
     try:
-        models.check_unchanged(model, plain.build_decoder(cls)(source) if snapshot is None else snapshot)
-        is_unchanged = True
+        read = plain.build_decoder(type(model))(source) if handled.snapshot is None else handled.snapshot
+        models.check_unchanged(model, read)
     except (msgspec.DecodeError, DecodeError):
-        is_unchanged = False
+        return False
+    encode = _encode
+    if models.is_pydantic(type(model)):
+        encode = functools.partial(model.__pydantic_serializer__.to_json, exclude_unset=True, warnings=False)
+    return encode(model) == encode(read)
+
+
+def _encode_forwarded(model: Any, handled: plain.PlainEvent, source: bytes) -> Encoded:
+    cls: Any = type(model)
+    is_unchanged = _is_unchanged(model, handled, source)
     if is_unchanged and not models.may_change_values(cls):
         return Encoded(source)
     data = _to_data(model)

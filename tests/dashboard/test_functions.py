@@ -21,7 +21,6 @@ from tests.support.waiting import eventually
 from sixfold import Context, Event, PermanentError, Publisher, TimeOrder, Tumbling, function
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
 from sixfold.dashboard import panels, records
-from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.declaration.topology import Topology
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
@@ -30,8 +29,8 @@ from sixfold.worker.event_time import coordinator
 from sixfold_events.type_registry import TypeRegistry
 
 
-async def count(record: Record, ctx: Context) -> None:
-    if record.value == b"unwelcome":
+async def count(value: bytes, ctx: Context) -> None:
+    if value == b"unwelcome":
         raise PermanentError("not this one")
     ctx.table("visits").put("ada", {"visits": 7})
     ctx.schedule(datetime.timedelta(days=1), shop.ReviewWanted(order_id="o-7"), name="ada/tomorrow")
@@ -44,18 +43,12 @@ async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
 ) -> None:
     topic = await create_topic(bus, names("visits"))
     name = names("count")
-    function: AnyFunction = Function(
-        name=name,
-        handler=count,
-        on=(),
-        raw_topics=(topic,),
-        tables=("visits",),
-        emits=(shop.ReviewWanted,),
-        timers=True,
-    )
+    declared = function(
+        name=name, on=topic, tables="visits", emits=shop.ReviewWanted, timers=True, ordering="partition"
+    )(count)
     await bus.publish([NewRecord(topic, value, b"ada") for value in (b"welcome", b"unwelcome")])
     own = Process(name=name, data_dir=bus_location.data_dir, registry=TypeRegistry([shop.ReviewWanted]), bus=bus)
-    async with run_kms(bus_location) as system, run_workers(own, [function]):
+    async with run_kms(bus_location) as system, run_workers(own, [declared]):
         operator = sign_token(system)
 
         async def wait_for_page(page: str, *texts: str) -> object:

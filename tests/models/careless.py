@@ -19,7 +19,7 @@ import msgspec
 
 from sixfold import ALL, Context, EffectivelyOnce, Event, ExactlyOnce, TableSpec, Tumbling, errors, function
 from sixfold import clock as clocks
-from sixfold.bus.base import NewRecord
+from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.bus.partitioner import MURMUR2, PARTITIONERS
 from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record
@@ -38,7 +38,7 @@ INTERVAL_S = 0.05
 """Between two events. The functions of a live run finish each event in this time."""
 WINDOW_MS = 200
 TIMEOUT_S = 6
-CURES_MAX = 6
+CURES_MAX = 7
 
 
 class Input(NamedTuple):
@@ -53,6 +53,8 @@ class Input(NamedTuple):
     has_key_by: bool = False
     partitioner: str = MURMUR2
     """That of the client that writes the records."""
+    is_plain: bool = False
+    """Whether the functions name the topics, and read each record as a dict."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,6 +64,10 @@ class Program:
     options: dict[str, Any]
     has_grace: bool
     emits_for_broadcast: bool
+    has_plain_results: bool = False
+    has_subclasses: bool = False
+    """Whether each class only inherits its format and its key."""
+    forgets_await: bool = False
     has_broadcast_function: bool = False
     quotes_keys: bool = False
 
@@ -105,7 +111,11 @@ def draw(rng: random.Random) -> tuple[Program, list[Step]]:
         is_repeated = skips_duplicates and not inputs[name].is_foreign and rng.random() < 0.2
         steps.append(Step(name, number, rng.choice(customers), rng.randint(1, 99), 2 if is_repeated else 1))
     inputs |= {name: item._replace(partitioner=rng.choice(list(PARTITIONERS))) for name, item in inputs.items()}
-    return program, steps
+    inputs |= {name: item._replace(is_plain=rng.random() < OMISSION_SHARE) for name, item in inputs.items()}
+    omissions: dict[str, Any] = {
+        name: rng.random() < OMISSION_SHARE for name in ("has_plain_results", "has_subclasses", "forgets_await")
+    }
+    return dataclasses.replace(program, **omissions), steps
 
 
 def _draw_input(rng: random.Random) -> Input:
@@ -162,34 +172,43 @@ class Application:
         self._partitions = partitions
         self.start_ms = 0
         """The time of the first event, which begins a window."""
+        self.topics: list[TopicSpec] = []
         self.result = self._declare_class("Result", "customer")
+        self._emits = self.result.__event__.topic if program.has_plain_results else self.result
         self.functions: list[AnyFunction] = []
         self.published = {}
         self._consumed = {}
+        """For each input, its class or the name of its topic."""
         for name, item in program.inputs.items():
-            self.published[name] = self._declare_class(f"Raw{name}" if item.has_upstream else name, item.key)
-            self._consumed[name] = self._declare_class(name, "customer") if item.has_upstream else self.published[name]
+            source = self.published[name] = self._declare_class(f"Raw{name}" if item.has_upstream else name, item.key)
+            target = self._declare_class(name, "customer") if item.has_upstream else source
+            self._consumed[name] = target.__event__.topic if item.is_plain else target
             if item.has_upstream:
-                self._declare_converter(self.published[name], self._consumed[name])
+                self._declare_converter(source.__event__.topic if item.is_plain else source, self._consumed[name])
         if program.has_broadcast_function:
-            self._declare_converter(self._consumed["Change"], self.result, delivery="effectively-once")
+            self._declare_converter(self._consumed["Change"], self._emits, delivery="effectively-once")
         self._declare_main()
 
     def _declare_class(self, name: str, key: str | None) -> Any:
         namespace = {"__annotations__": {"customer": str, "number": int, "value": int}, "__module__": __name__}
-        options = {"type": f"{self._prefix}.{name.lower()}", "key": key, "partitions": self._partitions}
+        options = {"type": f"{self._prefix}.{name.lower()}", "partitions": self._partitions}
         metaclass: Any = type(Event)
-        return metaclass(name, (Event,), namespace, format="json", **options)
+        if self._program.has_subclasses:
+            base = metaclass(f"{name}Base", (Event,), namespace, format="json", key=key)
+            cls = metaclass(name, (base,), {"__module__": __name__}, **options)
+        else:
+            cls = metaclass(name, (Event,), namespace, format="json", key=key, **options)
+        self.topics.append(TopicSpec(name=cls.__event__.topic, partitions=self._partitions))
+        return cls
 
     def _declare_converter(self, source: Any, target: Any, **options: Any) -> None:
-        async def convert(event: Any, ctx: Context) -> None:
-            ctx.emit(target(**msgspec.structs.asdict(event)))
+        async def convert(event: Any) -> Any:
+            return _create(target, **_to_dict(event))
 
         if options and self._program.inputs["Change"].has_key_by:
             options["key_by"] = {source: "customer"}
-        self.functions.append(
-            function(name=f"{target.__event__.type}.writer", on=source, emits=target, **options)(convert)
-        )
+        name = target if isinstance(target, str) else target.__event__.topic
+        self.functions.append(function(name=f"{name}.writer", on=source, emits=target, **options)(convert))
 
     def _declare_main(self) -> None:
         program = self._program
@@ -213,19 +232,31 @@ class Application:
         elif program.kind != "forward":
             options["tables"] = "rows"
         on = list(self._consumed.values())
-        declare = function(name=f"{self._prefix}.main", on=on, emits=self.result, key_by=key_by, **options)
+        declare = function(name=f"{self._prefix}.main", on=on, emits=self._emits, key_by=key_by, **options)
         self.functions.append(declare(self._handle))
 
     def _to_result(self, window: Any) -> Any:
-        return self.result(
-            customer=window.key, number=(window.start_ms - self.start_ms) // WINDOW_MS, value=window.value
-        )
+        number = (window.start_ms - self.start_ms) // WINDOW_MS
+        return _create(self._emits, customer=window.key, number=number, value=window.value)
 
-    async def _handle(self, event: Any, ctx: Context) -> None:
+    async def _handle(self, received: Any, ctx: Context) -> None:
         program = self._program
+        name = ctx.record.topic.rpartition(".")[2].title() if isinstance(received, dict) else type(received).__name__
+        event = Step(name, **_to_dict(received))
         key = urllib.parse.quote(event.customer, safe="") if program.quotes_keys else event.customer
         value = None
-        match program.kind, type(event).__name__:
+        match program.kind, event.type:
+            case "total", _ if program.forgets_await:
+                value = ctx.table("rows").get(key, 0) + event.value  # type: ignore[operator]
+            case "history", _ if program.forgets_await:
+                value = 0 if ctx.table("rows").scan(f"{key}/") else event.value  # type: ignore[truthy-bool]
+            case "window", _ if program.forgets_await:
+                ctx.window(self._spec).add(key, self.start_ms, event.value)  # type: ignore[unused-coroutine]
+            case "forward" | "timeout", _ if program.forgets_await:
+                self._emit_later(ctx, event)  # type: ignore[unused-coroutine]
+            case _, "Order" if program.forgets_await:
+                row = ctx.table("rows").get(key)
+                value = 0 if row is None else event.value
             case "forward", _:
                 value = event.value
             case "total", _:
@@ -237,7 +268,7 @@ class Application:
             case "window", _:
                 await ctx.window(self._spec).add(key, self.start_ms + _to_elapsed_ms(event.number), event.value)
             case "timeout", "Order":
-                result = self.result(**msgspec.structs.asdict(event))
+                result = _create(self._emits, **_to_dict(received))
                 ctx.schedule(datetime.timedelta(seconds=TIMEOUT_S), result, name=key)
             case "timeout", "Change":
                 ctx.unschedule(key)
@@ -249,12 +280,25 @@ class Application:
             case _:
                 value = await ctx.table("rows").get(key if program.kind == "join" else "any", 0)
         if value is not None:
-            ctx.emit(self.result(customer=event.customer, number=event.number, value=value))
+            ctx.emit(_create(self._emits, customer=event.customer, number=event.number, value=value))
+
+    async def _emit_later(self, ctx: Context, event: Step) -> None:
+        ctx.emit(_create(self._emits, customer=event.customer, number=event.number, value=event.value))
 
 
-def apply_cure(program: Program, rejection: str) -> Program:
+def _create(target: Any, **fields: Any) -> Any:
+    """Returns an output for `target`, which is a class or the name of a topic."""
+    return fields if isinstance(target, str) else target(**fields)
+
+
+def _to_dict(event: Any) -> dict[str, Any]:
+    return event if isinstance(event, dict) else msgspec.structs.asdict(event)
+
+
+def apply_cure(program: Program, prefix: str, rejection: str) -> Program:
     """Changes `program` as the error message `rejection` advises first."""
     cures: dict[str, dict[str, Any]] = {
+        "write `await ": {"forgets_await": False},
         "grace_s=": {"has_grace": True},
         'Set ordering="time"': {"options": program.options | {"ordering": "time"}},
         'delivery="effectively-once"': {"options": program.options | {"delivery": "effectively-once"}},
@@ -262,7 +306,8 @@ def apply_cure(program: Program, rejection: str) -> Program:
         "in another function without key_by=": {"has_broadcast_function": True},
     }
     for name, item in program.inputs.items():
-        cures[f"key_by={{{name}: "] = {"inputs": program.inputs | {name: item._replace(has_key_by=True)}}
+        advice = f'key_by={{"{prefix}.{name.lower()}": ' if item.is_plain else f"key_by={{{name}: "
+        cures[advice] = {"inputs": program.inputs | {name: item._replace(has_key_by=True)}}
     for advice, changes in cures.items():
         if advice in rejection:
             return dataclasses.replace(program, **changes)
@@ -272,7 +317,7 @@ def apply_cure(program: Program, rejection: str) -> Program:
 async def run(program: Program, steps: list[Step], bus: str, prefix: str, partitions: int, *, is_live: bool) -> Run:
     try:
         application = Application(program, prefix, partitions)
-        harness = Harness(*application.functions, bus=bus)
+        harness = Harness(*application.functions, bus=bus, topics=application.topics)
     except errors.SixfoldError as error:
         return Run(Results(), str(error))
     rejection = ""
@@ -292,8 +337,13 @@ async def run(program: Program, steps: list[Step], bus: str, prefix: str, partit
                 await harness.until_idle()
         except errors.SixfoldError as error:
             rejection = str(error)
-        events = await harness.emitted(application.result)
-    return Run(Results((event.customer, event.number, event.value) for event in events), rejection)
+        records = await harness.records(application.result.__event__.topic)
+    results = Results()
+    for record in records:
+        event = msgspec.json.decode(record.value or b"")
+        assert program.has_plain_results or record.key == event["customer"].encode()
+        results[event["customer"], event["number"], event["value"]] += 1
+    return Run(results, rejection)
 
 
 async def _publish(harness: Harness, application: Application, step: Step, item: Input, partitions: int) -> None:
@@ -322,7 +372,7 @@ async def check(seed: int, bus: str) -> list[str]:
             if not rejection:
                 break
             rejections.append(rejection)
-            program = apply_cure(program, rejection)
+            program = apply_cure(program, prefix, rejection)
         assert not rejection, f"the cures do not help: {context}"
         assert results == expected, f"missing results {list(expected - results)}: {context}"
     return rejections

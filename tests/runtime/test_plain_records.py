@@ -9,6 +9,7 @@ import decimal
 import json
 import re
 import uuid
+from pathlib import Path
 from typing import Annotated, Any, Literal, TypedDict
 
 import pydantic
@@ -246,14 +247,73 @@ async def test_an_output_without_a_clear_place_stops_the_function(options: Any, 
             await harness.until_idle()
 
 
-async def test_a_returned_list_is_several_records_unless_the_input_is_an_array() -> None:
+async def test_a_returned_list_is_one_record() -> None:
     @function(on="in", emits="out")
     def split(line: str) -> list[str]:
         return line.split()
 
-    assert await run(split, b"a b") == ([b"a", b"b"], [])
-    with pytest.raises(errors.DeclarationError, match="it reads arrays"):
-        await run(declare_identity(list), [1, 2])
+    assert await run(split, b"a b", b"") == ([b'["a","b"]', b"[]"], [])
+
+
+async def test_a_json_string_that_is_read_as_text_is_logged_once() -> None:
+    with capture_logs() as logs:
+        await run(declare_identity(str, name="text"), b'"a" or "b"')
+        await run(declare_identity(str, name="json"), "a", "b")
+    assert [line["function"] for line in logs if line.get("action") == "decode.json_string"] == ["json"]
+
+
+class Price(pydantic.BaseModel):
+    at: datetime.datetime
+    cents: decimal.Decimal
+    currency: str = "EUR"
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda price: price.model_copy(), {}),
+        (lambda price: setattr(price, "at", price.at.astimezone(datetime.UTC)), {"at": "2027-01-04T10:00:00Z"}),
+        (lambda price: setattr(price, "cents", round(price.cents, 2)), {"cents": "5.00"}),
+        (lambda price: setattr(price, "currency", "EUR"), {}),
+    ],
+    ids=["copy", "zone", "digits", "default"],
+)
+async def test_a_model_that_only_equals_its_input_is_written_itself(change: Any, expected: dict[str, str]) -> None:
+    @function(on="in", emits="out")
+    def convert(price: Price) -> Price:
+        return change(price) or price
+
+    fields = {"at": "2027-01-04T12:00:00+02:00", "cents": "5"}
+    (output,), _ = await run(convert, fields | {"secret": "x"})
+    assert json.loads(output or b"") == fields | {"currency": "EUR"} | expected
+
+
+async def test_a_row_that_needs_a_type_stops_the_function_and_loses_nothing(tmp_path: Path) -> None:
+    async def join(name: str, ctx: Context) -> None:
+        assert ctx.record.key is not None
+        ctx.table("teams").put(ctx.record.key, await ctx.table("teams").get(ctx.record.key, set()) | {name})
+
+    async with Harness(function(on="in", tables="teams")(join), data_dir=tmp_path) as harness:
+        await harness.publish("ada", "bob", topic="in", key="k")
+        with pytest.raises(errors.DeclarationError, match=re.escape('tables={"teams": set[str]}')):
+            await harness.until_idle()
+    declared = function(on="in", tables={"teams": set[str]})(join)
+    async with Harness(declared, data_dir=tmp_path) as harness:
+        await harness.until_idle()
+        assert await harness.table(declared, "teams") == {"k": {"ada", "bob"}}
+
+
+@pytest.mark.parametrize("key", ["ada", "all", None])
+async def test_the_record_has_its_original_key_after_key_by(key: str | None) -> None:
+    @function(on="in", emits="out", key_by=lambda value: "all")
+    async def restore(value: bytes, ctx: Context) -> None:
+        ctx.emit([ctx.key, ctx.row_key], key=ctx.record.key)
+
+    async with Harness(restore) as harness:
+        await harness.publish_records(create_record(b"x", key))
+        await harness.until_idle()
+        (record,) = await harness.records("out")
+    assert (record.key, json.loads(record.value or b"")) == (key and key.encode(), ["all", key or "(no key)"])
 
 
 async def test_an_output_has_the_key_of_its_call_or_its_class_or_its_input() -> None:
@@ -510,3 +570,41 @@ async def test_invoke_and_replay_take_plain_records() -> None:
         assert [(output["topic"], output["data"]) for output in invocation.outputs] == [("out.a", {"total": 10})]
         await invoke.invoke(declare(1), {"id": "b", "cents": 1}, process=process, emit=True)
         assert await harness.client.read("out.b") == [{"total": 1}]
+        (output,) = (await invoke.invoke(declare_identity(dict), {}, process=process, key="c")).outputs
+        assert output["partitionkey"] == "c"
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (lambda order: order["id"] % 2, lambda order: order["id"] % 3),
+        (lambda order, record: record.key, lambda order, record: record.topic),
+    ],
+    ids=["value", "record"],
+)
+async def test_a_key_function_that_would_miss_the_rows_stops_its_function(
+    before: Any, after: Any, tmp_path: Path
+) -> None:
+    async def count(order: dict[str, Any], ctx: Context) -> None:
+        ctx.table("counts").put(ctx.key, await ctx.table("counts").get(ctx.key, 0) + 1)
+
+    async def start(key: Any) -> int:
+        declared = function(on="in", tables="counts", key_by=key)(count)
+        async with Harness(declared, data_dir=tmp_path) as harness:
+            await harness.publish({"id": 2}, topic="in", key="k")
+            await harness.until_idle()
+            (total,) = (await harness.table(declared, "counts")).values()
+            return int(total)
+
+    assert [await start(before), await start(before)] == [1, 2]
+    with pytest.raises(errors.DeclarationError, match="but the state is stored by another key"):
+        await start(after)
+    assert await start(before) == 4
+
+
+async def test_a_topic_beside_a_class_is_read_as_json_without_an_annotation() -> None:
+    declared = declare_identity(Any, on=[Placed, "in"])
+    async with Harness(declared) as harness:
+        await harness.publish_records(create_record({"a": 1}, headers=[("ce_type", b"theirs")]))
+        await harness.until_idle()
+        assert await harness.emitted("out") == [{"a": 1}]

@@ -403,3 +403,28 @@ async def test_a_deleted_changelog_is_built_again_from_an_export(bus: Bus, names
         await shop.publish(1)
         await shop.wait_for(6, 6)
     assert await shop.count_timers() == 12
+
+
+async def test_a_function_of_plain_records_is_repaired() -> None:
+    @function(on="payments", emits="fees.*", tables="totals", key_by="account", timers=True)
+    async def total(pay: dict[str, Any], ctx: Context) -> None:
+        cents = await ctx.table("totals").get(ctx.key, 0) + incident.factor
+        ctx.table("totals").put(ctx.key, cents)
+        ctx.emit({"cents": cents}, topic=f"fees.{ctx.key}")
+        ctx.schedule(datetime.timedelta(days=1), {"cents": 10 * incident.factor}, topic="fees.later")
+
+    clock = ManualClock()
+    async with Harness(total, clock=clock) as harness:
+        incident = Incident(harness, total, clock)
+        await harness.publish({"account": "ada"}, topic="payments")
+        await harness.advance(datetime.timedelta(minutes=1))
+        await incident.export("export")
+        incident.factor = 2
+        await harness.publish({"account": "ada"}, topic="payments")
+        await harness.advance(datetime.timedelta(minutes=1))
+        (output,) = (await incident.repair()).outputs
+        assert [event["data"]["cents"] for event in (*output.sent, *output.corrected)] == [3, 2]
+        assert await incident.read() == {"ada": 2}
+        harness.start()
+        await harness.advance(datetime.timedelta(days=2))
+        assert await harness.emitted("fees.later") == [{"cents": 10}] * 2

@@ -443,3 +443,26 @@ def test_a_cancelled_run_is_undone_and_a_terminated_one_does_not_block_its_appli
 
 def test_two_versions_of_one_package_run_side_by_side(sixfold: Sixfold, tmp_path: Path) -> None:
     assert packages.run_side_by_side(sixfold, tmp_path) == {"old-shop": "1.0", "new-shop": "2.0"}
+
+
+PLAIN_APP = """
+from sixfold import Context, function
+
+@function(name="plain-count", on="plain.added", emits="plain.count*", tables="totals", key_by=lambda added: added["key"])
+async def count(added: dict, ctx: Context) -> None:
+    total = await ctx.table("totals").get(ctx.key, 0) + 1
+    ctx.table("totals").put(ctx.key, total)
+    ctx.emit({"total": total, "label": "LABEL"}, topic="plain.counted")
+"""
+
+
+def test_a_function_of_plain_records_is_released_and_creates_its_topics(sixfold: Sixfold, tmp_path: Path) -> None:
+    plain = Project(sixfold, tmp_path / "plain")
+    for total, label in enumerate(("one", "two"), 1):
+        plain.file.write_text(PLAIN_APP.replace("LABEL", label))
+        plain.release("--no-canary")
+        plain.add("ada")
+        eventually_sync(lambda: "plain.counted" in sixfold.run_ok("topics", "list"), "the topic exists")
+        assert plain.read_results(total)[-1] == {"total": total, "label": label}
+    plain.file.write_text(PLAIN_APP.replace('added["key"]', 'added["key"].upper()'))
+    assert "stored by another key" in json.dumps(plain.release("--no-canary", code=1))

@@ -55,6 +55,7 @@ async def invoke(
     event_type: Annotated[
         str | None, typer.Option("--type", help="Type or topic of the event, if the function consumes several.")
     ] = None,
+    key: Annotated[str | None, typer.Option("--key", help="Key of the record, if it has no event class.")] = None,
     emit: Annotated[bool, typer.Option("--emit", help="Publish the emitted events.")] = False,
 ) -> Result:
     """Call a function with an event or a record of the log. Print its result and the events it would emit.
@@ -76,19 +77,21 @@ async def invoke(
         )
     if position is None and count is not None:
         raise UsageError("--count needs --from, because --data and --event give one event")
+    if position is not None and key is not None:
+        raise UsageError("--key needs --data or --event, because a record of the log has its own")
     logs.to_terminal(include_stdlib=False)  # shows what the handler logs
     with Wait(f"waiting for {function} to return", is_endless=True):  # no spinner: the handler may start a debugger
         if position is not None:
             invocations = await _invoke_from(ctx, function, position, count or 1, emit=emit)
         else:
-            invocations = [await _invoke(ctx, function, data, event or "-", event_type, emit=emit)]
+            invocations = [await _invoke(ctx, function, data, event or "-", event_type, key, emit=emit)]
     has_failed = any(invocation.error is not None for invocation in invocations)
     view = Group(*map(_render, invocations))
     return Result(invocations[0] if count is None else invocations, view, exit_code=int(has_failed))
 
 
 async def _invoke(
-    ctx: typer.Context, name: str, text: str | None, file: str, event_type: str | None, *, emit: bool
+    ctx: typer.Context, name: str, text: str | None, file: str, event_type: str | None, key: str | None, *, emit: bool
 ) -> local_invoke.Invocation:
     function = resolve_function(ctx, name)
     print_resources_note(function, rolls_back=not emit)
@@ -98,7 +101,7 @@ async def _invoke(
             await runner.create_topics(process.require_bus(), [function], base.get_catalog(ctx).topic_settings.values())
         if isinstance(function, LambdaFunction):
             return await invoke_for_cli(function, data, process)
-        return await local_invoke.invoke(function, data, process=process, event_type=event_type, emit=emit)
+        return await local_invoke.invoke(function, data, process=process, event_type=event_type, key=key, emit=emit)
 
 
 async def _invoke_from(
@@ -196,7 +199,7 @@ def _render(outcome: local_invoke.Invocation) -> Group:
         parts.append(f"[bold]result[/bold] {escape(_to_json(outcome.result))}")
         word = "emitted" if outcome.emitted else "would emit"
         parts += [
-            f"[bold]{word}[/bold] {escape(event['type'] or 'a record')} to {escape(event['topic'])}: {escape(_to_json(event['data']))}"
+            f"[bold]{word}[/bold] {escape(event['type'] or 'a record')} to {escape(event['topic'] + _format_key(event))}: {escape(_to_json(event['data']))}"
             for event in outcome.outputs
         ]
         if outcome.reply is not None:
@@ -211,6 +214,11 @@ def _render(outcome: local_invoke.Invocation) -> Group:
         parts += [_format_timer(timer) for timer in outcome.timers]
     parts.append(f"[dim]{escape(outcome.function)} took {outcome.duration_ms:.1f} ms[/dim]")
     return Group(*parts)
+
+
+def _format_key(event: dict[str, Any]) -> str:
+    """The key of an event class is among its fields."""
+    return f" with the key {event['partitionkey']}" if "partitionkey" in event and not event["type"] else ""
 
 
 def _format_timer(timer: dict[str, Any]) -> str:

@@ -196,7 +196,7 @@ async def grow_function(
     pairs = ", ".join(f'{name}: "{field}"' for name, field in growth.key_by.items())
     lines: list[View] = [
         f"{function} keeps its state in {growth.partitions} partitions, and will read {declared.by_key_topic}.",
-        f'Start it with key_by={{{pairs}}} and ordering="time".',
+        f'Start it with {f"key_by={{{pairs}}}" if pairs else "its key_by="} and ordering="time".',
         "With another ordering, the events of a key that has moved can change their order.",
     ]
     if await pause.read(process.require_bus(), function):

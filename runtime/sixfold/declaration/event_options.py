@@ -1,6 +1,6 @@
 """Converts `on=`, `emits=` and `key_by=`, with the handler's annotations, to classes.
 
-A topic that is keys_by_name by its name or by a pattern gets a `PlainType`, unless the annotation has event classes for it. The
+A topic that is given by its name or by a pattern gets a `PlainType`, unless the annotation has event classes for it. The
 functions raise EventDefinitionError or ValueError, whose message lacks the name of the function.
 """
 
@@ -56,8 +56,16 @@ class KeyFunction:
         return format_key(self._compute(value, record) if self.takes_record else self._compute(value))
 
     def __repr__(self) -> str:
-        """It is stored with the tables, so it has no address."""
-        return "the result of a function"
+        """It is stored with the tables, so it has no address.
+
+        A changed function shows in the keys of earlier copies. These lack the original record, so a function that takes
+        it is described by the names and texts in its code, which are the same in each version of Python.
+        """
+        code = getattr(self._compute, "__code__", None)
+        if not self.takes_record or code is None:
+            return "the result of a function"
+        texts = (text for text in code.co_consts if isinstance(text, str) and text != self._compute.__doc__)
+        return f"the result of a function of {', '.join((*code.co_names, *map(repr, texts)))}"
 
 
 NewKey = Key | Broadcast | KeyFunction
@@ -89,7 +97,7 @@ def select_inputs(on: Any, annotation: Annotation, *, is_batch: bool) -> Inputs:
     members = [hint for hint in annotation.list_hints(is_batch=is_batch) if hint not in (Tombstone, ScheduleFired)]
     hints = tuple(hint for hint in members if not is_event_class(hint) and hint not in (Event, Any, object))
     declared = tuple(dict.fromkeys((*classes, *filter(is_event_class, members))))
-    if declared and not hints:
+    if declared and not hints and any(hint is Event or is_event_class(hint) for hint in members):
         is_default = {*names, *own_topics} == {cls.__event__.topic for cls in declared if is_event_class(cls)}
         return Inputs(declared, () if is_default else tuple(dict.fromkeys((*own_topics, *names))))
     if shared := set(names).intersection(own_topics):

@@ -23,7 +23,7 @@ from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.declaration.event_options import Broadcast, KeyFunction
-from sixfold.declaration.functions import AnyFunction, Function, FunctionDefinitionError, Retry
+from sixfold.declaration.functions import BY_KEY_SUFFIX, AnyFunction, Function, FunctionDefinitionError, Retry
 from sixfold_events import Event, Tombstone, cloudevents, plain
 from sixfold_events.event import Key, get_key, join_key, list_paths, read_path
 
@@ -33,7 +33,7 @@ DELETED_KEY_HEADER = "sixfold-deleted-key"
 TOPIC_HEADER = "sixfold-topic"
 """In the copy of a plain record: the topic of the original. Its `ce_type`, if it has one, belongs to its producer."""
 ORIGINAL_KEY_HEADER = "sixfold-original-key"
-"""The key of the original record, if it is part of the event's identity. An inbox finds the row of the original by it."""
+"""The key of the original record, if the copy has another."""
 TIMESTAMP_HEADER = "sixfold-timestamp"
 """In each copy: the timestamp that a handler would have seen in the original, in Unix milliseconds."""
 
@@ -152,10 +152,10 @@ def copy_to_key(
     """Returns the record that brings `event` to the partition of `key`. `Partitioners.place` chooses that."""
     value = None if isinstance(event, Tombstone) else record.value
     number = NULL_KEY_PARTITION if key is None else None
-    return NewRecord(target.by_key_topic, value, key, _copy_headers(record, event), number, now_ms)
+    return NewRecord(target.by_key_topic, value, key, _copy_headers(record, event, key), number, now_ms)
 
 
-def _copy_headers(record: Record, event: Event | Tombstone) -> list[Header]:
+def _copy_headers(record: Record, event: Event | Tombstone, key: bytes | None) -> list[Header]:
     """Returns the headers for a copy. Adds the type and the id, if only the record's topic and position tell them."""
     added: dict[str, bytes | None] = {TIMESTAMP_HEADER: b"%d" % _find_origin_timestamp_ms(record)}
     event_type = event.__event__.type.encode()
@@ -164,33 +164,41 @@ def _copy_headers(record: Record, event: Event | Tombstone) -> list[Header]:
     elif dict(record.headers).get("ce_type") != event_type:
         added["ce_type"] = event_type
     identity = cloudevents.get_identity(record.headers, record.value)
-    if identity is not None and identity.startswith(cloudevents.APPLICATION_SOURCES):
+    if record.key != key:
         added[ORIGINAL_KEY_HEADER] = record.key
     if event.__event__.rows or identity is None:
         suffix = "-deleted" if isinstance(event, Tombstone) else ""
         added["ce_id"] = f"{binding.format_position_id(record)}{suffix}".encode()
     if isinstance(event, Tombstone):
         added[DELETED_KEY_HEADER] = get_key(event)
-    replaced = {origin.HEADER, binding.HEADER, TOPIC_HEADER, *added}
+    replaced = {origin.HEADER, binding.HEADER, TOPIC_HEADER, ORIGINAL_KEY_HEADER, *added}
     headers = [header for header in record.headers if header[0] not in replaced]
     headers += added.items()
     return headers
 
 
-def restore_timestamp(function: AnyFunction, record: Record) -> Record:
+def restore_original(function: AnyFunction, record: Record) -> Record:
     """Returns `record` as the handler of `function` sees it, with a timestamp that does not depend on a lag.
 
-    A copy gets the timestamp of its original, and for a plain record, which has no class, also its topic. With time order, an emitted or imported event gets that of its origin.
+    A copy gets the key and the timestamp of its original, and for a plain record, which has no class, also its topic.
+    With time order, an emitted or imported event gets the timestamp of its origin.
     """
     timestamp_ms = _find_origin_timestamp_ms(record) if function.ordering == "time" else record.timestamp_ms
     if record.topic == function.by_key_topic:
         with contextlib.suppress(ValueError):  # another program has written the record
             timestamp_ms = int(dict(record.headers).get(TIMESTAMP_HEADER) or b"")
-        if function.plain_inputs and (topic := dict(record.headers).get(TOPIC_HEADER)):
-            record = msgspec.structs.replace(record, topic=topic.decode())
+        topic = dict(record.headers).get(TOPIC_HEADER) if function.plain_inputs else None
+        key = get_original_key(record)
+        record = msgspec.structs.replace(record, topic=topic.decode() if topic else record.topic, key=key)
     if timestamp_ms == record.timestamp_ms:
         return record
     return msgspec.structs.replace(record, timestamp_ms=timestamp_ms)
+
+
+def get_original_key(record: Record) -> bytes | None:
+    """Returns the key that `record` had before `key_by=`."""
+    is_copy = record.topic.endswith(BY_KEY_SUFFIX)
+    return dict(record.headers).get(ORIGINAL_KEY_HEADER, record.key) if is_copy else record.key
 
 
 def _find_origin_timestamp_ms(record: Record) -> int:

@@ -35,6 +35,7 @@ from sixfold.worker import output_topics
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import AnyEvent, DecodeError, Event, cloudevents, is_event, json_format, plain, plain_encoding
 from sixfold_events.errors import EventDataError
+from sixfold_events.event import format_key
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,12 +80,13 @@ async def invoke(
     *,
     process: Process,
     event_type: str | None = None,
+    key: str | None = None,
     emit: bool = False,
     is_delivery: bool = False,
 ) -> Invocation:
     """Calls `function` with `event`: an event, JSON with its fields, or a CloudEvent in JSON format.
 
-    For a topic of plain records, `event` is the record's value. `event_type` selects the type or the topic if the
+    For a topic of plain records, `event` is the record's value, and `key` its key. `event_type` selects the type or the topic if the
     function consumes several. The initial table rows are those
     stored on the process's bus; without a bus, tables are empty. Raises EventDataError, which names the field, if the
     JSON does not fit the type. Raises UsageError for a type that the function does not consume, and for `emit` without
@@ -95,8 +97,10 @@ async def invoke(
     for cls in itertools.filterfalse(plain.is_plain, function.emits) if emit else ():
         await resolver.get_schema_prefix(process, cls)
     if topic := _select_plain_topic(function, event, event_type):
-        record, parsed = await _read_plain_record(function, topic, event, process)
+        record, parsed = await _read_plain_record(function, topic, event, format_key(key), process)
         attributes = cloudevents.parse_attributes(record.headers)
+    elif key is not None:
+        raise errors.UsageError(f"{function.name} reads an event class, whose fields have the key; omit --key")
     else:
         parsed, attributes = read_event(function, event, process=process, event_type=event_type)
         record = await _to_record(function, parsed, attributes, process)
@@ -169,11 +173,16 @@ def _select_plain_topic(function: AnyFunction, event: object, name: str | None) 
     return name if name in patterns or topic_patterns.is_match(name, *patterns) else ""
 
 
-async def _read_plain_record(function: AnyFunction, topic: str, value: object, process: Process) -> tuple[Record, Any]:
-    """Returns the record without a key that `function` would read for `value`, with its event. Raises DecodeError."""
+async def _read_plain_record(
+    function: AnyFunction, topic: str, value: object, key: bytes | None, process: Process
+) -> tuple[Record, Any]:
+    """Returns the record that `function` would read for `value`, with its event. Raises DecodeError."""
     payload = cloudevents.Payload(plain.get_type(topic), None, None, plain_encoding.encode(value).value, ())
     message = publisher.create_record(payload, source="/invoke", clock=process.clock)
-    record = Record(topic, 0, -1, message.timestamp_ms or 0, None, message.value, binding.remove(message.headers))
+    partition = await _find_partition(process.bus, function, topic, key)
+    record = Record(
+        topic, partition, -1, message.timestamp_ms or 0, key, message.value, binding.remove(message.headers)
+    )
     decode = functools.partial(create_decoder(function, process.registry).decode, record)
     event = await resolver.decode_with_lookup(process, decode)
     return await _apply_key_by(function, record, process) or record, event
@@ -223,12 +232,15 @@ async def _apply_key_by(function: AnyFunction, record: Record, process: Process)
     copy, *_ = copies
     number = copy.partition
     if number is None:
-        number = await _predict_partition(process.require_bus(), function, copy.key or b"", partitions)
+        number = await _find_partition(process.bus, function, topic, copy.key)
     return Record(topic, number, -1, record.timestamp_ms, copy.key, copy.value, copy.headers)
 
 
-async def _predict_partition(bus: Bus, function: AnyFunction, key: bytes, partitions: int) -> int:
-    return partitioner.PARTITIONERS[await Partitioners(bus, function).predict()](key, partitions)
+async def _find_partition(bus: Bus | None, function: AnyFunction, topic: str, key: bytes | None) -> int:
+    if bus is None or key is None or topic_patterns.has_wildcard(topic):
+        return 0
+    spec = (await bus.topics([topic])).get(topic)
+    return partitioner.PARTITIONERS[await Partitioners(bus, function).predict()](key, spec.partitions) if spec else 0
 
 
 def read_event(
@@ -351,10 +363,7 @@ async def _to_record(
     if key_field is not None and not isinstance(key_field, Broadcast):
         original = Record(message.topic, 0, -1, attributes.time_ms, key, message.value, headers)
         key = key_by.compute_key(event, key_field, original)
-    partition = 0
-    if process.bus is not None and key is not None:
-        spec = (await process.bus.topics([topic])).get(topic)
-        partition = await _predict_partition(process.bus, function, key, spec.partitions) if spec is not None else 0
+    partition = await _find_partition(process.bus, function, topic, key)
     return Record(topic, partition, -1, attributes.time_ms, key, message.value, headers)
 
 

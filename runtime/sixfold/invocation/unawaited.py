@@ -136,7 +136,7 @@ def _list_kept_calls(module: str) -> set[str]:
                     ast.Assign(targets=[ast.Name(id=variable)], value=ast.Call(func=callee))
                     | ast.AnnAssign(target=ast.Name(id=variable), value=ast.Call(func=callee))
                 ) if variable not in used:
-                    names.add(getattr(callee, "attr", None) or getattr(callee, "id", ""))
+                    names.add(str(getattr(callee, "attr", None) or getattr(callee, "id", "")))
     return names
 
 

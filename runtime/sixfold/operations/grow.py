@@ -17,6 +17,7 @@ from sixfold.bus import reader
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
+from sixfold.declaration.event_options import Broadcast, NewKey
 from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.operations import rewind
 from sixfold.process import Process
@@ -36,7 +37,7 @@ class Growth(msgspec.Struct, frozen=True, kw_only=True):
     topics: dict[str, int]
     """The topics that have grown, with their number of partitions."""
     key_by: dict[str, str]
-    """What the function's `key_by=` must have: the field for the name of each class."""
+    """What the function's `key_by=` still needs: the field for the name of each class."""
 
 
 async def keep_state(process: Process, function: AnyFunction) -> Growth:
@@ -67,7 +68,7 @@ async def keep_state(process: Process, function: AnyFunction) -> Growth:
         partitions = [TopicPartition(topic, number) for topic in pending for number in range(grown[topic])]
         with Wait(f"copying the offsets of {name}"):
             await key_by_offsets.move(process, target, partitions, count)
-    fields = {cls.__name__: field for cls, field in keys.items()}
+    fields = {cls.__name__: str(field) for cls, field in keys.items() if cls not in function.key_by}
     return Growth(function=name, partitions=count, topics=grown, key_by=fields)
 
 
@@ -100,10 +101,17 @@ async def _count_state_partitions(bus: Bus, function: AnyFunction) -> int:
     return max(counts.values())
 
 
-def _select_key(function: AnyFunction, cls: type[Event]) -> str:
+def _select_key(function: AnyFunction, cls: type[Event]) -> NewKey:
     own_key = cls.__event__.key
     field = function.key_by.get(cls, own_key)
-    if not isinstance(field, str) or own_key not in (None, field):
+    if own_key is None and field is not None and not isinstance(field, Broadcast):
+        return field
+    if cls.__event__.is_plain:
+        raise errors.UsageError(
+            f"expected a key_by= that gives the records of {cls.__name__} their present key, found none; add "
+            f"key_by=lambda value, record: record.key, and repeat the command. If the records have no key, {_GUIDE}"
+        )
+    if not isinstance(field, str) or field != own_key:
         raise errors.UsageError(
             f"expected the field that is the key of {cls.__name__}'s records, found {field!r}; name it with key= in "
             f"the class, and not differently in key_by=. If the records have no key, {_GUIDE}"

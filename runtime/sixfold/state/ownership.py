@@ -169,7 +169,7 @@ class Owner(msgspec.Struct, frozen=True):
             return RowKeyError(
                 f"table {table!r}: expected the event's key {_show(key)} or a key that begins with {_show(key + b'/')}, "
                 f"found {_show(row_key)}. The rows of other keys are in other partitions. To give the events this key, "
-                f"declare {option}. {_SHARING}. {_NEW_NAME}"
+                f'declare {option}; for a result over all keys, key_by=lambda event: "all". {_SHARING}. {_NEW_NAME}'
             )
         error_class = RowKeyError if self.ownership.is_join else errors.PermanentError
         return error_class(
@@ -208,6 +208,8 @@ def to_key_text(key: object, place: str) -> str:
     text = find_key_text(key)
     if text is None:
         cure = f"use the name {NULL_KEY_NAME!r} for None" if key is None else "convert it"
+        if isinstance(key, bytes | str):
+            cure = "it is not UTF-8, so declare key_by=lambda event, record: record.key.hex(), and use ctx.key"
         raise RowValueError(
             f"{place}: expected text, an int, a UUID, an Enum or a date as a key, found {key!r}; {cure}"
         )

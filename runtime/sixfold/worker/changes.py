@@ -21,6 +21,7 @@ from sixfold import errors, row_codec
 from sixfold.bus import binding, offset_metadata, reader
 from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Start, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
+from sixfold.declaration.event_options import KeyFunction
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
@@ -31,7 +32,7 @@ from sixfold.state.overlay import TableReader
 from sixfold.state.partitioners import Partitioners
 from sixfold.state.queries import CommittedRows
 from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError, plain
+from sixfold_events import DecodeError, Event, plain
 from sixfold_events.event import get_key
 
 SAMPLE_RECORDS = 100
@@ -301,9 +302,12 @@ class _KeyByCheck:
                     self.moved_topics.add(item.topic)
                 return ""
             return _explain_new_group(item) if was_handled else ""
-        if stored_keys == {declarations.hash_text(item.key)} or not await self._depends_on_key():
+        is_same = stored_keys == {declarations.hash_text(item.key)}
+        key = self._function.key_by.get(_find_class(self._function, item))
+        may_differ = not is_same or (isinstance(key, KeyFunction) and not key.takes_record)
+        if not may_differ or not await self._depends_on_key():
             return ""
-        if await _has_declared_keys(self._process, self._function, item, self._copy_ends):
+        if await _has_declared_keys(self._process, self._function, item, self._copy_ends, default=is_same):
             return ""
         return f"the key of {item.type} is now {item.key}, but the state is stored by another key; {_NEW_NAME}"
 
@@ -397,24 +401,26 @@ def _explain_new_group(item: Input) -> str:
     return f"{item.type} {change}, so events of {item.topic} would be handled again or skipped; {_NEW_NAME}{growth}"
 
 
+def _find_class(function: AnyFunction, item: Input) -> type[Event]:
+    classes = {cls.__event__.topic: cls for cls in function.on if cls.__event__.type == item.type}
+    return classes.get(item.topic) or next(iter(classes.values()))
+
+
 async def _has_declared_keys(
-    process: Process, function: AnyFunction, item: Input, ends: Mapping[TopicPartition, int]
+    process: Process, function: AnyFunction, item: Input, ends: Mapping[TopicPartition, int], *, default: bool = False
 ) -> bool:
     """Whether the last events of `item` before the offsets `ends` have the keys that `function` would give them.
 
-    Then only the name of the key has changed. False if no event shows that.
+    Then only the name of the key has changed. Returns `default` if no event shows that.
     """
-    if item.key == "ALL":
-        return False
-    classes = {cls.__event__.topic: cls for cls in function.on if cls.__event__.type == item.type}
-    cls = classes.get(item.topic) or next(iter(classes.values()))
-    if cls.__event__.rows:
-        return False
+    cls = _find_class(function, item)
+    if item.key == "ALL" or cls.__event__.rows:
+        return default
     field: Any = function.key_by.get(cls)
     decode: Callable[..., Any] = functools.partial(process.registry.decode_as, cls)
     if plain.is_plain(cls):
         decode = functools.partial(plain.Reader(cls).read, registry=process.registry)
-    is_confirmed = False
+    is_confirmed = default
     for record in map(binding.verify, await reader.read_last_records(process.require_bus(), ends, SAMPLE_RECORDS)):
         is_only_type = plain.is_plain(cls) and record.topic == item.topic
         if record.value is None or not (is_only_type or key_by.get_copied_type(record) in (b"", item.type.encode())):

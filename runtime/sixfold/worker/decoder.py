@@ -30,6 +30,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
+import structlog
 
 from sixfold import errors
 from sixfold.bus import binding, own_events
@@ -397,6 +398,8 @@ class PlainDecoder:
             if not self._filter.admits(record, read):
                 return SkipReason.FILTER
         if value is not None and not is_deleted:
+            if reader.cls.hints == (str,) and value.startswith(b'"') and _is_json(value):
+                _log_json_string(self._function.name)
             return reader.read(value, record.headers, self._registry) or SkipReason.UNKNOWN_TYPE
         key = dict(record.headers).get(DELETED_KEY_HEADER) if is_copy else record.key
         return SkipReason.TOMBSTONE if key is None else Tombstone(reader.cls, key.decode(errors="surrogateescape"))
@@ -413,6 +416,20 @@ class PlainDecoder:
             matches = (reader for pattern, reader in self._readers.items() if topic_patterns.is_match(topic, pattern))
             self._readers_by_topic[topic] = self._readers.get(topic) or next(matches, None)
         return self._readers_by_topic[topic]
+
+
+def _is_json(value: bytes) -> bool:
+    return bool(plain.to_json_data(value) != value.decode(errors="backslashreplace"))
+
+
+@functools.lru_cache(maxsize=1024)
+def _log_json_string(function: str) -> None:
+    structlog.get_logger().warning(
+        "a record is a JSON string, and a parameter of the type str gets its quotes and escapes; to decode JSON, "
+        "annotate the parameter as Any",
+        action="decode.json_string",
+        function=function,
+    )
 
 
 class RawDecoder:

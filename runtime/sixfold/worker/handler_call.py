@@ -9,7 +9,7 @@ import functools
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent import futures
-from typing import Any, get_origin
+from typing import Any
 
 import structlog
 
@@ -240,18 +240,19 @@ def _is_reply(function: AnyFunction, result: Any) -> bool:
 
 def _check_plain_result(function: AnyFunction, result: Any) -> None:
     """Raises ResultError for a result that its author may have meant as something else than the values of records."""
-    hints = [get_origin(hint) or hint for cls in function.plain_inputs for hint in cls.hints]
     if function.batch is not None:
         advice = "a batch handler emits with ctx[index].emit, because each output belongs to one record"
     elif isinstance(result, bool):
         advice = "to keep a record, return its value, and to drop it, None"
     elif isinstance(result, tuple) and not all(map(is_event, result)):
-        advice = "return a list for several records, and set a key with ctx.emit(value, key=…)"
-    elif isinstance(result, list) and list in hints:
-        advice = "it reads arrays, so call ctx.emit with the list for one record, or with each item for several"
+        advice = "for several records or for a key, call ctx.emit(value, key=…), and for a JSON array, return a list"
     else:
         return
     raise ResultError(f"{function.name}: cannot publish the handler's result, a {type(result).__name__}; {advice}")
+
+
+def _is_declared(value: Any) -> bool:
+    return is_event(value) or isinstance(value, Tombstone)
 
 
 def _list_returned_events(function: AnyFunction, result: Any) -> Sequence[Any] | None:
@@ -261,8 +262,8 @@ def _list_returned_events(function: AnyFunction, result: Any) -> Sequence[Any] |
     values = result if isinstance(result, list | tuple) else [result]
     if function.plain_outputs and not (inspect.isawaitable(result) or isinstance(result, Iterator | AsyncIterator)):
         _check_plain_result(function, result)
-        return [value for value in values if value is not None]
-    events = [value for value in values if is_event(value) or isinstance(value, Tombstone)]
+        return values if values and all(map(_is_declared, values)) else [result]
+    events = [value for value in values if _is_declared(value)]
     if events and function.batch is not None:
         advice = "a batch handler emits with ctx[index].emit, because each output belongs to one record"
     elif len(events) == len(values):
@@ -278,7 +279,7 @@ def _list_returned_events(function: AnyFunction, result: Any) -> Sequence[Any] |
     elif any(hasattr(value, "__event__") for value in values):
         advice = "a subclass of a declared model needs its own event_type(…)"
     elif isinstance(result, Iterator | AsyncIterator):
-        advice = "return a list"
+        advice = "call ctx.emit for each value"
     elif (function.emits or function.replies) and not function.returns_value:
         advice = (
             "add its topic to emits=, or, if the value is for direct invocations, annotate the handler's return type"

@@ -356,7 +356,8 @@ async def run_functions(
     functions = key_by.expand(functions) if runs_key_by else functions
     process.topology = Topology([*process.topology.functions.values(), *functions])
     process.topic_settings = {**process.topic_settings, **{spec.name: spec for spec in topics}}
-    await create_topics(process.require_bus(), functions, process.topic_settings.values())
+    created = await create_topics(process.require_bus(), functions, process.topic_settings.values())
+    await _warn_of_new_inputs(process.require_bus(), list(process.topology.functions.values()), created)
     await _log_replica_problems(process, functions)
     schemas = await process.resources.get(open_schemas)
     await schemas.register(cls for function in functions for cls in function.written_classes)
@@ -411,8 +412,8 @@ async def _run_workers(
 
 async def create_topics(
     bus: Bus, functions: Sequence[AnyFunction], declared: Iterable[TopicSpec] = (), events: Sequence[type[Event]] = ()
-) -> None:
-    """Creates the topics that `functions` and `events` need and `bus` lacks, with the settings in `declared`.
+) -> list[str]:
+    """Creates the topics that `functions` and `events` need and `bus` lacks, with the settings in `declared`. Returns their names.
 
     Existing topics are not changed, and changelogs are created at their first use. Raises BusRejectedError if this user
     may not see a topic that a function uses, or may not create a missing one. Raises TopicRejectedError if the
@@ -433,8 +434,8 @@ async def create_topics(
         structlog.get_logger().info(
             "created a topic", action="topic.created", topic=spec.name, partitions=spec.partitions
         )
-    await _warn_of_new_inputs(bus, functions, [spec.name for spec in missing])
     await topic_checks.check_new_changelogs(bus, functions, required | existing)
+    return [spec.name for spec in missing]
 
 
 async def _warn_of_new_inputs(bus: Bus, functions: Sequence[AnyFunction], created: Sequence[str]) -> None:

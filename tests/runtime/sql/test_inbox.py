@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 from sixfold import App, Context, PermanentError, Retry, Run, errors, function, step, workflow
 from sixfold.declaration.functions import AnyFunction
 from sixfold.sql.relay import RETRY_INTERVAL
-from sixfold.testing import Harness
+from sixfold.testing import Faults, Harness
 
 pytestmark = pytest.mark.integrity
 only_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
@@ -220,3 +220,22 @@ def test_the_django_project_of_the_guides_passes_its_tests(url: sa.URL, tmp_path
     run("-c", "from worker import app")
     options = ["--ds=mysite.settings", "--no-migrations", "-Werror", "--tb=short", f"-opythonpath={ROOT}"]
     run("-m", "pytest", "-p", "pytest_django.plugin", *options, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+
+
+@only_sqlite
+async def test_plain_records_are_booked_once_and_their_outputs_survive_a_crash(url: sa.URL) -> None:
+    bank = Bank(url, "engine")
+
+    @function(on="deposits", emits="bookings", resources=[bank.opener], delivery="at-least-once")
+    @bank.inbox.transactional
+    def book(event: dict[str, Any], ctx: Context, connection: sa.Connection) -> dict[str, Any]:
+        bank.book(connection, deposit(event["number"]))
+        return event
+
+    async with Harness(book, faults=Faults(seed=5, crash_before_commit=0.4)) as harness:
+        for number in range(8):
+            await harness.publish({"number": number}, topic="deposits", key=str(number))
+        await harness.until_idle()
+        assert sorted(bank.read_numbers()) == [*range(8)]
+        outputs = {(record.key, record.value) for record in await harness.records("bookings")}
+        assert outputs == {(b"%d" % number, b'{"number":%d}' % number) for number in range(8)}
