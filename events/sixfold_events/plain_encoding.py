@@ -56,13 +56,14 @@ def _is_unchanged(model: Any, handled: plain.PlainEvent, source: bytes) -> bool:
     """Equal values can have another JSON, such as a time in another zone, or a default that was assigned."""
     if model is not handled.value:
         return False
+    cls: Any = type(model)
     try:
-        read = plain.build_decoder(type(model))(source) if handled.snapshot is None else handled.snapshot
+        read = plain.build_decoder(cls)(source) if handled.snapshot is None else handled.snapshot
         models.check_unchanged(model, read)
     except (msgspec.DecodeError, DecodeError):
         return False
     encode = _encode
-    if models.is_pydantic(type(model)):
+    if models.is_pydantic(cls):
         encode = functools.partial(model.__pydantic_serializer__.to_json, exclude_unset=True, warnings=False)
     return encode(model) == encode(read)
 

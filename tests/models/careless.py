@@ -249,7 +249,7 @@ class Application:
             case "total", _ if program.forgets_await:
                 value = ctx.table("rows").get(key, 0) + event.value  # type: ignore[operator]
             case "history", _ if program.forgets_await:
-                value = 0 if ctx.table("rows").scan(f"{key}/") else event.value  # type: ignore[truthy-bool]
+                value = 0 if ctx.table("rows").scan(f"{key}/") else event.value
             case "window", _ if program.forgets_await:
                 ctx.window(self._spec).add(key, self.start_ms, event.value)  # type: ignore[unused-coroutine]
             case "forward" | "timeout", _ if program.forgets_await:

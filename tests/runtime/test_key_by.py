@@ -186,8 +186,9 @@ async def test_a_copy_is_the_same_event_under_the_new_key(field: str, key: bytes
         await harness.publish(Mixed(), headers={"tenant": "a"})
         await harness.until_idle()
         [original] = await harness.records("mixed")
+        [copy] = await harness.records(join.by_key_topic)
     [(event, ctx)] = calls
-    assert (event, ctx.record.key) == (Mixed(), key)
+    assert (event, copy.key, ctx.record.key) == (Mixed(), key, original.key)
     assert set(binding.remove(original.headers)) <= set(ctx.record.headers)
 
 
@@ -299,7 +300,7 @@ async def test_dead_letters_of_both_functions_can_be_redriven() -> None:
     async def join(order: Order, ctx: Context) -> None:
         if order.customer in failing:
             raise PermanentError("not yet")
-        ctx.emit(Note(text=f"{ctx.record.key!r} {ctx.record.partition}"))
+        ctx.emit(Note(text=f"{ctx.key.encode()!r} {ctx.record.partition}"))
 
     small = TopicSpec(name="join.by-key", record_bytes_max=2_000)
     async with Harness(join, topics=[small], allow_dead_letters=True) as harness:
@@ -321,7 +322,7 @@ async def test_dead_letters_of_both_functions_can_be_redriven() -> None:
 async def test_a_request_gets_a_reply_through_its_copy() -> None:
     @function(on=Order, key_by={Order: "customer"}, ordering="partition", replies=Note)
     async def serve(order: Order, ctx: Context) -> Note:
-        return Note(text=repr(ctx.record.key))
+        return Note(text=repr(ctx.key.encode()))
 
     small = TopicSpec(name="serve.by-key", record_bytes_max=2_000)
     async with Harness(serve, events=[RequestFailed], topics=[small], allow_dead_letters=True) as harness:

@@ -278,7 +278,9 @@ async def test_imported_rows_are_where_their_events_arrive(name: str, names: nam
         await run_until(shop, first, 1)
         assert await read_numbers(shop, first) == {key: [0, 1] for key in SHOPS}
         for key in SHOPS:
-            assert await invoke._predict_partition(bus, first, key.encode(), 3) == PARTITIONERS[name](key.encode(), 3)
+            assert await invoke._find_partition(bus, first, shop.topic, key.encode()) == PARTITIONERS[name](
+                key.encode(), 3
+            )
 
         await exporting.export(bus, first, tmp_path / "export", CLOCK)
         await sell(shop, 2, PARTITIONERS["crc32" if name == "murmur2" else "murmur2"])

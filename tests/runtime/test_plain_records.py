@@ -234,7 +234,7 @@ async def test_records_are_routed_to_topics_that_are_created_at_their_first_use(
         ({"emits": "a.*"}, lambda value, ctx: value, "name its topic"),
         ({"emits": ()}, lambda value, ctx: ctx.emit(value), "add its topic to emits="),
         ({}, lambda value, ctx: ctx.emit("out", value), "expected one value in each call"),
-        ({}, lambda value, ctx: ("key", value), "set a key with ctx.emit"),
+        ({}, lambda value, ctx: ("key", value), "for a key, call ctx.emit"),
         ({}, lambda value, ctx: bool(value), "to keep a record, return its value"),
         ({}, lambda value, ctx: map(str, value), "return a list"),
         ({"on": "i*", "emits": "*"}, lambda value, ctx: ctx.emit(value, topic="it"), "handle its own outputs"),

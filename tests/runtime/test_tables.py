@@ -151,12 +151,14 @@ def test_a_value_comes_back_unchanged_or_is_rejected(own: Typed, other: Typed, d
         (Account, Account(Decimal(1), ("a",)), "the tuple .* as the list"),  # type: ignore[arg-type]
         (Note, Note(Color.RED), "the Color .* as the str"),
         (Decimal | None, "1", "the str '1' .* as the Decimal"),
-        (Any, datetime.datetime.fromisoformat("2026-01-01T00:30+01:00"), "2025-12-31 23:30"),
+        (Any, datetime.datetime.fromisoformat("2026-01-01T00:30+01:00"), "2025-12-31 23:30.* tables="),
     ],
 )
 def test_put_says_why_it_rejects_a_value(value_type: Any, value: object, message: str) -> None:
     table: Table[Any] = Table("t", 0, StoredRows(), value_type)
-    with pytest.raises(RowValueError, match=f"table 't', row 'k': .*{message}"):
+    with pytest.raises(
+        RowTypeError if "tables=" in message else RowValueError, match=f"table 't', row 'k': .*{message}"
+    ):
         table.put("k", value)
     assert not table.writes()
 

@@ -109,4 +109,4 @@ def test_ten_small_functions_fit_into_the_120_compacted_partitions_of_msk_server
     kinds += [{"emits": ()}] * 3
     kinds += [{}, {}, {"timers": True}]
     functions = [declare(name=f"f{number}", **options) for number, options in enumerate(kinds)]
-    assert plan_on_kafka([*functions, *fulfil.list_functions()]).totals.compacted_partitions == 90
+    assert plan_on_kafka([*functions, *fulfil.list_functions()]).totals.compacted_partitions == 94

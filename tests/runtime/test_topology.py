@@ -40,7 +40,7 @@ TOPICS = sorted({cls.__event__.topic for cls in TYPES})
 Edge = tuple[str, str]
 
 
-async def ignore(event: object, ctx: Context) -> None:
+async def ignore(event: Event, ctx: Context) -> None:
     pass
 
 

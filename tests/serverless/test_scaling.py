@@ -168,7 +168,9 @@ SLEEPS = (0, 6)
         pytest.param([function(workers=SLEEPS, rate="1/s")(work)], MANY, False, id="rate limit"),
         pytest.param([function(workers=SLEEPS, retry=Retry(backoff_s=3))(fail)], MANY, False, id="retry"),
         pytest.param([function(workers=SLEEPS, retry=Retry(breaker=Breaker()))(fail)], MANY, False, id="breaker"),
-        pytest.param([function(workers=SLEEPS, batch=Batch(window_s=60))(work_on_all)], MANY, False, id="batch"),
+        pytest.param(
+            [function(workers=SLEEPS, batch=Batch(size=200, window_s=60))(work_on_all)], MANY, False, id="batch"
+        ),
     ],
 )
 def test_a_worker_is_behind_only_if_another_one_would_help(

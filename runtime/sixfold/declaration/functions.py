@@ -466,7 +466,7 @@ class Function(Generic[P, R]):
     def find_consumed(self, topic: str, output: type[Event]) -> list[type[Event]]:
         """Returns the classes as which it reads the outputs of the class `output` in `topic`, which can be a pattern."""
         classes = []
-        for cls in self.filtered_classes:
+        for cls in (cls for cls in self.on if cls is not ScheduleFired):
             is_same_type = plain.is_plain(cls) or plain.is_plain(output) or cls.__event__.type == output.__event__.type
             patterns = [cls.__event__.topic] if plain.is_plain(cls) or not self.topic_patterns else self.topic_patterns
             matches = (pattern for pattern in patterns if topic_patterns.may_overlap(pattern, topic))

@@ -97,7 +97,7 @@ class Topology:
         writer, *other_writers = writers
         inputs = [cls.__event__ for cls in function.on if cls is not ScheduleFired]
         written = {cls for output in writer.emits for cls in function.find_consumed(output.__event__.topic, output)}
-        other_types = set(function.filtered_classes) - written
+        other_types = set(function.on) - written - {ScheduleFired}
         if other_writers or other_types or len({item.topic for item in inputs}) > 1:
             return f"{function.name} merges events that {writer.name} emits with other events"
         if writer.extension is not None:

@@ -9,7 +9,7 @@ from typing import Any, Generic, NamedTuple, TypeVar, overload
 
 from sixfold import errors
 from sixfold.bus.base import ROW_BYTES_MAX, Rows
-from sixfold.row_codec import Codec, RowTypeError, RowValueError, format_type, get_codec, infer_type
+from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec, suggest_type
 from sixfold.state import rows
 from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
 from sixfold.state.ownership import Owner, to_key_text
@@ -20,8 +20,6 @@ __all__ = ["RowTooLargeError", "Table", "TableReader"]
 T = TypeVar("T")
 D = TypeVar("D")
 
-_VALUE_ERRORS = (ValueError, OverflowError, RecursionError)
-"""One event can cause these. A type that the table lacks would make a dead letter of each."""
 TTL_S_MAX = 100 * 366 * 86400
 
 
@@ -100,9 +98,8 @@ class Table(Generic[T]):
             data = self.codec.encode(value)
         except RowValueError as error:
             problem = f"{self._describe_row(key)}: {error}"
-            if self.codec.value_type is Any and not isinstance(error.__cause__, _VALUE_ERRORS):
-                declaration = f'tables={{"{self.name}": {format_type(infer_type(value))}}}'
-                raise RowTypeError(f"{problem}, as in {declaration}") from error.__cause__
+            if self.codec.value_type is Any and (hint := suggest_type(value)):  # each event would be a dead letter
+                raise RowTypeError(f'{problem}, as in tables={{"{self.name}": {hint}}}') from error.__cause__
             raise RowValueError(problem) from error.__cause__
         if ttl_s is None:
             self._write(encoded_key, data)

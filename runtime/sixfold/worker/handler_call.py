@@ -279,7 +279,7 @@ def _list_returned_events(function: AnyFunction, result: Any) -> Sequence[Any] |
     elif any(hasattr(value, "__event__") for value in values):
         advice = "a subclass of a declared model needs its own event_type(…)"
     elif isinstance(result, Iterator | AsyncIterator):
-        advice = "call ctx.emit for each value"
+        advice = "call ctx.emit for each value, or return a list of events"
     elif (function.emits or function.replies) and not function.returns_value:
         advice = (
             "add its topic to emits=, or, if the value is for direct invocations, annotate the handler's return type"
