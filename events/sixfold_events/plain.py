@@ -77,6 +77,14 @@ def to_json_data(value: bytes | None) -> Any:
         return (value or b"").decode(errors="backslashreplace")
 
 
+def is_json(value: bytes) -> bool:
+    try:
+        json_format.parse(value)
+    except DecodeError:
+        return False
+    return True
+
+
 def has_schemas(cls: PlainType) -> bool:
     """Whether the values of `cls` may be Avro, whose schemas the reader must look up."""
     return cls.hints not in ((bytes,), (str,))
@@ -229,11 +237,7 @@ def _is_avro(value: bytes, headers: Iterable[cloudevents.Header]) -> bool:
         return False
     if cloudevents.get_content_type(headers).endswith(b"avro") or not value.startswith((b"{", b"["), start):
         return True
-    try:
-        json_format.parse(value[start:])
-    except DecodeError:
-        return True
-    return False
+    return not is_json(value[start:])
 
 
 def _parse_avro(

@@ -117,6 +117,8 @@ def _add_unknown_fields(data: Any, original: Any, value: Any, path: str) -> list
             if field := fields.get(name):
                 inner = getattr(value, field.attribute, None)
                 paths += _add_unknown_fields(data.get(field.output_name), item, inner, f"{path}.{name}")
+                if field.output_name in data and field.output_name not in original:  # it was read by another name
+                    data[name] = data[field.output_name] if field.has_alias else data.pop(field.output_name)
             elif name not in data:
                 data[name] = item
                 paths.append(f"{path}.{name}".removeprefix("."))
@@ -126,6 +128,8 @@ def _add_unknown_fields(data: Any, original: Any, value: Any, path: str) -> list
 class _Field(NamedTuple):
     attribute: str
     output_name: str
+    has_alias: bool = False
+    """Whether the class has chosen `output_name`."""
 
 
 @functools.cache
@@ -134,7 +138,7 @@ def _index_fields(cls: Any) -> dict[str, _Field]:
     if not models.is_pydantic(cls):
         return {field.encode_name: _Field(field.name, field.encode_name) for field in models.list_fields(cls)}
     return {
-        accepted: _Field(name, field.serialization_alias or name)
+        accepted: _Field(name, field.serialization_alias or name, bool(field.serialization_alias))
         for name, field in cls.__pydantic_fields__.items()
         for accepted in models.list_accepted_names(name, field, models.get_config(cls))
     }

@@ -143,13 +143,23 @@ def select_output_headers(headers: Headers, output: Any, handled: Record) -> lis
     selected = []
     for name, value in _to_pairs(headers):
         if name.lower() in _VALUE_HEADERS:
-            is_plain = output.__event__.is_plain
-            is_selected = is_plain and (output.value == handled.value or (name, value) not in handled.headers)
+            is_selected = output.__event__.is_plain and (
+                output.value == handled.value
+                or (name, value) not in handled.headers
+                or _has_content_type(output.value, cloudevents.get_content_type([(name, value)]))
+            )
         else:
             is_selected = name.lower() not in _OWN_ATTRIBUTES and not name.startswith(_OWN_PREFIXES)
         if is_selected:
             selected.append((name, value))
     return selected
+
+
+def _has_content_type(value: bytes | None, content_type: bytes) -> bool:
+    """Whether `content_type` can describe `value`. That of Avro or of a CloudEvent needs further headers or fields."""
+    if value is None or not content_type or b"avro" in content_type or b"cloudevents" in content_type:
+        return False
+    return content_type.startswith(b"text/") or plain.is_json(value) == content_type.endswith(b"json")
 
 
 def _to_pairs(headers: Headers) -> list[cloudevents.Header]:

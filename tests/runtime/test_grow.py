@@ -117,7 +117,7 @@ async def test_state_is_kept_after_partitions_were_added(
             assert f"grow {shop.name} --keep-state" in await shop.read_error(declared)
         for declared in (before, after):
             growth = await grow.keep_state(shop.create_process(declared), declared)
-            assert (growth.partitions, growth.key_by) == (2, {})
+            assert (growth.partitions, growth.key_by) == (2, {} if declared is after else {"Sale": "shop"})
         async with shop.run(after):
             await eventually(lambda: all(4 in shop.numbers.get(name, ()) for name in SHOPS), "the backlog is handled")
             await grow.keep_state(shop.create_process(after), after)  # changes nothing now

@@ -130,7 +130,7 @@ async def test_the_event_type_is_taken_from_the_envelope_or_the_caller() -> None
     body = base64.b64encode(avro.codec(Bought).encode(Bought(who="ada", cents=1))).decode()
     binary = {"specversion": "1.0", "type": "bought", "data_base64": body}
     assert (await invoke(either, binary, process=create_offline_process())).result == "Bought"
-    with pytest.raises(UsageError, match="select one: bought, returned"):
+    with pytest.raises(UsageError, match="select one with --type: bought, returned"):
         await invoke(either, plain, process=create_offline_process())
     with pytest.raises(UsageError, match="does not consume thanked"):
         await invoke(either, plain, process=create_offline_process(), event_type="thanked")

@@ -412,6 +412,55 @@ async def test_copied_headers_are_kept_but_not_those_that_describe_another_recor
     assert not {"content-type", "ce_type", "traceparent"} & dict(other.headers).keys()
 
 
+@pytest.mark.parametrize(
+    ("content_type", "output", "is_kept"),
+    [
+        (b"application/json; charset=utf-8", {"a": 1}, True),
+        (b"application/json", "text", False),
+        (b"text/plain", "7", True),
+        (b"application/x-protobuf", b"\x08\x02", True),
+        (b"application/x-protobuf", {"a": 1}, False),
+    ],
+)
+async def test_a_copied_content_type_is_kept_if_it_fits_the_output(
+    content_type: bytes, output: Any, is_kept: bool
+) -> None:
+    @function(on="in", emits="out")
+    async def convert(value: bytes, ctx: Context) -> None:
+        ctx.emit(output, headers=ctx.record.headers)
+
+    async with Harness(convert) as harness:
+        await harness.publish_records(create_record(b"1", headers=[("content-type", content_type)]))
+        await harness.until_idle()
+        (record,) = await harness.records("out")
+    assert (("content-type", content_type) in record.headers) == is_kept
+
+
+class User(pydantic.BaseModel):
+    name: str = pydantic.Field(validation_alias="userName")
+
+
+class CheckedUser(pydantic.BaseModel):
+    name: Annotated[str, pydantic.AfterValidator(str.title)] = pydantic.Field(validation_alias="userName")
+    age: int = pydantic.Field(serialization_alias="years")
+
+
+async def test_a_forwarded_model_keeps_the_names_by_which_it_was_read() -> None:
+    value = b'{"userName": "ada", "age": 36}'
+    assert await run(declare_identity(User), value) == ([value], [])
+    (output,), _ = await run(declare_identity(CheckedUser), value)
+    assert json.loads(output or b"") == {"userName": "Ada", "age": 36, "years": 36}
+
+
+async def test_a_batch_that_emits_without_an_index_stops_the_function() -> None:
+    @function(on="in", emits="out", batch=Batch(), delivery="exactly-once")
+    async def count(values: list[bytes], ctx: Any) -> None:
+        ctx.emit(len(values))
+
+    with pytest.raises(errors.DeclarationError, match=re.escape("use ctx[index].emit")):
+        await run(count, b"1")
+
+
 class OrderCreated(Event, topic="in", format="json"):
     type: Literal["created"]
     id: str

@@ -16,6 +16,7 @@ from sixfold.bus import reader
 from sixfold.cli import base, completion, output, schema
 from sixfold.cli.command import Markup, Result, command, styled
 from sixfold.concurrency.waits import Wait
+from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UsageError
 from sixfold.process import Process
@@ -198,6 +199,8 @@ async def _find_function(ctx: typer.Context, process: Process, name: str) -> Any
         unlisted = await dead_letters.find_unknown_functions(process.require_bus(), catalog.functions.values())
         if name in unlisted:
             return unlisted[name]
+        if f"{name}.dlq" in await process.require_bus().count_partitions():  # it has had no dead letter
+            return dead_letters.create_placeholder(name, (f"{name}.retry",), None)
     return catalog.function(name)
 
 
@@ -215,7 +218,8 @@ async def _list(ctx: typer.Context, name: str | None, *, include_all: bool, as_j
         event_bus = process.require_bus()
         topics = await event_bus.topics()
         if name:
-            functions = [await _find_function(ctx, process, name)]
+            names = [name, name + key_by.SUFFIX] if f"{name}{key_by.SUFFIX}.dlq" in topics else [name]
+            functions = [await _find_function(ctx, process, member) for member in names]
         else:
             unlisted = await dead_letters.find_unknown_functions(event_bus, catalog.functions.values())
             functions = [*catalog.functions.values(), *unlisted.values()]

@@ -1111,7 +1111,9 @@ def _check_types(function: Function[Any, Any]) -> None:
     for option, kind in (("retry", Retry), ("batch", Batch), ("breaker", Breaker)):
         value = getattr(function, option)
         if value is not None and not isinstance(value, kind):
-            raise FunctionDefinitionError(f"{name}: {option}={value!r}, expected a {kind.__name__}(…)")
+            raise FunctionDefinitionError(
+                f"{name}: {option}={value!r}, expected a {kind.__name__}(…), such as sixfold.{kind.__name__}()"
+            )
     for option, literal in (("ordering", Ordering), ("delivery", Delivery), ("on_decrypt_error", DecryptErrorPolicy)):
         if (value := getattr(function, option)) not in get_args(literal):
             raise FunctionDefinitionError(f"{name}: {option}={value!r}, expected one of {', '.join(get_args(literal))}")

@@ -311,7 +311,7 @@ def _select_class(function: AnyFunction, event_type: str | None) -> type[Event]:
         raise errors.ambiguous_type_error(event_type, of_type, accepts_topic=True)
     consumed = ", ".join(names)
     if event_type is None:
-        raise errors.UsageError(f"{function.name} consumes several event types; select one: {consumed}")
+        raise errors.UsageError(f"{function.name} consumes several event types; select one with --type: {consumed}")
     raise errors.UsageError(f"{function.name} does not consume {event_type}; it consumes {consumed}")
 
 

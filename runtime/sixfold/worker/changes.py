@@ -309,7 +309,8 @@ class _KeyByCheck:
             return ""
         if await _has_declared_keys(self._process, self._function, item, self._copy_ends, default=is_same):
             return ""
-        return f"the key of {item.type} is now {item.key}, but the state is stored by another key; {_NEW_NAME}"
+        change = "comes from a changed function" if is_same else f"is now {item.key}"
+        return f"the key of {item.type} {change}, but the state is stored by another key; {_NEW_NAME}"
 
     async def find_unhandled_copies(self) -> str:
         """Describes waiting copies of a type that the function no longer consumes. All types share their offsets."""

@@ -398,7 +398,7 @@ class PlainDecoder:
             if not self._filter.admits(record, read):
                 return SkipReason.FILTER
         if value is not None and not is_deleted:
-            if reader.cls.hints == (str,) and value.startswith(b'"') and _is_json(value):
+            if reader.cls.hints == (str,) and value.startswith(b'"') and plain.is_json(value):
                 _log_json_string(self._function.name)
             return reader.read(value, record.headers, self._registry) or SkipReason.UNKNOWN_TYPE
         key = dict(record.headers).get(DELETED_KEY_HEADER) if is_copy else record.key
@@ -416,10 +416,6 @@ class PlainDecoder:
             matches = (reader for pattern, reader in self._readers.items() if topic_patterns.is_match(topic, pattern))
             self._readers_by_topic[topic] = self._readers.get(topic) or next(matches, None)
         return self._readers_by_topic[topic]
-
-
-def _is_json(value: bytes) -> bool:
-    return bool(plain.to_json_data(value) != value.decode(errors="backslashreplace"))
 
 
 @functools.lru_cache(maxsize=1024)
