@@ -74,9 +74,8 @@ def _encode_forwarded(model: Any, handled: plain.PlainEvent, source: bytes) -> E
     if is_unchanged and not models.may_change_values(cls):
         return Encoded(source)
     data = _to_data(model)
-    changed = None if is_unchanged else _encode(data)
-    paths = _add_unknown_fields(data, json_format.parse(source), model, "")
-    return Encoded(_encode(data)) if changed is None else Encoded(changed, tuple(dict.fromkeys(paths)))
+    dropped = _merge_unknown_fields(data, json_format.parse(source), model, "", adds=is_unchanged)
+    return Encoded(_encode(data), tuple(dict.fromkeys(dropped)))
 
 
 def _to_data(value: Any) -> Any:
@@ -98,31 +97,53 @@ def _to_data(value: Any) -> Any:
     return models.to_json_data(value, str_keys=True) if isinstance(value, msgspec.Struct) else value
 
 
-def _add_unknown_fields(data: Any, original: Any, value: Any, path: str) -> list[str]:
-    """Adds the fields of the JSON `original` that `value` has ignored to its own JSON `data`. Returns their paths."""
+def _merge_unknown_fields(data: Any, original: Any, value: Any, path: str, *, adds: bool) -> list[str]:
+    """With `adds`, gives the JSON `data` of `value` the fields of the JSON `original` that `value` has ignored.
+
+    Returns the paths of those that it has not added.
+    """
     paths = []
     if models.is_root_model(value):
         value = value.root
     if isinstance(original, list) and isinstance(data, list) and isinstance(value, list | tuple):
         for item_data, item_original, item in zip(data, original, value, strict=False):
-            paths += _add_unknown_fields(item_data, item_original, item, f"{path}[]")
+            is_same = adds and _is_read_from(item, item_data, item_original)  # a validator can sort or filter a list
+            paths += _merge_unknown_fields(item_data, item_original, item, f"{path}[]", adds=is_same)
     elif not (isinstance(original, dict) and isinstance(data, dict)):
         pass
     elif isinstance(value, Mapping):
         for name in original.keys() & data.keys() & value.keys():
-            paths += _add_unknown_fields(data[name], original[name], value[name], f"{path}.*")
+            paths += _merge_unknown_fields(data[name], original[name], value[name], f"{path}.*", adds=adds)
     elif models.has_fields(type(value)):
-        fields = _index_fields(type(value))  # type: ignore[arg-type]
+        cls: Any = type(value)
+        fields = _index_fields(cls)
+        # Otherwise only a validator can have removed a field.
+        ignores_fields = not models.is_pydantic(cls) or models.get_config(cls).get("extra") in (None, "ignore")
         for name, item in original.items():
             if field := fields.get(name):
                 inner = getattr(value, field.attribute, None)
-                paths += _add_unknown_fields(data.get(field.output_name), item, inner, f"{path}.{name}")
-                if field.output_name in data and field.output_name not in original:  # it was read by another name
+                paths += _merge_unknown_fields(data.get(field.output_name), item, inner, f"{path}.{name}", adds=adds)
+                if adds and field.output_name in data and field.output_name not in original:  # read by another name
                     data[name] = data[field.output_name] if field.has_alias else data.pop(field.output_name)
-            elif name not in data:
-                data[name] = item
-                paths.append(f"{path}.{name}".removeprefix("."))
+            elif name not in data and ignores_fields:
+                if adds:
+                    data[name] = item
+                else:
+                    paths.append(f"{path}.{name}".removeprefix("."))
     return paths
+
+
+def _is_read_from(value: Any, data: Any, original: Any) -> bool:
+    """Whether `value`, whose JSON is `data`, has the values that the JSON `original` gives it."""
+    cls: Any = type(value)
+    if not (models.has_fields(cls) and isinstance(original, dict) and isinstance(data, dict)):
+        return True
+    try:
+        read = _to_data(plain.build_decoder(cls)(_encode(original)))
+    except (msgspec.DecodeError, DecodeError):
+        return False
+    names = (field.output_name for name, field in _index_fields(cls).items() if name in original)
+    return all(data.get(name) == read.get(name) for name in names)
 
 
 class _Field(NamedTuple):

@@ -12,6 +12,7 @@ import itertools
 import operator
 import random
 import urllib.parse
+import warnings
 from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
@@ -111,7 +112,8 @@ def draw(rng: random.Random) -> tuple[Program, list[Step]]:
         is_repeated = skips_duplicates and not inputs[name].is_foreign and rng.random() < 0.2
         steps.append(Step(name, number, rng.choice(customers), rng.randint(1, 99), 2 if is_repeated else 1))
     inputs |= {name: item._replace(partitioner=rng.choice(list(PARTITIONERS))) for name, item in inputs.items()}
-    inputs |= {name: item._replace(is_plain=rng.random() < OMISSION_SHARE) for name, item in inputs.items()}
+    if not (kind == "history" and inputs["Order"].is_foreign and customers != CUSTOMERS[0]):  # no key, as above
+        inputs |= {name: item._replace(is_plain=rng.random() < OMISSION_SHARE) for name, item in inputs.items()}
     omissions: dict[str, Any] = {
         name: rng.random() < OMISSION_SHARE for name in ("has_plain_results", "has_subclasses", "forgets_await")
     }
@@ -359,6 +361,7 @@ async def _publish(harness: Harness, application: Application, step: Step, item:
 
 async def check(seed: int, bus: str) -> list[str]:
     """Returns the rejections. The list is empty if the program is right without a change in all four runs."""
+    warnings.filterwarnings("ignore", "coroutine .* was never awaited")
     drawn, steps = draw(random.Random(seed))
     expected = compute_results(drawn, steps)
     rejections = []

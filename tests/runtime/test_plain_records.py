@@ -452,6 +452,34 @@ async def test_a_forwarded_model_keeps_the_names_by_which_it_was_read() -> None:
     assert json.loads(output or b"") == {"userName": "Ada", "age": 36, "years": 36}
 
 
+class Basket(pydantic.BaseModel):
+    lines: Annotated[list[Line], pydantic.AfterValidator(lambda lines: sorted(lines, key=lambda line: line.sku))]
+
+
+class Account(pydantic.BaseModel, extra="allow"):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def remove_password(cls, data: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for name, value in data.items() if name != "password"}
+
+
+class Secret(pydantic.BaseModel):
+    password: str = pydantic.Field(exclude=True)
+
+
+async def test_unknown_fields_do_not_undo_what_a_validator_has_done() -> None:
+    lines = [{"sku": sku, "count": 1, "note": sku} for sku in "acb"]
+    with capture_logs() as logs:
+        (output,), _ = await run(declare_identity(Basket), {"lines": lines})
+    assert [line.get("note") for line in json.loads(output or b"")["lines"]] == ["a", None, None]
+    assert [line["fields"] for line in logs if line.get("action") == "emit.dropped_fields"] == [["lines[].note"]]
+    assert await run(declare_identity(Account), {"name": "ada", "password": "x"}) == ([b'{"name":"ada"}'], [])
+
+
+async def test_a_required_field_can_be_excluded() -> None:
+    assert await run(declare_identity(Secret), {"name": "ada", "password": "x"}) == ([b'{"name":"ada"}'], [])
+
+
 async def test_a_batch_that_emits_without_an_index_stops_the_function() -> None:
     @function(on="in", emits="out", batch=Batch(), delivery="exactly-once")
     async def count(values: list[bytes], ctx: Any) -> None:

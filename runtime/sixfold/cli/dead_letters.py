@@ -196,11 +196,12 @@ async def _find_function(ctx: typer.Context, process: Process, name: str) -> Any
     if name not in catalog.functions:
         if function := (await released.load_functions(process, catalog, name)).get(name):
             return function
-        unlisted = await dead_letters.find_unknown_functions(process.require_bus(), catalog.functions.values())
-        if name in unlisted:
-            return unlisted[name]
-        if f"{name}.dlq" in await process.require_bus().count_partitions():  # it has had no dead letter
-            return dead_letters.create_placeholder(name, (f"{name}.retry",), None)
+        own_topics = {f"{name}.dlq"}.intersection(await process.require_bus().count_partitions())
+        unlisted = await dead_letters.find_unknown_functions(
+            process.require_bus(), catalog.functions.values(), own_topics
+        )
+        if name in unlisted or own_topics:  # its topic can be empty
+            return unlisted.get(name) or dead_letters.create_placeholder(name, (f"{name}.retry",), None)
     return catalog.function(name)
 
 

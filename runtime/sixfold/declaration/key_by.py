@@ -136,7 +136,7 @@ def compute_key(event: Any, key: Key | KeyFunction, record: Record) -> bytes | N
         return join_key([read_path(value, path) for path in list_paths(key)])
     except (LookupError, AttributeError, TypeError, ValueError) as error:
         raise errors.PermanentError(
-            f"key_by= expected a key in {key!r}, found none: {type(error).__name__}: {error}"
+            f"key_by= expected {key!r} as the key, found {type(error).__name__}: {error}"
         ) from error
 
 

@@ -14,7 +14,6 @@ from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import AnyFunction, is_reserved_topic
 from sixfold_events import Tombstone, cloudevents, is_event, is_event_class, plain, plain_encoding
 from sixfold_events.cloudevents import Payload
-from sixfold_events.event import EventDefinitionError
 
 _FIELDS_LOGGED_MAX = 100
 """For each function. The names of fields come from outside."""
@@ -73,12 +72,9 @@ def _format_emits(function: AnyFunction) -> str:
 def encode(function: AnyFunction, cls: Any, value: Any, record: Record, event: Any) -> Payload:
     """Returns `value` as a payload of the `PlainType` `cls`, for the handled `record` and its `event`.
 
-    Raises EventDataError, and DeclarationError for a class that cannot be written.
+    Raises EventDataError.
     """
-    try:
-        encoded = plain_encoding.encode(None if isinstance(value, Tombstone) else value, _to_plain_event(record, event))
-    except EventDefinitionError as error:
-        raise errors.DeclarationError(f"{function.name}: {error}") from None
+    encoded = plain_encoding.encode(None if isinstance(value, Tombstone) else value, _to_plain_event(record, event))
     if encoded.dropped_fields:
         _log_dropped_fields(function, type(value).__name__, encoded.dropped_fields)
     return Payload(cls, None, None, encoded.value, ())

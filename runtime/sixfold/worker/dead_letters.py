@@ -382,14 +382,16 @@ class RedriveResult:
     """Skipped because their value is missing and the original record no longer exists."""
 
 
-async def find_unknown_functions(bus: Bus, functions: Collection[AnyFunction]) -> dict[str, AnyFunction]:
+async def find_unknown_functions(
+    bus: Bus, functions: Collection[AnyFunction], topics: Collection[str] = ()
+) -> dict[str, AnyFunction]:
     """Returns placeholders, by name, for functions that have dead letters but are not among `functions`.
 
     These are event source mappings, or functions of apps that the caller did not load. The name and the input topic of
-    a placeholder come from its oldest dead letter.
+    a placeholder come from its oldest dead letter. It searches `topics`, or else all.
     """
     placeholders: dict[str, AnyFunction] = {}
-    for topic in sorted(await bus.count_partitions()):
+    for topic in sorted(topics or await bus.count_partitions()):
         users = {function.name for function in functions if function.dead_letter_topic == topic}
         # The default topic of a known function is its own, and reading all of it would take long.
         is_default = any(topic == f"{name}.dlq" for name in users)

@@ -338,6 +338,14 @@ def test_a_dead_letter_cannot_control_the_terminal(sixfold: Sixfold, app: list[s
         assert "\x1bx" not in sixfold.run_ok(*app, "dlq", *args)
 
 
+def test_a_function_without_its_app_lists_the_dead_letters_of_its_key_by(sixfold: Sixfold) -> None:
+    letter = bus.NewRecord("count.key-by.dlq", b"{}", headers=[(f"{dead_letters.PREFIX}original-topic", b"views")])
+    sixfold.create_topics(
+        *(bus.TopicSpec(name=name, partitions=1) for name in ("count.dlq", letter.topic)), records=[letter]
+    )
+    assert [row["topic"] for row in sixfold.json("dlq", "list", "count")] == ["views"]
+
+
 def test_a_long_list_of_dead_letters_is_complete(sixfold: Sixfold, app: list[str]) -> None:
     count = output.ROWS_MAX + 1
     name = f"{dead_letters.PREFIX}error-message"
