@@ -21,7 +21,7 @@ from sixfold_events import Event
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-FIRST_RELEASE = "c87e674df7894454b46cf5e49a4b4f8d76d37b55"
+FIRST_RELEASE = "ccb25c5ce61cb8eeaed048021866ddcb49068add"
 """The commit that stands for version 0.1.0 until it has a tag. It has the last generated stored data."""
 WHEEL_SOURCES = ("runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE")
 
