@@ -110,6 +110,7 @@ class Encoder:
         self._avro = codec(cls) if self._format == "avro" else None
         self.may_run_user_code = round_trip.may_run_user_code(cls)
         self._key_field = cls.__event__.key
+        self._key_attribute = self._key_field if isinstance(self._key_field, str) and "." not in self._key_field else ""
         self._has_record_key = cls.__event__.has_record_key
         self._schema_headers = embedded_schema.build_headers(cls)
 
@@ -124,7 +125,8 @@ class Encoder:
                 raise
             return self.encode(converted, schema_prefix)
         schema_headers = self._schema_headers if value_prefix is None else self._schema_headers + value_prefix.headers
-        key_text = get_key(event, self._key_field)
+        text = getattr(event, self._key_attribute) if self._key_attribute else None
+        key_text = text.encode() if type(text) is str else get_key(event, self._key_field)  # saves a call
         may_be_record = self._has_record_key or schema_prefix is not None
         key = keys.encode_key(event, schema_prefix) if may_be_record else key_text
         return Payload(type(event), key, key_text, value, schema_headers)

@@ -125,6 +125,8 @@ class Processor(abc.ABC):
         self._decrypts_input = not function.raw_topics and encryption.has_encrypted_fields(function.on)
         """Whether its input events may have encrypted fields."""
         self._encrypts_output = encryption.emits_encrypted_fields(function)
+        self._waits_for_services = self._encrypts_output or bool(function.output_patterns)
+        """Whether its outputs can need KMS or a new topic."""
         self._has_concurrent_duplicates = function.ordering in ("none", "key") and not function.tables
         """Whether two deliveries of an event can be handled at the same time. Only the first to finish counts."""
         self._topics_lock = asyncio.Lock()
