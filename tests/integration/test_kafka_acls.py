@@ -91,7 +91,7 @@ async def add_acls(broker: secured.SecuredBroker, grants: list[dict[str, Any]]) 
 
 @contextlib.asynccontextmanager
 async def run_as_own_user(cluster: Cluster, declared: AnyFunction, directory: Path) -> AsyncIterator[None]:
-    registry = TypeRegistry([*declared.on, *declared.emits, *declared.replies, *declared.reads])
+    registry = TypeRegistry(declared.event_classes)
     async with open_bus(cluster.url, data_dir=cluster.log_in(declared.name, directory)) as bus:
         process = Process(name=declared.name, data_dir=directory, registry=registry, bus=bus)
         process.topology = Topology(acl_app.app.functions)
