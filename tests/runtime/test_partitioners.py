@@ -348,7 +348,7 @@ def test_a_publisher_follows_the_records_of_a_topic_or_warns(records: list[Recor
 
 
 async def test_a_publisher_that_may_not_read_warns_once(tmp_path: Path) -> None:
-    def reject(*arguments: object) -> None:
+    def reject(*arguments: object, **options: object) -> None:
         raise BusRejectedError("not authorized")
 
     async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:

@@ -7,11 +7,13 @@ import contextlib
 import dataclasses
 import datetime
 import email.utils
+import gc
 import json
 import logging
 import operator
 import random
 import secrets
+import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
@@ -250,6 +252,21 @@ async def use_thread(pay: Pay, ctx: Context) -> None:
 def test_a_clock_that_no_profile_sees_is_found_in_the_code_and_the_types(handler: Any, row_type: Any) -> None:
     (description,) = UnstableCalls(function(on=Pay, tables={"rows": row_type})(handler)).descriptions
     assert description.startswith("today() ")
+
+
+async def test_a_callback_of_the_garbage_collector_is_no_call_of_the_handler() -> None:
+    def measure(phase: str, info: dict[str, int]) -> None:  # as Hypothesis and profilers do
+        time.perf_counter()
+
+    async def collect(pay: Pay, ctx: Context, factor: int) -> None:
+        gc.collect(0)
+
+    with contextlib.ExitStack() as stack:
+        gc.callbacks.append(measure)
+        stack.callback(gc.callbacks.remove, measure)
+        async with open_incident(collect) as incident:
+            await incident.repair()
+            assert await incident.read() == {"ada": 2}
 
 
 async def test_a_choice_of_the_module_secrets_needs_force() -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import functools
+import gc
 import inspect
 import os
 import random
@@ -96,7 +97,10 @@ def _format_call(target: types.BuiltinFunctionType) -> str:
 
 
 def _is_called_by_handler(innermost: types.FrameType) -> bool:
+    collector_callbacks = {getattr(callback, "__code__", None) for callback in gc.callbacks}
     for frame, _ in traceback.walk_stack(innermost):
+        if frame.f_code in collector_callbacks:  # they interrupt any code
+            return False
         module = str(frame.f_globals.get("__name__"))
         if module.partition(".")[0] in _EXEMPT_PACKAGES:
             return module == handler_call.__name__
