@@ -21,6 +21,8 @@ class ZoneReported(Event, topic="system.zones", key="zone"):
     """The address on which its services listen."""
     names: list[str]
     """Its host names and addresses. The other zones reach it at the first one."""
+    gateway_url: str = ""
+    """The URL at which other machines reach its gateway."""
     is_stopped: bool = False
     received_offset: int = -1
     """Offset of the last request that it has read."""

@@ -126,7 +126,7 @@ class Supervisor:
             self._listen = listen
             member = None
             if zones.is_multi_zone():
-                member = zone_member.ZoneMember(self._create_process(), settings.host)
+                member = zone_member.ZoneMember(self._create_process(), settings.host, self._gateway_url)
                 await member.join()
                 stack.push_async_callback(member.leave)
                 await self._sync_capabilities()

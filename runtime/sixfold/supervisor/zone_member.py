@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import socket
+import urllib.parse
 from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
@@ -39,10 +40,13 @@ def list_names(host: str) -> list[str]:
 
 
 class ZoneMember:
-    """This zone, whose services listen at `host`."""
+    """This zone, whose services listen at `host`. `local_url` is the URL of its gateway on this machine."""
 
-    def __init__(self, process: Process, host: str) -> None:
+    def __init__(self, process: Process, host: str, local_url: str) -> None:
         self._process = process
+        names = list_names(host)
+        gateway = urllib.parse.urlsplit(local_url)
+        url_host = f"[{names[0]}]" if ":" in names[0] else names[0]
         self._report = ZoneReported(
             zone=zones.get_name(),
             generation=1,
@@ -50,7 +54,8 @@ class ZoneMember:
             machine=socket.gethostname(),
             data_dir=str(process.data_dir),
             host=host,
-            names=list_names(host),
+            names=names,
+            gateway_url=f"{gateway.scheme}://{url_host}:{gateway.port}",
         )
         self._next_offset = 0
         self._requests: list[ZoneSyncRequested] = []

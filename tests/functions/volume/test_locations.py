@@ -144,15 +144,17 @@ async def test_a_zone_that_was_replaced_while_it_was_away_stops(
     enter_zone(monkeypatch, "b")
     monkeypatch.setattr(zone_client, "RESPONSE_TIMEOUT_S", 0)
     process = volume.process("supervisor")
-    former = ZoneMember(process, "10.0.0.2")
-    successor = ZoneMember(dataclasses.replace(process, data_dir=process.data_dir / "new"), "10.0.0.9")
+    former = ZoneMember(process, "10.0.0.2", "https://10.0.0.2:6480")
+    successor = ZoneMember(
+        dataclasses.replace(process, data_dir=process.data_dir / "new"), "10.0.0.9", "https://10.0.0.9:6480"
+    )
     await former.join()
     await successor.join()
     with pytest.raises(zone_client.ZoneError, match="zone b was replaced"):
         await former.run(mock.AsyncMock(return_value=[]))
     await former.leave()
     with pytest.raises(zone_client.ZoneError, match="zone b was replaced"):
-        await ZoneMember(process, "10.0.0.2").join()  # systemd starts it again
+        await ZoneMember(process, "10.0.0.2", "https://10.0.0.2:6480").join()  # systemd starts it again
     report = (await zone_client.load_reports(volume.bus))["b"]
     assert (report.names, report.is_stopped) == (["10.0.0.9"], False)
 
