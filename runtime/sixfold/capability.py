@@ -144,6 +144,12 @@ class Capability:
     """Whether all zones of a system run it. Otherwise only the home zone does, because it needs that zone's disk."""
     home_only: tuple[str, ...] = ()
     """With `in_every_zone`: names of its functions and services that `sixfold up` starts only in the home zone."""
+    home_commands: tuple[str, ...] = ()
+    """With `in_every_zone`: its commands, or groups of them, that refuse to run outside the home zone."""
+    zone_commands: tuple[str, ...] = ()
+    """Without `in_every_zone`: those that run in any zone, because they use no file of the home zone."""
+    needs_no_lease: tuple[str, ...] = ()
+    """Its services that only follow orders. They continue in a home zone that has lost the bus."""
     sync_zone: str | None = None
     """`module:attribute` of `async def sync_zone(process: Process) -> None`. With it, the supervisor of each zone keeps
     the processes of its services equal to their `current`. It calls the function after old processes have ended, and

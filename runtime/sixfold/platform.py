@@ -301,17 +301,25 @@ def set_keepalive(connection: socket.socket, *, idle_s: int, timeout_s: int) -> 
 
     Probes start after `idle_s`. Without Linux's TCP_USER_TIMEOUT, the limit holds only while no data is being sent.
     """
-    options = {
+    for option in list_keepalive_options(idle_s=idle_s, timeout_s=timeout_s):
+        connection.setsockopt(*option)
+
+
+def list_keepalive_options(*, idle_s: int, timeout_s: int) -> list[tuple[int, int, int]]:
+    """Returns the arguments of each `setsockopt` of `set_keepalive`."""
+    values = {
         "TCP_KEEPIDLE": idle_s,
         "TCP_KEEPALIVE": idle_s,  # the name on macOS
         "TCP_KEEPINTVL": 1,
         "TCP_KEEPCNT": timeout_s - idle_s,
         "TCP_USER_TIMEOUT": timeout_s * 1000,
     }
-    for name, value in options.items():
-        if hasattr(socket, name):
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    options = [
+        (int(socket.IPPROTO_TCP), getattr(socket, name), value)
+        for name, value in values.items()
+        if hasattr(socket, name)
+    ]
+    return [*options, (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)]
 
 
 def _call_pidfd_syscall(number: int, *arguments: int) -> int:

@@ -1,7 +1,7 @@
 """The place of this machine in a system of several zones, and the secret that the zones share.
 
 One zone is the home zone. It has all data that is on one disk only, such as repositories. The other zones run only what
-needs no such data. docs/operations/zones.md describes this for users.
+needs no such data. The role can move to another zone. docs/operations/zones.md describes this for users.
 """
 
 from __future__ import annotations
@@ -14,26 +14,43 @@ from pathlib import Path
 
 from sixfold import errors
 from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 
 HOME_URL = "SIXFOLD_HOME_URL"
-"""URL of the home zone's gateway. Set it in all other zones, and not in the home zone."""
+"""URL of the gateway of the first home zone. Set it in all other zones. It stays when another zone takes over."""
 SECRET_FILE = "SIXFOLD_ZONE_SECRET_FILE"  # noqa: S105 (the name of a variable that holds a path)
 """File with the secret that all zones share. Set it in each zone. The home zone creates the file if it is missing."""
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 SECRET_CHARS_MIN = 32
+HOME_FILE = StateFile("members/_home-url", str, on_damage="recreate")
+"""The result of `get_home_url`, as the supervisor has last read it from the bus. No backup has it."""
 _ZONE = "SIXFOLD_ZONE"
 
 
 def is_multi_zone() -> bool:
     """Whether the system runs in several zones."""
-    return bool(os.environ.get(SECRET_FILE) or get_home_url())
+    return bool(os.environ.get(SECRET_FILE) or get_first_home_url())
 
 
-def get_home_url() -> str:
+def get_home_url(data_dir: Path) -> str:
     """Returns the gateway URL of the home zone, which is the zone that holds the data that is not replicated.
 
-    The result is empty in the home zone itself, and in a system with only one zone.
+    The result is empty in the home zone itself, and in a system with only one zone. Raises OSError.
     """
+    url = HOME_FILE.read(data_dir / HOME_FILE.pattern)
+    return get_first_home_url() if url is None else url
+
+
+def set_home_url(data_dir: Path, url: str) -> None:
+    """Stores the URL of the home zone; an empty one if this is the home zone. Raises PrivateFileError."""
+    path = data_dir / HOME_FILE.pattern
+    if HOME_FILE.read(path) != url:
+        private_files.make_directory(path.parent)
+        HOME_FILE.write(path, url)
+
+
+def get_first_home_url() -> str:
+    """Like `get_home_url`, for the zone that had the role first. Volumes and databases without zones stay there."""
     return os.environ.get(HOME_URL, "").rstrip("/")
 
 
@@ -54,16 +71,17 @@ def check(bus_url: str) -> None:
         )
     if not os.environ.get(SECRET_FILE):
         raise errors.UsageError(f"{HOME_URL} is set, but {SECRET_FILE} is not; name a copy of the home zone's file")
-    if get_home_url() and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", get_home_url()):
+    url = get_first_home_url()
+    if url and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", url):
         raise errors.UsageError(f"{HOME_URL}: expected http://HOST:PORT or https://HOST:PORT, with nothing after it")
 
 
 def prepare() -> None:
-    """In the home zone, creates the file with the secret that all zones share, unless it exists.
+    """In the first home zone, creates the file with the secret that all zones share, unless it exists.
 
     Does nothing in other zones, or if there is only one. Raises UsageError if the file cannot be used.
     """
-    if not is_multi_zone() or get_home_url():
+    if not is_multi_zone() or get_first_home_url():
         return
     path = Path(os.environ[SECRET_FILE])
     if not path.exists():

@@ -69,7 +69,7 @@ def test_a_pod_runs_a_command_of_sixfold_in_its_zone(name: str, monkeypatch: pyt
     for variable, value in variables.items():
         monkeypatch.setenv(variable, value)
     zones.check(variables["SIXFOLD_BUS"])
-    assert bool(zones.get_home_url()) == (name in ("sixfold-functions-b", "sixfold-functions-c"))
+    assert bool(zones.get_first_home_url()) == (name in ("sixfold-functions-b", "sixfold-functions-c"))
 
 
 def test_the_pods_are_the_six_storage_nodes_and_the_services_lead_to_their_gateways() -> None:

@@ -163,6 +163,14 @@ class Zones:
         """Drops all packets from and to a zone. Its link stays up, so that no process gets an error."""
         ip("link", "set", f"zone-{name}", "nomaster", inside=self.outside.pid)
 
+    @contextlib.contextmanager
+    def cut_from_bus(self, name: str) -> Iterator[None]:
+        """During the block, a zone reaches everything but the brokers."""
+        rule = ("dport", str(_BROKER_PORT), "blackhole")
+        ip("rule", "add", *rule, inside=self[name].pid)
+        yield
+        ip("rule", "delete", *rule, inside=self[name].pid)
+
     def heal(self, name: str) -> None:
         ip("link", "set", f"zone-{name}", "master", "eth0", "up", inside=self.outside.pid)
 

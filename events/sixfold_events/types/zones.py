@@ -13,7 +13,8 @@ class ZoneReported(Event, topic="system.zones", key="zone"):
     zone: str
     generation: int
     """Increases with each start of the zone, on whichever machine. Only the highest one may run."""
-    is_home: bool
+    is_first_home: bool
+    """Whether it was set up as the home zone. `HomeClaimed` says which zone has that role now."""
     machine: str
     """The host name."""
     data_dir: str
@@ -23,6 +24,8 @@ class ZoneReported(Event, topic="system.zones", key="zone"):
     """Its host names and addresses. The other zones reach it at the first one."""
     gateway_url: str = ""
     """The URL at which other machines reach its gateway."""
+    lease_start_s: float | None = None
+    """Set by the home zone to renew its lease: the time of sending, by its own monotonic clock."""
     is_stopped: bool = False
     received_offset: int = -1
     """Offset of the last request that it has read."""
@@ -30,6 +33,15 @@ class ZoneReported(Event, topic="system.zones", key="zone"):
     """Offset of the last request that it has executed."""
     problems: list[str] = msgspec.field(default_factory=list)
     """What failed when it last compared its processes and files with the stored definitions."""
+
+
+class HomeClaimed(Event, topic="system.zones", key="claim_id"):
+    """A zone claims to be the home zone. The first claim with the highest generation counts."""
+
+    claim_id: str
+    """Unique, so that compaction keeps all claims and their order."""
+    zone: str
+    generation: int
 
 
 class ZoneSyncRequested(Event, topic="system.zones", key="subject"):

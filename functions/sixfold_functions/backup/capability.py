@@ -13,6 +13,8 @@ capability = Capability(
     handlers="sixfold_functions.backup.handlers",
     routes="sixfold_functions.backup.routes:routes",
     commands="sixfold_functions.backup.cli:app",
+    command_groups={"zones": ("sixfold_functions.backup.cli:zones_app", "Make this zone the home zone.")},
+    zone_commands=("backup restore", "backup verify", "zones"),
     checks={"backup": "sixfold_functions.backup.checks:problems"},
     formats=(
         Format(

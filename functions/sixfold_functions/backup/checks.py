@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from sixfold import clock as clocks
+from sixfold import zones
 from sixfold.capability import Problem
 from sixfold.files import system_file
 from sixfold_functions.backup import archive, settings
@@ -33,6 +34,9 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
 def problems(data_dir: Path, clock: clocks.Clock | None = None) -> Iterator[Problem]:
     """Yields a problem if the backup is turned on, but fails or is too far behind. Raises BackupError."""
     if (backup_settings := settings.read(data_dir)) is None:
+        if zones.is_multi_zone():
+            description = "repositories, artifacts and secrets are lost with this zone, because there is no backup"
+            yield Problem(description, "sixfold backup start URL", is_warning=True)
         return
     status = settings.read_status(data_dir)
     age_s = settings.compute_age_s(backup_settings, status, clocks.now_ms(clock or clocks.SystemClock()))

@@ -21,6 +21,7 @@ from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store
 from sixfold.files.lock import FileLock
+from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.errors import BackupError, OtherWriterError
@@ -33,6 +34,9 @@ app = typer.Typer(
     help="Back up the whole system continuously, and restore it.",
     epilog="Example:  sixfold backup start s3://backups/sixfold",
     no_args_is_help=True,
+)
+zones_app = typer.Typer(
+    help="Move the role of the home zone.", epilog="Example:  sixfold zones promote", no_args_is_help=True
 )
 AGE_S_MAX = 10.0
 """`status` fails if the last backed-up second is older than this."""
@@ -84,7 +88,6 @@ async def start(
 
 
 async def _start(data_dir: Path, url: str, retention_days: int | None) -> BackupSummary:
-    _require_home_zone()
     url = object_store.open_store(url).url
     async with _lock_settings(data_dir):
         before = settings.read(data_dir)
@@ -118,11 +121,6 @@ def _lock_settings(data_dir: Path) -> contextlib.AbstractAsyncContextManager[Non
     return FileLock(data_dir / "backup.lock").hold(_CLOCK, activity="waiting for another `backup start` or `stop`")
 
 
-def _require_home_zone() -> None:
-    if zones.get_home_url():
-        raise errors.UsageError(f"only the home zone has the backup; run this command at {zones.get_home_url()}")
-
-
 def _check_location(data_dir: Path, url: str, *, is_new: bool) -> None:
     """Raises SixfoldError if this system cannot back up to `url`."""
     from sixfold_functions.backup import archive, journal, recorder
@@ -151,9 +149,10 @@ def status(ctx: typer.Context) -> Result:
 
 
 def _require_settings(data_dir: Path) -> settings.SystemBackupSettings:
+    if url := zones.get_home_url(data_dir):
+        raise errors.UsageError(f"only the home zone has the backup; name its URL, or run this on the machine of {url}")
     backup_settings = settings.read(data_dir)
     if backup_settings is None:
-        _require_home_zone()
         raise BackupError(f"the system in {data_dir} has no backup; turn it on with `sixfold backup start URL`")
     return backup_settings
 
@@ -214,7 +213,6 @@ async def _stop(data_dir: Path, *, force: bool) -> str:
     from sixfold_functions.backup import archive, volumes
     from sixfold_functions.volume import client as volume_client
 
-    _require_home_zone()
     default_url, current_url = (volume_client.list_backup_urls(data_dir)[index] for index in (0, -1))
     url = current_url.rpartition("/")[0]
     has_moved = current_url == volumes.build_volumes_url(url)
@@ -352,6 +350,22 @@ async def _restore(
     except root_key.RootKeyError as error:
         restored.warnings.append(f"the system is sealed: {error}; then run `sixfold kms unseal`")
     return restored
+
+
+@command(zones_app, events=())
+async def promote(process: Process, passphrase_file: PassphraseFile = None, pin_file: PinFile = None) -> Result:
+    """Make this zone the home zone, with the files of the backup. Refuses while the home zone reaches the bus.
+
+    Example:  sixfold zones promote
+    """
+    from sixfold_functions.backup import promotion
+
+    secrets = _Secrets(process.data_dir, passphrase_file, pin_file)
+    result = await promotion.promote(process, lambda url: _open(url, secrets))
+    lines = [f"Zone {result.zone} is the home zone, with the files as of {result.at}."]
+    lines += [f"warning: {warning}" for warning in result.warnings]
+    lines.append("Run `sixfold doctor` here to see whether the bus names anything that these files lack.")
+    return Result(result, _join_lines(lines))
 
 
 def _open(url: str, secrets: _Secrets) -> Backup:

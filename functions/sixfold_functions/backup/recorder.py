@@ -43,6 +43,8 @@ class Cut(NamedTuple):
     root_file: bytes
     domain_keys: list[bytes]
     volume_lsns: dict[str, int]
+    scanned_s: float
+    """Monotonic time. The point has all changes of files from before it."""
 
 
 class CollectedChanges(NamedTuple):
@@ -127,9 +129,10 @@ class Recorder:
         cut_ms = clocks.now_ms(clock)
         root_file, domain_keys = await asyncio.to_thread(self._read_root)
         lsns = await self._lsns.read(self._last.left_out)
+        scanned_s = clock.monotonic()
         await asyncio.to_thread(self._scanner.scan)
         self.foreign_topics = await self._topic_finder.find(self._last.left_out)
-        return Cut(at_ms, cut_ms, root_file, domain_keys, lsns)
+        return Cut(at_ms, cut_ms, root_file, domain_keys, lsns, scanned_s)
 
     async def _read_page(self) -> bool:
         """Reads the next page of changes from the bus into the backup. Returns whether no more changes are left."""

@@ -19,10 +19,11 @@ from sixfold.bus import changes
 from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.backup import archive, keys, pauses, settings, volumes
+from sixfold_functions.backup import archive, journal, keys, pauses, settings, volumes
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk, Directory, Removal, RestorePoint
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.backup.recorder import check_seal
+from sixfold_functions.backup.scanner import Scanner
 from sixfold_functions.shared.root_key import file_format, root_key
 from sixfold_functions.shared.root_key.seals.seal import Seal, UnsealSecret
 from sixfold_functions.volume import client as volume_client
@@ -135,6 +136,13 @@ def open_backup(url: str, get_secret: Callable[[Seal], UnsealSecret]) -> Backup:
     if newest.root not in roots and not damage:
         raise failure
     return Backup(url, backup_archive, newest, sequence, damage, *roots.get(newest.root, any_root))
+
+
+def refresh_backup(backup: Backup) -> Backup:
+    """Returns `backup` with the restore point that is the newest now. This call blocks. Raises SixfoldError."""
+    sequence = archive.find_newest_sequence(backup.archive.store)
+    newest, damage = _find_newest_readable(backup.archive, sequence)
+    return backup._replace(newest=newest, last_sequence=sequence, damage=damage)
 
 
 def _find_newest_readable(backup_archive: Archive, sequence: int) -> tuple[RestorePoint, str]:
@@ -327,12 +335,12 @@ def prepare_directory(data_dir: Path) -> Path:
 
 def remove_mark(mark: Path) -> None:
     """Marks a restore as complete. If that fails, the mark stays, because only then can the restore be repeated."""
-    journal = mark.read_bytes()
+    content = mark.read_bytes()
     try:
         mark.unlink()
         platform.sync_path(mark.parent)
     except OSError:
-        private_files.write_new(mark, journal)
+        private_files.write_new(mark, content)
         raise
 
 
@@ -395,6 +403,32 @@ def _write_all(
         platform.sync_path(data_dir / os.fsdecode(path))
     private_files.make_directory(root_key.get_file_path(data_dir).parent)
     private_files.replace(root_key.get_file_path(data_dir), backup.root_file)
+    continue_backup(backup, data_dir, clock)
+
+
+def write_files(backup: Backup, directory: Path, progress: Progress) -> journal.JournalEntry:
+    """Writes the files of the newest restore point into the empty `directory`. This call blocks.
+
+    Returns the journal's entry with which a system that has these files continues the backup without a full copy.
+    """
+    files = FileTracker()
+    positions: dict[str, int] = {}
+    for change in _read_changes(backup, backup.newest, progress):
+        if isinstance(change, BusPage):
+            for batch in change.page.batches:
+                positions[changes.format_position_key(batch.topic_id, batch.partition)] = batch.last_offset + 1
+        else:
+            files.check(change)
+            _write(directory / os.fsdecode(change.path), change)
+    for path in files.sizes:
+        platform.sync_path(directory / os.fsdecode(path))
+    stamps = Scanner(directory, {}, lambda _: None).stamp(files.sizes)
+    sequence = backup.newest.sequence
+    return journal.JournalEntry(backup.archive.read_point(sequence).digest, True, positions, stamps, sequence)
+
+
+def continue_backup(backup: Backup, data_dir: Path, clock: clocks.Clock) -> None:
+    """Makes the system in `data_dir` write the next restore point of `backup`. Raises PrivateFileError."""
     backup_settings = settings.SystemBackupSettings(
         url=backup.url,
         started_ms=clocks.now_ms(clock),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from sixfold import clock as clocks
@@ -82,6 +82,14 @@ class Scanner:
         Raises OSError and BackupError.
         """
         self._scan_directory("", os.stat(self._data_dir))
+
+    def stamp(self, paths: Iterable[bytes]) -> dict[bytes, Stamp | None]:
+        """Returns the stamps with which a later scanner takes `paths` for backed up. Raises OSError."""
+        stats = {path: os.stat(f"{self._data_dir}/{os.fsdecode(path)}") for path in paths}
+        return {
+            path: DIRECTORY if stat.S_ISDIR(file_stat.st_mode) else self._build_stamp(os.fsdecode(path), file_stat)
+            for path, file_stat in stats.items()
+        }
 
     def _scan_directory(self, path: str, file_stat: os.stat_result) -> None:
         if not inventory.has_moving_content(path):

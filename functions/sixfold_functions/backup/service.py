@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, topics
+from sixfold import errors, home_files, topics
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files.object_store import Store
@@ -150,9 +150,11 @@ class BackupWriter:
             await self._start_generation()
             cut = await self._recorder.collect()
         if not self._recorder.has_changes and self._is_recent(cut):
+            home_files.confirm_backup(self._process.data_dir, self._process.clock, cut.scanned_s)
             return None
         before = self.newest
         self.newest = await asyncio.to_thread(self._store, self._recorder, cut)
+        home_files.confirm_backup(self._process.data_dir, self._process.clock, cut.scanned_s)
         has_expired = before is not None and before.point.first != self.newest.point.first
         if has_expired or abs(now_ms - self._housekeeping_ms) >= HOUSEKEEPING_MS:
             self._start_housekeeping(self.newest.point, now_ms)
@@ -197,6 +199,7 @@ class BackupWriter:
 
     def _store(self, recorder: Recorder, cut: Cut) -> StoredPoint:
         data_dir = self._process.data_dir
+        home_files.require_lease(data_dir, self._process.clock)
         collected = recorder.pop_changes()
         last = None if self.newest is None else self.newest.point
         sequence = max(0 if last is None else last.sequence, self._damaged_sequence) + 1

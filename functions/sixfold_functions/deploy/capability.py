@@ -34,6 +34,7 @@ capability = Capability(
     routes="sixfold_functions.deploy.routes:routes",
     panels=("sixfold_functions.deploy.panels:panel",),
     commands="sixfold_functions.deploy.cli.main:app",
+    needs_no_lease=("deploy.agent", "deploy.balancer"),
     security_warning="sixfold_functions.shared.sandbox:get_hooks_warning",
     state_files=(
         "sixfold_functions.deploy.agent.state_directory:HANDLED",

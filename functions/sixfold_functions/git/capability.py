@@ -20,6 +20,7 @@ capability = Capability(
     routes="sixfold_functions.git.routes:routes",
     panels=("sixfold_functions.git.panels:repositories", "sixfold_functions.git.panels:pulls"),
     commands="sixfold_functions.git.cli.main:app",
+    zone_commands=("git login", "git protections", "git setup", "git ssh-keys", "pr"),
     checks={"git": "sixfold_functions.git.storage.command:problems"},
     command_groups={
         "pr": ("sixfold_functions.git.review.cli.pull_requests:app", "Open, review and merge pull requests.")

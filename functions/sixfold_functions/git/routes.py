@@ -102,7 +102,7 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
     lfs = LfsApi(service)
     return [
         Route(path="/git", endpoint=list_repositories),
-        Route(path="/git", endpoint=create, methods=("POST",), body_bytes_max=BODY_BYTES_MAX),
+        Route(path="/git", endpoint=create, methods=("POST",), body_bytes_max=BODY_BYTES_MAX, writes_files=True),
         Route(
             path="/git-ssh",
             endpoint=describe_ssh_server,

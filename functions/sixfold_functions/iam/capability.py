@@ -26,6 +26,7 @@ capability = Capability(
         ),
     ),
     in_every_zone=True,
+    home_commands=("iam issuers create", "iam issuers create-local", "iam issuers create-token"),
     panels=("sixfold_functions.iam.panels:panel",),
     command_groups={
         "iam roles": (

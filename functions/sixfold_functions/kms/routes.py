@@ -278,7 +278,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     service = KeyService(gateway.process)
     gateway.on_stop.append(service.close)
     gateway.aws.append(service.service())
-    if not zones.is_multi_zone() or zones.get_home_url():
+    if not zones.is_multi_zone() or zones.get_home_url(gateway.process.data_dir):
         return []
     from sixfold_functions.shared.root_key import sync  # it imports an HTTP client
 

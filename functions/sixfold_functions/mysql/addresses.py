@@ -29,8 +29,8 @@ def get_server_zone(database: DatabaseDefined, server: str) -> str:
 
 
 def find_home_zone(reports: Mapping[str, ZoneReported]) -> str:
-    """Returns the name of the home zone; empty if it has not reported."""
-    return next((zone for zone, report in reports.items() if report.is_home), "")
+    """Returns the name of the first home zone, which has the data without zones; empty if it has not reported."""
+    return next((zone for zone, report in reports.items() if report.is_first_home), "")
 
 
 def list_endpoints(database: DatabaseDefined, reports: Mapping[str, ZoneReported]) -> list[str]:

@@ -19,10 +19,10 @@ Options = list[dict[str, str]]
 
 
 def _runs_here(zone: str) -> bool:
-    """Whether this machine runs the processes of `zone`. An empty name stands for the home zone."""
+    """Whether this machine runs the processes of `zone`. An empty name stands for the first home zone."""
     if zone and zones.is_multi_zone():
         return zone == zones.get_name()
-    return not zones.get_home_url()
+    return not zones.get_first_home_url()
 
 
 async def list_databases(bus: Bus, registry: TypeRegistry) -> Options:

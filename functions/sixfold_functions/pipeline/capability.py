@@ -36,6 +36,7 @@ capability = Capability(
     routes="sixfold_functions.pipeline.routes:routes",
     panels=("sixfold_functions.pipeline.panels:panel",),
     commands="sixfold_functions.pipeline.cli.main:app",
+    zone_commands=("pipeline lint",),
     security_warning="sixfold_functions.pipeline.build.build_user:get_isolation_warning",
     state_files=(
         "sixfold_functions.pipeline.api.artifact_store:UPLOAD",

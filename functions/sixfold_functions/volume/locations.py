@@ -104,11 +104,11 @@ async def announce(process: Process, volume: str, node: str) -> AsyncIterator[No
 
 
 async def assign_zones(process: Process, volume: str) -> None:
-    """In the home zone, decides once which nodes of `volume` run in their own zones. Raises BusError.
+    """In the first home zone, decides once which nodes of `volume` run in their own zones. Raises BusError.
 
     These are all nodes of a new volume. Existing nodes stay where they are, and only their replacements move.
     """
-    if zones.get_home_url() or zones.get_name() not in placement.ZONES:
+    if zones.get_first_home_url() or zones.get_name() not in placement.ZONES:
         return
     bus = process.require_bus()
     await bus.create_topics(topics.build_specs(volume))
@@ -140,7 +140,7 @@ async def list_supervised_nodes(bus: Bus, registry: TypeRegistry, volume: str) -
         )
     if zone in placement.ZONES and locations.assignment is None:
         return []  # until `assign_zones`
-    is_home = not zones.get_home_url()
+    is_home = not zones.get_first_home_url()
     return [node.node for node in members if (node.zone == zone if locations.is_assigned(node) else is_home)]
 
 

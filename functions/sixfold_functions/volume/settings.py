@@ -99,7 +99,7 @@ def list_backup_urls(data_dir: Path) -> list[str]:
 def set_backup_url(data_dir: Path, url: str) -> None:
     """Stores `url` as the location to which the volumes in `data_dir` back up from now on. Raises StoreError."""
     urls = list_backup_urls(data_dir)
-    if urls[-1] != url:
+    if urls[-1] != url or (data_dir / HOME_STORE.pattern).exists():  # that file goes when this zone becomes home
         configured = [*(other_url for other_url in urls[1:] if other_url != url), url]
         default_url = _get_default_url(data_dir)
         places = [_DEFAULT_PLACE if place == default_url else place for place in configured]

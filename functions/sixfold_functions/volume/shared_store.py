@@ -33,7 +33,7 @@ async def sync(process: Process) -> None:
     """Announces the store in the home zone. In another zone, stores its URL and checks it. Raises SixfoldError."""
     path = process.data_dir / settings.HOME_STORE.pattern
     announced = (await locations.load(process.require_bus(), process.registry, DEFAULT_VOLUME)).store
-    if not zones.get_home_url():
+    if not zones.get_home_url(process.data_dir):
         path.unlink(missing_ok=True)
         current = await _call_store(_identify, process.data_dir)
         if current != announced:

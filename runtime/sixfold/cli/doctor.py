@@ -18,7 +18,7 @@ from typing import Annotated, Literal
 import msgspec
 import typer
 
-from sixfold import bus, capability, errors, platform, topics, user_code
+from sixfold import bus, capability, errors, platform, topics, user_code, zones
 from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.bus import reader
@@ -98,7 +98,11 @@ async def run_checks(settings: base.Settings, port: int, *, deep: bool = False) 
             "platform": functools.partial(_check_platform, catalog),
             "sandbox": functools.partial(_check_sandbox, catalog),
         }
+        home_url = zones.get_home_url(settings.data_dir)
         for installed_capability in catalog.capabilities:
+            if home_url and not installed_capability.in_every_zone:
+                names = (*installed_capability.checks, *installed_capability.bus_checks)
+                checks |= dict.fromkeys(names, functools.partial(_skip_outside_home, home_url))
             for name, reference in installed_capability.checks.items():
                 checks.setdefault(name, functools.partial(_run_capability_check, reference, settings.data_dir))
             for name, reference in installed_capability.bus_checks.items():
@@ -154,6 +158,10 @@ async def run_check(name: str, check: Check) -> CheckResult:
         return CheckResult(check=name, status="ok")
     is_warning = all(problem.is_warning for problem in problems)
     return CheckResult(check=name, status="warning" if is_warning else "fault", problems=problems)
+
+
+def _skip_outside_home(home_url: str) -> Iterator[Problem]:
+    raise _SkippedError(f"run `sixfold doctor` in the home zone too, on the machine of {home_url}")
 
 
 def _run_capability_check(reference: str, data_dir: Path) -> Iterator[Problem]:
@@ -328,18 +336,22 @@ class _SystemChecks:
             return
         process = Process(name="cli", data_dir=self._settings.data_dir, registry=TypeRegistry(()), bus=self._bus)
         reports, away = await zone_client.probe(process)
+        home = await zone_client.load_home(self._bus)
         for zone, report in reports.items():
             if zone not in away:
                 for problem in report.problems:
                     yield Problem.from_error(f"zone {zone}: {problem}")
                 continue
-            self._is_home_away |= report.is_home
-            reason = "is stopped" if report.is_stopped else "does not respond"
-            waiting = "; Git, pipelines, deployments, backups and changes of IAM wait for it" if report.is_home else ""
-            yield Problem(
-                f"zone {zone} is away: {report.machine} {reason}{waiting}",
-                'check that machine, and run `sixfold up` there; or see "Replace a zone" in docs/operations/zones.md',
+            description = (
+                f"zone {zone} is away: {report.machine} {'is stopped' if report.is_stopped else 'does not respond'}"
             )
+            fix = "check that machine, and run `sixfold up` there"
+            if home and home.zone == zone:
+                self._is_home_away = True
+                description += "; Git, pipelines, deployments, backups and changes of IAM wait for it"
+                yield Problem(description, f"{fix}; or run `sixfold zones promote` in another zone")
+            else:
+                yield Problem(description, f'{fix}; or see "Replace a zone" in docs/operations/zones.md')
 
     def _list_waiting_functions(self) -> set[str]:
         """Returns the functions that cannot run because the home zone is away."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import gc
 import importlib
 import io
@@ -38,6 +39,8 @@ class CommandEntry(NamedTuple):
     """The extra of Sixfold that the command needs."""
     members: Mapping[str, CommandEntry] | None = None
     """The commands of a group that has no module of its own."""
+    may_need_home: bool = False
+    """Whether `home_zone.py` decides in which zones it runs."""
 
 
 class LazyGroup(typer.core.TyperGroup):
@@ -79,6 +82,8 @@ class LazyGroup(typer.core.TyperGroup):
             if ctx.resilient_parsing and not extras.is_installed(entry.extra):  # a completion must print no error
                 return args[0], self.get_command(ctx, args[0]), args[1:]
             command = load(args[0], entry, args[1:], has_apps=bool(ctx.params.get("app")))
+            if entry.may_need_home:
+                _add_zone_check(command)
             return args[0], _add_global_options(command, ctx.find_root().command.params), args[1:]
         names: dict[str, Any] = dict.fromkeys(self.get_entries())  # the names are sufficient for "did you mean"
         self.commands = names
@@ -115,6 +120,16 @@ def _add_global_options(command: Any, root_parameters: Sequence[Any]) -> Any:
     for subcommand in getattr(command, "commands", {}).values():
         _add_global_options(subcommand, root_parameters)
     return command
+
+
+def _add_zone_check(command: Any) -> None:
+    """Applies the rules of `home_zone.py` to `command`, or to all of its subcommands."""
+    from sixfold.cli import home_zone
+
+    if not hasattr(command, "commands"):
+        command.invoke = functools.partial(home_zone.invoke, command.invoke)
+    for subcommand in getattr(command, "commands", {}).values():
+        _add_zone_check(subcommand)
 
 
 def _on_global_option(ctx: Any, option: Any, value: Any) -> None:
@@ -258,7 +273,9 @@ COMMANDS = {
     "stop": CommandEntry("sixfold.cli.system:stop", _START_STOP, _MAINTENANCE),
     "doctor": CommandEntry("sixfold.cli.doctor:doctor", _CHECKS, _MAINTENANCE),
     "upgrade": CommandEntry("sixfold.cli.doctor:upgrade", _CHECKS, _MAINTENANCE),
-    "gc": CommandEntry("sixfold.cli.gc:gc", "Delete stored objects that nothing needs.", _MAINTENANCE),
+    "gc": CommandEntry(
+        "sixfold.cli.gc:gc", "Delete stored objects that nothing needs.", _MAINTENANCE, may_need_home=True
+    ),
     "tls": CommandEntry("sixfold.cli.tls:app", "Print the certificate authority of the gateway.", _MAINTENANCE),
     "clock": CommandEntry("sixfold.cli.clock:app", "Confirm that time has passed.", _MAINTENANCE),
     "completion": CommandEntry(
@@ -302,7 +319,9 @@ def _find_service_commands() -> dict[str, CommandEntry]:
         for name, (reference, summary) in installed.command_groups.items():
             group, _, member = name.partition(" ")
             if member:
-                members.setdefault(group, {})[member] = CommandEntry(reference, summary, extra=installed.extra)
+                members.setdefault(group, {})[member] = CommandEntry(
+                    reference, summary, extra=installed.extra, may_need_home=True
+                )
     for installed in capabilities:
         if installed.commands or installed.name in members:
             entries[installed.name] = CommandEntry(
@@ -313,7 +332,7 @@ def _find_service_commands() -> dict[str, CommandEntry]:
                 panel = _EVERYDAY if name in _EVERYDAY_SERVICE_COMMANDS else _SERVICES
                 extra = installed.client_extra or installed.extra
                 entries.setdefault(name, CommandEntry(reference, summary, panel, extra))
-    return entries
+    return {name: entry._replace(may_need_home=True) for name, entry in entries.items()}
 
 
 def _format_entries(entries: Mapping[str, CommandEntry]) -> Iterator[str]:

@@ -398,7 +398,7 @@ def up(
         raise UsageError("--dashboard needs the gateway; omit --without gateway")
     zones.check(settings.bus_url)
     tls_settings.get_public_url()  # rejects an invalid one here, and not in the gateway
-    if zones.get_home_url():
+    if dry_run and zones.is_multi_zone() and zones.get_home_url(settings.data_dir):
         settings = plan.adapt_outside_home(settings, capability.discover())
     server = None
     if not dry_run:
@@ -438,6 +438,8 @@ def _print_warnings(settings: plan.Settings) -> None:
     if not extras.is_installed("services"):
         hint = f"Only the gateway and your functions start. To add the services: {extras.install_command('services')}"
         output.errors.print(hint, markup=False, soft_wrap=True, highlight=False)
+    if zones.is_multi_zone() and zones.get_home_url(settings.data_dir):
+        settings = plan.adapt_outside_home(settings, capability.discover())
     capabilities = load_catalog(only=settings.only).capabilities
     if warning := capability.format_platform_warning(capabilities):
         output.errors.print(f"[yellow]Not available[/yellow]: {escape(warning)}", soft_wrap=True, highlight=False)

@@ -31,6 +31,7 @@ RUNTIME: tuple[str, ...] = (
     "sixfold.supervisor.formats:STAMP",
     "sixfold.supervisor.member_names:IDENTITY",
     "sixfold.supervisor.zone_member:GENERATION",
+    "sixfold.zones:HOME_FILE",
     "sixfold.tls.settings:CA_SECRET",
 )
 """`module:attribute` of the runtime's own state files."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import Any
 
 import structlog
 from starlette.applications import Starlette
@@ -17,14 +19,14 @@ from starlette.routing import Match
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sixfold import capability, errors, zones
+from sixfold import capability, errors, home_files, zones
 from sixfold.auth.credentials import Verifier
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
-from sixfold.gateway.auth import Authentication
+from sixfold.gateway.auth import SAFE_METHODS, Authentication
 from sixfold.gateway.aws import endpoint, s3
 from sixfold.gateway.guard import Guard
 from sixfold.gateway.host_names import HostNames
@@ -66,7 +68,8 @@ def create_app(
         routes.append(
             Route(path="/", endpoint=aws.reject_get, allow=("operator", "role", "user"), permission=no_permission)
         )
-    return assemble(gateway, catalog, monitoring, routes, Verifier(process.data_dir, process.clock))
+    forwards = zones.is_multi_zone() and bool(zones.get_home_url(process.data_dir))
+    return assemble(gateway, catalog, monitoring, routes, Verifier(process.data_dir, process.clock), forwards=forwards)
 
 
 def assemble(
@@ -75,20 +78,34 @@ def assemble(
     monitoring: monitoring_api.MonitoringApi,
     routes: Iterable[Route],
     verifier: Verifier,
+    *,
+    forwards: bool = False,
 ) -> ASGIApp:
-    """Builds an ASGI app that serves `routes` and the dashboard, behind authentication."""
+    """Builds an ASGI app that serves `routes` and the dashboard, behind authentication.
+
+    With `forwards`, all other requests go to the home zone.
+    """
     routes = sorted(routes, key=lambda route: not route.signed_for)
     names = HostNames(os.environ, gateway.url)
     signatures = SignatureAuthenticator(verifier, gateway.process.clock, gateway.signers, gateway.on_signed)
     routes += dashboard_routes.routes(
         dashboard_routes.DashboardContext(gateway, catalog, monitoring.monitor, signatures.look_up_secret)
     )
-    mounted = mount(routes)
+    mounted = mount([_protect_changes(route, gateway.process) if route.writes_files else route for route in routes])
     public = [starlette for route, starlette in zip(routes, mounted, strict=True) if route.public]
+    forwarding_middleware: list[Middleware] = []
+    forwarding_handlers: dict[Any, Any] = {}
+    if forwards:
+        from sixfold.gateway import forwarding  # it imports an HTTP client
+
+        forwarder = forwarding.Forwarder(gateway.process.data_dir)
+        forwarding_middleware.append(Middleware(forwarding.ForwardUnserved, forwarder, gateway, mounted, names))
+        forwarding_handlers[problems.HomeOnlyError] = lambda _request, _error: forwarder
     return Starlette(
         routes=mounted,
         middleware=[
             Middleware(_ResponseCounter, monitoring=monitoring),
+            *forwarding_middleware,
             Middleware(
                 Authentication,
                 names=names,
@@ -102,13 +119,24 @@ def assemble(
             errors.SixfoldError: _handle_sixfold_error,
             ClientDisconnect: problems.handle,
             EventDataError: problems.handle,
-            HTTPException: _handle_http_error,
+            HTTPException: problems.handle,
             TimeoutError: problems.handle,
             RecursionError: problems.handle,
             Exception: _handle_unexpected_error,
+            **forwarding_handlers,
         },
         lifespan=_build_lifespan(gateway),
     )
+
+
+def _protect_changes(route: Route, process: Process) -> Route:
+    async def respond_after_backup(request: Request) -> Response:
+        if request.method in SAFE_METHODS:
+            return await route.endpoint(request)
+        async with home_files.protect_changes(process.data_dir, process.clock):
+            return await route.endpoint(request)
+
+    return dataclasses.replace(route, endpoint=respond_after_backup)
 
 
 def _schedule_garbage_collection(gateway: Gateway, capabilities: Sequence[Capability]) -> None:
@@ -160,15 +188,6 @@ def _build_lifespan(gateway: Gateway):  # type: ignore[no-untyped-def]
                 await hook()
 
     return lifespan
-
-
-async def _handle_http_error(request: Request, error: Exception) -> Response:
-    """Answers an error of Starlette. Outside the home zone, the answer for a path without a route names that zone."""
-    if "endpoint" in request.scope or not zones.get_home_url():
-        return await problems.handle(request, error)
-    detail = f"this zone does not serve this path; call the home zone at {zones.get_home_url()}"
-    problem = problems.Problem(404, detail, message=detail)  # AWS clients show `message`
-    return await _handle_sixfold_error(request, problem)
 
 
 async def _handle_sixfold_error(request: Request, error: Exception) -> Response:

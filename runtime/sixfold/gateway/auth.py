@@ -75,7 +75,8 @@ class Authentication:
         if sum(len(name) + len(value) for name, value in scope["headers"]) > HEADER_BYTES_MAX:
             raise Problem(431, f"the headers exceed {HEADER_BYTES_MAX:,} bytes")
         headers = Headers(scope=scope)
-        self._names.check(headers.get("host"), (scope.get("server") or ("",))[0])
+        if "is_from_zone" not in scope:  # that zone has compared it with its own names
+            self._names.check(headers.get("host"), (scope.get("server") or ("",))[0])
         header = headers.get("authorization", "")
         if header.startswith(sigv4.ALGORITHM) or (not header and is_presigned(scope)):
             scope["principal"], receive = await self._signatures.authenticate(header, scope, receive)

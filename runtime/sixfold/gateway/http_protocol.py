@@ -95,12 +95,14 @@ class BoundedProtocol(HttpToolsProtocol):
     def is_authenticated(self) -> bool:
         """Whether a request on this connection was authenticated.
 
-        A presigned URL does not count: it authenticates its signer, not the client that sends it.
+        A presigned URL does not count: it authenticates its signer, not the client that sends it. A forwarded request
+        counts until its end, because the home zone applies the limits to it.
         """
         self._is_authenticated = self._is_authenticated or (
             self.scope is not None and self.scope.get("principal") is not None and "aws_presigned" not in self.scope
         )
-        return self._is_authenticated
+        is_forwarding = self.cycle is not None and not self.cycle.response_complete and "is_forwarded" in self.scope
+        return self._is_authenticated or is_forwarding
 
     def close_if_late(self, now_s: float) -> None:
         """Closes a connection whose client is too slow. Responses to authenticated clients have no time limit."""

@@ -147,7 +147,7 @@ class LoginLimit:
             if len(self._accepted) > ENTRIES_MAX:
                 self._accepted.popitem(last=False)
             return False
-        if status >= 500:  # the credential may be valid
+        if status >= 500 or "is_forwarded" in scope:  # the credential may be valid
             return False
         was_limited = self._by_network.is_limited(login.network)
         self._by_network.add(login.network)

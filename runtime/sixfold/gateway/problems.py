@@ -32,6 +32,13 @@ class Problem(errors.SixfoldError):
         self.fields = fields
 
 
+class HomeOnlyError(Problem):
+    """Raised outside the home zone by an AWS call that only the home zone performs. The gateway forwards the call."""
+
+    def __init__(self) -> None:
+        super().__init__(503, "only the home zone makes this change; call its gateway")
+
+
 def to_response(problem: Problem) -> Response:
     """Converts a problem to an HTTP response."""
     body: dict[str, Any] = {

@@ -18,6 +18,7 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from sixfold import clock as clocks
+from sixfold import zones
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import tls_port
@@ -99,6 +100,10 @@ async def serve(
     local_url = listener.get_local_url(listen, has_tls=has_tls)
     url = tls_settings.get_public_url() or local_url
     app: ASGIApp = LoginLimit(build_app(url), process.clock)
+    if zones.is_multi_zone():
+        from sixfold.gateway.forwarding import AcceptForwarded  # it imports an HTTP client
+
+        app = AcceptForwarded(app)
     certificates = None
     if has_tls:
         from sixfold.tls.certificates import ServerCertificates  # slow to import

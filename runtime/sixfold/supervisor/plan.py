@@ -15,9 +15,8 @@ import msgspec
 
 from sixfold import extras, services
 from sixfold.capability import Capability, load_services, resolve
-from sixfold.catalog import Catalog, load_functions
+from sixfold.catalog import Catalog, load_catalog, load_functions
 from sixfold.declaration.functions import AnyFunction
-from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.services import Service
 from sixfold.supervisor import spawn
@@ -77,24 +76,30 @@ class Settings:
 def adapt_outside_home(settings: Settings, capabilities: Iterable[Capability]) -> Settings:
     """Adapts `settings` for a zone that is not the home zone. Only the home zone has the data that is not replicated.
 
-    Capabilities and processes that need this data are left out. Raises UsageError if `settings.only` names such a
-    capability.
+    Capabilities and processes that need this data are left out.
     """
     every_zone = {capability.name: capability for capability in capabilities if capability.in_every_zone}
-    if invalid_names := [name for name in settings.only if name not in every_zone]:
-        raise UsageError(
-            f"--only {invalid_names[0]}: expected one of {', '.join(every_zone)}; others run only in the home zone"
-        )
+    selected = [capability.name for capability in load_catalog(only=settings.only).capabilities]
     needed = [
         name
         for name, capability in every_zone.items()
         if extras.is_installed(capability.extra) and any(service.outside_home for service in load_services(capability))
     ]
-    only = dict.fromkeys((*(settings.only or every_zone), *needed))
+    only = dict.fromkeys((*(name for name in selected if name in every_zone), *needed))
     without = dict.fromkeys(
         (*settings.without, *(name for capability in every_zone.values() for name in capability.home_only))
     )
     return replace(settings, home=False, only=tuple(only), without=tuple(without))
+
+
+def list_home_services(capabilities: Iterable[Capability]) -> dict[str, bool]:
+    """Returns the services that only the home zone runs, each with whether it must stop when that zone's lease ends."""
+    return {
+        service.name: service.name not in capability.needs_no_lease
+        for capability in capabilities
+        for service in load_services(capability)
+        if not capability.in_every_zone or service.name in capability.home_only
+    }
 
 
 class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):

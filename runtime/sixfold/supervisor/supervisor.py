@@ -10,6 +10,7 @@ import contextlib
 import os
 import random
 import socket
+import urllib.parse
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Protocol
@@ -21,8 +22,8 @@ from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST
-from sixfold.capability import load_services, resolve
-from sixfold.catalog import Catalog
+from sixfold.capability import discover, load_services, resolve
+from sixfold.catalog import Catalog, load_catalog
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold.concurrency.waits import Wait
@@ -32,6 +33,7 @@ from sixfold.services import Service
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn, zone_member
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer
+from sixfold.supervisor.zone_member import Role
 from sixfold.telemetry import logs
 from sixfold.worker import start_offsets
 from sixfold_events.types.zones import ZoneSyncRequested
@@ -86,6 +88,8 @@ class Supervisor:
         self._stopped_children: set[Child] = set()
         """Those whose last command was a stop. The start of the system leaves them out."""
         self._bus: bus.Bus | None = None
+        self._role = Role.HOME
+        self._listening = contextlib.ExitStack()
         self._listen: socket.socket | None = None
         self._gateway_url = ""
         self._environment = _build_environment()
@@ -111,7 +115,8 @@ class Supervisor:
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(_hold_supervisor_lock(data_dir, self._clock))
             await self._wait_for_previous_processes()
-            listen = stack.enter_context(listener.open_listener(settings.host, settings.port))
+            stack.enter_context(self._listening)
+            listen = self._listening.enter_context(listener.open_listener(settings.host, settings.port))
             has_tls = settings.tls.is_enabled(listen.getsockname()[0])
             self._gateway_url = listener.get_local_url(listen, has_tls=has_tls)
             if has_tls:
@@ -129,14 +134,17 @@ class Supervisor:
                 member = zone_member.ZoneMember(self._create_process(), settings.host, self._gateway_url)
                 await member.join()
                 stack.push_async_callback(member.leave)
+                self._role = member.role
                 await self._sync_capabilities()
+            else:
+                (data_dir / zones.HOME_FILE.pattern).unlink(missing_ok=True)
             await self.plan()
             system_file.write(data_dir, self._describe_system())
             stack.callback(system_file.clear, data_dir)
             await stack.enter_async_context(ControlServer(data_dir, self))
             stack.push_async_callback(self._stop_all)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._start_all()), reraise=True)
-            await race(self._wait_for_stop(), *([member.run(self._reconcile)] if member else []))
+            await race(self._wait_for_stop(), *([member.run(self._reconcile, self._change_role)] if member else []))
             _notify(self._status_listener.on_stopping)
 
     async def _wait_for_stop(self) -> None:
@@ -159,11 +167,34 @@ class Supervisor:
                     problems.append(str(error))
         return problems
 
+    def _needs_lease(self, name: str) -> bool:
+        """Whether the process `name` acts for the home zone, if this zone has that role."""
+        services = plan.list_home_services(self._catalog.capabilities)
+        leased = [service for service, needs_lease in services.items() if needs_lease]
+        return name == plan.FUNCTIONS or plan.matches_any(name, [plan.GATEWAY.name, *leased])
+
+    async def _change_role(self, role: Role) -> None:
+        """Ends the processes of the previous role. Storage nodes, database servers and the user's functions continue."""
+        structlog.get_logger().warning("this zone has another role", action="zone.role_changed", role=role.value)
+        children = [child for name, child in self._children.items() if self._needs_lease(name)]
+        if self._role is Role.HOME:
+            for child in children:
+                child.kill()
+        elif self._role is Role.SUSPENDED:
+            port = urllib.parse.urlsplit(self._gateway_url).port or 0
+            self._listen = self._listening.enter_context(listener.open_listener(self._settings.host, port))
+        self._role = role
+        await asyncio.gather(*(self.remove([child.spec.name]) for child in children))
+        if role is Role.SUSPENDED:
+            self._listening.close()  # clients are refused, so they try another zone
+
     async def _reconcile(self, requests: Sequence[ZoneSyncRequested]) -> list[str]:
         """Makes the processes of this zone those that the stored definitions need. Returns the zone's problems."""
         await self._started.wait()
         capabilities = [capability for capability in self._catalog.capabilities if capability.sync_zone]
         services = [service.name for capability in capabilities for service in load_services(capability)]
+        services += [service.name for service in self._load_outside_catalog().services.values() if service.outside_home]
+        services += [*plan.list_home_services(self._catalog.capabilities), plan.FUNCTIONS, plan.GATEWAY.name]
 
         def select(prefixes: Sequence[str]) -> list[Child]:
             names = [name for name in self._children if plan.matches_any(name, services)]
@@ -192,7 +223,7 @@ class Supervisor:
         from sixfold.tls import certificates  # slow to import
 
         settings = self._settings
-        if not zones.get_home_url():
+        if not zones.get_first_home_url():
             certificates.ServerCertificates(settings.tls, settings.data_dir, self._gateway_url, self._clock)
         elif settings.tls.certificate_file:  # the zones' secret may not exist yet, so the gateway writes the files
             certificates.read_chain(settings.tls)
@@ -245,15 +276,28 @@ class Supervisor:
     async def _list_specs(self) -> tuple[plan.ProcessSpec, ...]:
         """Returns the processes that this machine needs now."""
         assert self._bus is not None
+        role = self._role
+        settings = self._adapt_outside_home() if role is Role.ORDINARY else self._settings
+        catalog = self._load_outside_catalog() if role is Role.ORDINARY else self._catalog
         current = {
-            service.name: await service.current(self._bus, self._catalog.registry)
-            for service in self._catalog.services.values()
-            if service.current is not None and not plan.matches_any(service.name, self._settings.without)
+            service.name: await service.current(self._bus, catalog.registry)
+            for service in catalog.services.values()
+            if service.current is not None and not plan.matches_any(service.name, settings.without)
         }
-        awaited_topics = [service.waits_for for service in self._catalog.services.values() if service.waits_for]
+        awaited_topics = [service.waits_for for service in catalog.services.values() if service.waits_for]
         empty_topics = [topic for topic in awaited_topics if await _is_empty(self._bus, topic)]
-        own_functions = plan.list_consuming_functions(self._catalog.user_functions)
-        return plan.plan(self._catalog.capabilities, self._settings, current, own_functions, empty_topics)
+        if role is not self._role:
+            return await self._list_specs()
+        own_functions = plan.list_consuming_functions(catalog.user_functions)
+        specs = plan.plan(catalog.capabilities, settings, current, own_functions, empty_topics)
+        return tuple(spec for spec in specs if role is not Role.SUSPENDED or not self._needs_lease(spec.name))
+
+    def _adapt_outside_home(self) -> plan.Settings:
+        return plan.adapt_outside_home(self._settings, discover())
+
+    def _load_outside_catalog(self) -> Catalog:
+        only = self._adapt_outside_home().only
+        return load_catalog(self._catalog.user_functions, events=self._catalog.client_events, only=only)
 
     async def plan(self) -> None:
         """Works out which processes the system needs now, and adds the missing ones to its list. Starts none."""

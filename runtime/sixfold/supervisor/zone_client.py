@@ -8,24 +8,32 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import AsyncGenerator, Sequence
+import uuid
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from sixfold import errors, publisher
+from sixfold import errors, publisher, zones
 from sixfold.bus import own_events, reader
 from sixfold.bus.base import Bus, BusUnavailableError, Cleanup, TopicPartition, TopicSpec
+from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.zones import ZoneReported, ZoneSyncRequested
+from sixfold_events.types.zones import HomeClaimed, ZoneReported, ZoneSyncRequested
 
 TOPIC = TopicSpec(name="system.zones", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 RESPONSE_TIMEOUT_S = 10.0
 """A zone is away if it has not read a request after this time."""
 APPLY_TIMEOUT_S = 180.0
 RETRY_S = 1.0
+LEASE_S = 30.0
+"""The home zone keeps its role for this long after it has sent a report that no other zone's claim precedes. It exceeds
+the time that Kafka needs to replace a lost broker."""
+LEASE_MARGIN_S = 2.0
+"""For clocks of different speed, and for the end of the processes."""
 _PARTITION = TopicPartition(TOPIC.name, 0)
+_PROBE = ZoneSyncRequested(subject="a probe", is_probe=True)
 
 
 class ZoneError(errors.SixfoldError):
@@ -44,7 +52,7 @@ class Responses(NamedTuple):
 @functools.cache
 def _get_registry() -> TypeRegistry:
     """A registry imports fastavro, which most commands do not need."""
-    return TypeRegistry([ZoneReported, ZoneSyncRequested])
+    return TypeRegistry([HomeClaimed, ZoneReported, ZoneSyncRequested])
 
 
 def add_report(reports: dict[str, ZoneReported], event: Event) -> None:
@@ -61,7 +69,87 @@ async def load_reports(bus: Bus) -> dict[str, ZoneReported]:
     return dict(sorted(reports.items()))
 
 
-async def publish(process: Process, event: ZoneReported | ZoneSyncRequested) -> int:
+def choose_claim(current: HomeClaimed | None, event: Event) -> HomeClaimed | None:
+    """Returns the claim that counts after `event`. `current` is the one that counted before it."""
+    if isinstance(event, HomeClaimed) and (current is None or event.generation > current.generation):
+        return event
+    return current
+
+
+async def load_home(bus: Bus) -> HomeClaimed | None:
+    """Returns the claim of the home zone; None if it has never run. Raises BusError."""
+    events: list[Event] = []
+    await reader.read_once(bus, _get_registry(), TOPIC.name, events.append)
+    return functools.reduce(choose_claim, events, None)
+
+
+async def claim_home(process: Process, previous: HomeClaimed | None) -> HomeClaimed:
+    """Publishes this zone's claim to succeed `previous`, and returns it. Raises BusError."""
+    generation = previous.generation + 1 if previous else 1
+    claim = HomeClaimed(claim_id=uuid.uuid4().hex, zone=zones.get_name(), generation=generation)
+    await publish(process, claim)
+    return claim
+
+
+async def take_over(process: Process, previous: HomeClaimed, prepare: Callable[[], Awaitable[None]]) -> None:
+    """Makes this zone the home zone on the bus. Returns when the zone of `previous` has certainly stopped to act.
+
+    That takes `LEASE_S`, unless that zone was stopped. `prepare` runs meanwhile, and must succeed before the claim.
+    Raises ZoneError if that zone reaches the bus or another one takes over, and BusError.
+    """
+    offset = await publish(process, _PROBE)
+    _reject_other_claim(await load_home(process.require_bus()), previous)
+    is_stopped = (await load_reports(process.require_bus()))[previous.zone].is_stopped
+    silence_s = 0.0 if is_stopped else LEASE_S + LEASE_MARGIN_S
+    end_s = process.clock.monotonic() + silence_s
+
+    async def prepare_and_wait() -> None:
+        await prepare()
+        with Wait(f"waiting {silence_s:g} s for the lease of zone {previous.zone} to end"):
+            await process.clock.sleep(max(0.0, end_s - process.clock.monotonic()))
+
+    await race(_reject_rivals(process, offset, previous), prepare_and_wait())
+
+    claim = await claim_home(process, previous)
+    has_renewed = False
+    async with contextlib.aclosing(_follow_events(process, offset)) as events:
+        async for event in events:
+            has_renewed |= _is_renewal(event, previous)
+            if event == claim:
+                break
+            _reject_other_claim(event, previous)
+    if has_renewed:  # it has returned just before the claim
+        await process.clock.sleep(LEASE_S + LEASE_MARGIN_S)
+
+
+async def _reject_rivals(process: Process, offset: int, previous: HomeClaimed) -> None:
+    async with contextlib.aclosing(_follow_events(process, offset)) as events:
+        async for event in events:
+            _reject_other_claim(event, previous)
+            if isinstance(event, ZoneReported) and _is_renewal(event, previous):
+                raise ZoneError(
+                    f"the home zone {event.zone} runs on {event.machine}, and reaches the bus; nothing was changed. To "
+                    "move the role anyway, run `sixfold down` there first"
+                )
+
+
+def _is_renewal(event: Event, claim: HomeClaimed) -> bool:
+    return isinstance(event, ZoneReported) and event.zone == claim.zone and event.lease_start_s is not None
+
+
+def _reject_other_claim(event: Event | None, previous: HomeClaimed) -> None:
+    if isinstance(event, HomeClaimed) and event.generation > previous.generation:
+        raise ZoneError(f"zone {event.zone} has taken over first, and is the home zone now; nothing was changed here")
+
+
+async def _follow_events(process: Process, offset: int) -> AsyncGenerator[Event, None]:
+    async with contextlib.aclosing(follow(process, offset)) as batches:
+        async for events in batches:
+            for event in events.values():
+                yield event
+
+
+async def publish(process: Process, event: HomeClaimed | ZoneReported | ZoneSyncRequested) -> int:
     """Publishes `event`, and returns its offset. Raises BusError."""
     record = publisher.create_record(event, source="/zones", clock=process.clock, partition=0)
     [position] = await process.require_bus().publish([record])
@@ -100,7 +188,7 @@ async def notify(process: Process) -> None:
 
 async def probe(process: Process) -> Responses:
     """Finds the zones that are away. That takes `RESPONSE_TIMEOUT_S` if one is. Raises BusError."""
-    return await _request(process, ZoneSyncRequested(subject="a probe", is_probe=True))
+    return await _request(process, _PROBE)
 
 
 async def sync(process: Process, *, stop: Sequence[str] = (), start: Sequence[str] = ()) -> Responses:

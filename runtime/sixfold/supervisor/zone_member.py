@@ -1,9 +1,15 @@
-"""The supervisor as one zone of a system: it reports on the bus, and executes the requests of `zone_client`."""
+"""The supervisor as one zone of a system: it reports on the bus, and executes the requests of `zone_client`.
+
+The home zone has a lease on its role, which each of its reports renews when it reads that report back. Reports and
+claims share one partition, so no report renews the lease after another zone's claim. Source: Gray and Cheriton, "Leases",
+SOSP 1989.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import os
 import socket
 import urllib.parse
@@ -12,7 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 import structlog
 
-from sixfold import errors, zones
+from sixfold import errors, home_files, zones
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import race
 from sixfold.files import private_files
@@ -21,16 +27,28 @@ from sixfold.process import Process
 from sixfold.supervisor import zone_client
 from sixfold.tls import settings as tls_settings
 from sixfold_events import Event
-from sixfold_events.types.zones import ZoneReported, ZoneSyncRequested
+from sixfold_events.types.zones import HomeClaimed, ZoneReported, ZoneSyncRequested
 
 RESYNC_S = 60.0
 """Interval of reconciling without a request. A command may have ended between its definition and its request."""
 LEAVE_TIMEOUT_S = 2.0
+RENEWAL_S = 3.0
+"""Interval at which the home zone renews its lease."""
+_ROLE_CHECK_S = 0.25
 GENERATION = StateFile("members/_zone-generation", int, on_damage="recreate")
 """That of the last start in this data directory. No backup has it, because a restored directory is a successor."""
 
 Reconcile = Callable[[Sequence[ZoneSyncRequested]], Awaitable[list[str]]]
 """Executes requests, and returns the problems of the zone. After an error, it gets the same requests again."""
+
+
+class Role(enum.Enum):
+    """What a zone may do."""
+
+    HOME = "home"
+    ORDINARY = "ordinary"
+    SUSPENDED = "suspended"
+    """It was the home zone, and its lease has ended. Another zone may have taken over."""
 
 
 def list_names(host: str) -> list[str]:
@@ -50,13 +68,17 @@ class ZoneMember:
         self._report = ZoneReported(
             zone=zones.get_name(),
             generation=1,
-            is_home=not zones.get_home_url(),
+            is_first_home=not zones.get_first_home_url(),
             machine=socket.gethostname(),
             data_dir=str(process.data_dir),
             host=host,
             names=names,
             gateway_url=f"{gateway.scheme}://{url_host}:{gateway.port}",
         )
+        self.role = Role.ORDINARY
+        self._reports: dict[str, ZoneReported] = {}
+        self._home: HomeClaimed | None = None
+        self._lease_end_s = 0.0
         self._next_offset = 0
         self._requests: list[ZoneSyncRequested] = []
         self._request_received = asyncio.Event()
@@ -67,14 +89,14 @@ class ZoneMember:
         """Announces this zone. Raises BusError, ZoneError if it was replaced, and UsageError if it runs elsewhere."""
         bus = self._process.require_bus()
         await bus.create_topics([zone_client.TOPIC])
-        reports = await zone_client.load_reports(bus)
+        reports = self._reports = await zone_client.load_reports(bus)
         previous = reports.pop(self._report.zone, None)
         path = self._process.data_dir / GENERATION.pattern
         own_generation = GENERATION.read(path)
         if previous and own_generation and previous.generation > own_generation:
             raise self._replaced_error(previous)
 
-        rivals = [report for report in reports.values() if report.is_home and self._report.is_home]
+        rivals = [report for report in reports.values() if report.is_first_home and self._report.is_first_home]
         if previous and not own_generation:
             rivals.append(previous)
         await self._check_away(rivals)
@@ -82,15 +104,60 @@ class ZoneMember:
         self._update(generation=previous.generation + 1 if previous else 1)
         private_files.make_directory(path.parent)
         GENERATION.write(path, self._report.generation)
-        self._next_offset = await zone_client.publish(self._process, self._report)
-        self._update(received_offset=self._next_offset)
+        self._home = await zone_client.load_home(bus)
+        if self._home is None and not zones.get_home_url(self._process.data_dir):
+            self._home = await zone_client.claim_home(self._process, None)
+        self._store_home_url()
+
+        await self._announce()
+        while self._has_home_role() and self.role is not Role.HOME:  # the bus was slower than the lease
+            await self._announce()
+
+    async def _announce(self) -> None:
+        report = self._build_report()
+        offset = await zone_client.publish(self._process, report)
+        self._home = await zone_client.load_home(self._process.require_bus())
+        self._update(received_offset=offset)
+        self._on_event(offset, report)
+
+    def _has_home_role(self) -> bool:
+        """Whether the bus names this zone, and `sixfold zones promote` has brought the files here."""
+        is_named = self._home is not None and self._home.zone == self._report.zone
+        return is_named and not self._report.is_stopped and not zones.get_home_url(self._process.data_dir)
+
+    def _build_report(self) -> ZoneReported:
+        lease_start_s = self._process.clock.monotonic() if self._has_home_role() else None
+        return msgspec.structs.replace(self._report, lease_start_s=lease_start_s)
+
+    def _store_home_url(self) -> None:
+        """Tells the other processes and the commands where the home zone is."""
+        data_dir = self._process.data_dir
+        if self._home is None or self._home.zone == self._report.zone:
+            zones.set_home_url(data_dir, zones.get_home_url(data_dir))
+        elif report := self._reports.get(self._home.zone):
+            configured_url = zones.get_first_home_url() if report.is_first_home else ""
+            zones.set_home_url(data_dir, configured_url or report.gateway_url)
+            self.role = Role.ORDINARY
+            self._set_lease_end(0.0)
+
+    def _renew_lease(self, start_s: float) -> None:
+        end_s = start_s + zone_client.LEASE_S
+        if self._has_home_role() and self._process.clock.monotonic() < end_s:
+            self.role = Role.HOME
+            self._set_lease_end(end_s)
+
+    def _set_lease_end(self, end_s: float) -> None:
+        if end_s != self._lease_end_s:
+            self._lease_end_s = end_s
+            with contextlib.suppress(OSError):  # on a full disk, the lease of the backup ends earlier
+                home_files.set_lease_end(self._process.data_dir, end_s)
 
     async def _check_away(self, rivals: Sequence[ZoneReported]) -> None:
         away = (await zone_client.probe(self._process)).away if rivals else []
         for rival in rivals:
             if rival.zone not in away:
                 raise errors.UsageError(
-                    f"{'the home ' if rival.is_home else ''}zone {rival.zone} already runs in {rival.data_dir} on "
+                    f"{'the first home ' if rival.is_first_home else ''}zone {rival.zone} already runs in {rival.data_dir} on "
                     f"{rival.machine}; stop it there, or check SIXFOLD_ZONE and {zones.HOME_URL} here"
                 )
 
@@ -105,14 +172,29 @@ class ZoneMember:
         """Reports that this zone has stopped, so that no command waits for it."""
         if self._is_replaced:
             return
+        self._set_lease_end(0.0)
         self._update(is_stopped=True)
         with contextlib.suppress(BusError, TimeoutError):
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await zone_client.publish(self._process, self._report)
 
-    async def run(self, reconcile: Reconcile) -> None:
-        """Runs until cancelled. Raises ZoneError when another machine has taken this zone over."""
-        await race(self._listen(), self._publish(), self._apply(reconcile))
+    async def run(self, reconcile: Reconcile, change_role: Callable[[Role], Awaitable[None]]) -> None:
+        """Runs until cancelled. Raises ZoneError when another machine has taken this zone over.
+
+        `change_role` stops what the previous role has run, without the bus. `reconcile` then starts the rest.
+        """
+        await race(self._watch_role(change_role), self._listen(), self._publish(), self._apply(reconcile))
+
+    async def _watch_role(self, change_role: Callable[[Role], Awaitable[None]]) -> None:
+        applied_role = self.role
+        while True:
+            if self.role is Role.HOME and self._process.clock.monotonic() >= self._lease_end_s:
+                self.role = Role.SUSPENDED
+            if self.role is not applied_role:
+                applied_role = self.role
+                await change_role(applied_role)
+                self._request_received.set()
+            await self._process.clock.sleep(_ROLE_CHECK_S)
 
     def _update(self, **fields: object) -> None:
         report = msgspec.structs.replace(self._report, **fields)
@@ -132,6 +214,9 @@ class ZoneMember:
 
     def _on_event(self, offset: int, event: Event) -> None:
         self._next_offset = offset + 1
+        zone_client.add_report(self._reports, event)
+        self._home = zone_client.choose_claim(self._home, event)
+        self._store_home_url()
         if isinstance(event, ZoneSyncRequested):
             self._update(received_offset=offset)
             if not event.is_probe:
@@ -143,13 +228,17 @@ class ZoneMember:
                 raise self._replaced_error(event)
             if event.generation < self._report.generation:
                 self._report_changed.set()  # compaction keeps the last report
+            elif event.lease_start_s is not None:
+                self._renew_lease(event.lease_start_s)
 
     async def _publish(self) -> None:
         while True:
-            await self._report_changed.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RENEWAL_S if self._has_home_role() else None):
+                    await self._report_changed.wait()
             self._report_changed.clear()
             try:
-                await zone_client.publish(self._process, self._report)
+                await zone_client.publish(self._process, self._build_report())
             except BusError as error:
                 self._report_changed.set()
                 await self._wait_after(error)
@@ -166,6 +255,8 @@ class ZoneMember:
                 await self._wait_after(error)
                 continue
             del self._requests[: len(requests)]
+            if self._home and self._home.zone == self._report.zone and not self._has_home_role():
+                problems.append("it lacks the files of the home zone; run `sixfold zones promote` there")
             self._update(applied_offset=offset, problems=problems)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RESYNC_S):

@@ -56,3 +56,12 @@ def create_context(url: str, data_dir: Path | None, *, ca_file: str = "") -> ssl
     if not (paths and url.startswith("https://127.0.0.1:")):  # loading them is slow, and none of them covers loopback
         context.load_default_certs()
     return context
+
+
+def create_zone_context(url: str, data_dir: Path) -> ssl.SSLContext:
+    """Like `create_context`, for another zone's gateway. It also trusts the CA that derives from the zones' secret."""
+    from sixfold.tls import authority  # slow to import
+
+    context = create_context(url, None)
+    context.load_verify_locations(cadata=authority.to_pem([authority.open_authority(data_dir).certificate]).decode())
+    return context

@@ -151,7 +151,7 @@ async def test_a_zone_that_was_replaced_while_it_was_away_stops(
     await former.join()
     await successor.join()
     with pytest.raises(zone_client.ZoneError, match="zone b was replaced"):
-        await former.run(mock.AsyncMock(return_value=[]))
+        await former.run(mock.AsyncMock(return_value=[]), mock.AsyncMock())
     await former.leave()
     with pytest.raises(zone_client.ZoneError, match="zone b was replaced"):
         await ZoneMember(process, "10.0.0.2", "https://10.0.0.2:6480").join()  # systemd starts it again

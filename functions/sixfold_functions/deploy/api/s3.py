@@ -74,6 +74,7 @@ def build_route(gateway: Gateway) -> Route:
         methods=("GET", "HEAD", "PUT", "POST", "DELETE"),
         allow=("operator", *POLICY_KINDS),
         signed_for=s3.SERVICE,
+        writes_files=True,
         body_bytes_max=OBJECT_BYTES_MAX,
         permission=Permission((ACTION,), (uploads.build_arn("*", "*"),)),
     )

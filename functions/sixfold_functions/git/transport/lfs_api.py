@@ -77,6 +77,7 @@ class LfsApi:
                 allow=access.KINDS,
                 body_bytes_max=bytes_max,
                 permission=permission,
+                writes_files="PUT" in methods,
             )
             for path, methods, endpoint, bytes_max, permission in table
         ]

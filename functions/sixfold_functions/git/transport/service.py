@@ -20,7 +20,7 @@ from typing import Literal
 
 import msgspec
 
-from sixfold import errors
+from sixfold import errors, home_files
 from sixfold.bus.base import BusError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
@@ -46,7 +46,7 @@ _VERSION_2 = "version=2"
 _STATUS = (
     (access.ForbiddenError, 403),
     (RepositoryNotFoundError | RepositoryNameError, 404),
-    (RepositoryBusyError | BusError | access.AuditUnavailableError, 503),
+    (RepositoryBusyError | BusError | access.AuditUnavailableError | home_files.NotBackedUpError, 503),
 )
 
 
@@ -221,6 +221,8 @@ class GitService:
         With 100,000 refs, the response has about 7 MB.
         """
         path = await self.admit(call, name, writes=program == "git-receive-pack")
+        if program == "git-receive-pack":  # git may find that everything is up to date, and send nothing
+            await home_files.require_current_backup(self._process.data_dir, self._process.clock)
         is_constant = (program, protocol) == ("git-upload-pack", _VERSION_2)
         if program == "git-upload-pack" and not is_constant:  # it has the refs, which is all that `git ls-remote` reads
             await access.record(call, name)
@@ -430,18 +432,26 @@ class GitService:
     async def _publish_and_respond(
         self, exchange: Exchange, commands: pkt_line.PushCommands, report: pkt_line.ReportBuffer
     ) -> None:
-        """Publishes the events of a push, and sends git's report to the client as soon as the events are durable.
+        """Publishes the events of a push, and sends git's report to the client as soon as the push is durable.
 
         A separate task sends the report. So the client does not wait while the server notes on disk what it published,
         and the next push does not wait for this client.
         """
         response_tasks: list[asyncio.Task[None]] = []
 
+        async def respond_after_backup(notice: Sequence[str]) -> None:
+            try:
+                await home_files.wait_for_backup(self._process.data_dir, self._process.clock)
+            except home_files.NotBackedUpError as error:
+                await _respond(exchange, report.reject(f"sixfold: {error}"))
+            else:
+                await _respond(exchange, report.release(notice))
+
         async def on_durable(bulk_refs: Sequence[str]) -> None:
             if not response_tasks:
                 notice = bulk_push.format_notice(exchange.repository, bulk_refs) if bulk_refs else []
                 notice += bulk_push.format_remotes_notice(commands.tips)
-                response_tasks.append(asyncio.create_task(_respond(exchange, report.release(notice))))
+                response_tasks.append(asyncio.create_task(respond_after_backup(notice)))
 
         try:
             await self._maintenance.publish(exchange.repository, commands.refs, on_durable)

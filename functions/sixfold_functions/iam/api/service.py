@@ -18,6 +18,7 @@ from sixfold.bus.base import BusError
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service
+from sixfold.gateway.problems import HomeOnlyError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
@@ -75,6 +76,8 @@ class IamService:
         caller = get_caller(call, int(self._process.clock.now()))
         operation = OPERATIONS[call.operation]
         if operation.changes:
+            if zones.get_home_url(self._process.data_dir):  # the lock that orders changes is a file there
+                raise HomeOnlyError
             async with self._change_lock.hold(self._process.clock):
                 return await self._perform(call, caller, operation)
         return await self._perform(call, caller, operation)
@@ -83,11 +86,6 @@ class IamService:
         session = caller.session
         audit_fields: dict[str, Any] = {"parameters": _select_recorded_parameters(call)}
         try:
-            if operation.changes and zones.get_home_url():  # the lock that orders changes is a file in the home zone
-                raise AwsError(
-                    "InvalidAction",
-                    f"Only the home zone changes users, roles and policies; call {zones.get_home_url()}",
-                )
             keys = await get_session_keys(self._process)
             kms_keys = await renames.read_kms_keys(self._process) if operation.needs_kms_keys else ()
 

@@ -58,7 +58,15 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     store = _ArtifactStore(gateway.process)
     gateway.signers.insert(0, store.find_signer)  # IAM's signer rejects every session token that is not its own
     methods = ("GET", "HEAD", "PUT", "POST", "DELETE")
-    return [Route(path=f"/{BUCKET}/{{run}}/{{name}}", endpoint=store.handle, methods=methods, allow=(_KIND,))]
+    return [
+        Route(
+            path=f"/{BUCKET}/{{run}}/{{name}}",
+            endpoint=store.handle,
+            methods=methods,
+            allow=(_KIND,),
+            writes_files=True,
+        )
+    ]
 
 
 def find_job(history: client.History, job: str) -> tuple[Execution, Run] | None:

@@ -69,6 +69,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
             allow=("operator", *POLICY_KINDS),
             body_bytes_max=body_bytes_max,
             permission=permission,
+            writes_files=handler is not _roll_back,
         )
 
     return (

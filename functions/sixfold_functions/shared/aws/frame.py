@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 import msgspec
 
-from sixfold import errors
+from sixfold import errors, home_files
 from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws import account, parser, service, validation
 from sixfold.gateway.aws.errors import AwsError
@@ -90,7 +90,13 @@ def build_handlers(gateway: Gateway, api: Api[D, R]) -> dict[str, Handler]:
     """Returns the handlers of a gateway for `api`, by operation."""
     process = gateway.process
     context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), gateway)
-    return dict.fromkeys(api.operations, functools.partial(_handle, api, context))
+    handle = functools.partial(_handle, api, context)
+
+    async def handle_change(api_call: Call) -> Result:
+        async with home_files.protect_changes(process.data_dir, process.clock):
+            return await handle(api_call)
+
+    return {operation: handle_change if home_files.may_write(operation) else handle for operation in api.operations}
 
 
 async def call(process: Process, api: Api[D, R], operation: str, /, **parameters: Any) -> Result:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -138,6 +139,35 @@ def is_copy(data_dir: Path) -> bool:
     return _copy_marker_path(data_dir).exists()
 
 
+def mark_as_copy(data_dir: Path) -> bool:
+    """Notes that another zone changes the root key secrets in `data_dir`. Returns False if that was noted before."""
+    return not is_copy(data_dir) and private_files.write_new(_copy_marker_path(data_dir), b"")
+
+
+def require_same_system(data_dir: Path, root: KeySet) -> None:
+    """Raises RootKeyError unless `root` is a version of this zone's root key secrets."""
+    if root_key.open_root(data_dir).id != root.id:
+        raise RootKeyError(f"the backup has another root key than {root_key.get_file_path(data_dir)}")
+
+
+def make_original(data_dir: Path, root: KeySet, clear: PlaintextHeader, other_zones: Iterable[str]) -> None:
+    """Makes this zone the one that changes the root key secrets, and that `other_zones` copy. Raises RootKeyError.
+
+    `root` and `clear` are those of the former home zone. They replace this zone's copy, unless the copy is newer.
+    """
+    with root_key.lock_file(data_dir):
+        document = root_key.load(data_dir)
+        local = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
+        if local != root and _is_successor(root, local):
+            root_key.reseal(
+                data_dir, root, msgspec.structs.replace(clear, rotated_ms=document.clear.rotated_ms), document.seal
+            )
+        private_files.make_directory(_get_zones_dir(data_dir))
+        for zone in other_zones:
+            ZONE_STATE.write(_get_zones_dir(data_dir) / zone, _ZoneState("", 0))
+        _copy_marker_path(data_dir).unlink(missing_ok=True)
+
+
 def build_request(data_dir: Path, secret: bytes, zone: str, now_ms: int) -> SyncRequest:
     """Creates the request with which `zone` asks for a copy of the secrets in the root key file.
 
@@ -163,9 +193,7 @@ def store(data_dir: Path, secret: bytes, request: SyncRequest, body: bytes) -> b
         raise RejectedError(f"cannot read the reply of the home zone: {error}") from error
     with root_key.lock_file(data_dir):
         changed = _update(data_dir, reply) if root_key.get_file_path(data_dir).exists() else _create(data_dir, reply)
-        if not is_copy(data_dir):
-            private_files.write_new(_copy_marker_path(data_dir), b"")
-            changed = True
+        changed |= mark_as_copy(data_dir)
     token = credentials.bootstrap(data_dir)
     if credentials.read_token(token) != reply.operator_token:
         private_files.replace(token, f"{reply.operator_token}\n".encode())

@@ -123,7 +123,7 @@ def ensure(data_dir: Path) -> None:
     path = get_file_path(data_dir)
     if _exists(path):
         return
-    if zones.get_home_url():
+    if zones.get_home_url(data_dir):
         raise SealedError("this zone has not received the root key from the home zone yet; see the log of kms.sync")
     try:
         create(data_dir)

@@ -20,7 +20,7 @@ from sixfold import errors, zones
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Route
 from sixfold.process import Process
-from sixfold.tls import authority, trust
+from sixfold.tls import trust
 from sixfold_functions.shared.root_key import replication, root_key, vault
 
 PATH = "/zones/key-set"
@@ -61,8 +61,10 @@ async def run(process: Process) -> None:
 
     The service is ready as soon as this zone has a copy, even if the home zone does not respond now.
     """
-    if not zones.get_home_url():
+    if not zones.get_home_url(process.data_dir):
         raise errors.UsageError(f"kms.sync runs outside the home zone; set {zones.HOME_URL}")
+    if replication.list_other_zones(process.data_dir):  # a former home zone
+        replication.mark_as_copy(process.data_dir)
     vault.harden()
     log = structlog.get_logger()
     last_error = ""
@@ -84,12 +86,9 @@ async def run(process: Process) -> None:
 
 
 def open_client(data_dir: Path) -> httpx.AsyncClient:
-    """Returns a client for the home zone. It also trusts the CA that derives from the zones' secret."""
-    url = zones.get_home_url()
-    context = trust.create_context(url, None)
-    zones_ca = authority.open_authority(data_dir).certificate
-    context.load_verify_locations(cadata=authority.to_pem([zones_ca]).decode())
-    return httpx.AsyncClient(base_url=url, verify=context, timeout=TIMEOUT)
+    """Returns a client for the home zone."""
+    url = zones.get_home_url(data_dir)
+    return httpx.AsyncClient(base_url=url, verify=trust.create_zone_context(url, data_dir), timeout=TIMEOUT)
 
 
 async def fetch(process: Process, home: httpx.AsyncClient) -> bool:

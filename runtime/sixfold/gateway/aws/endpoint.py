@@ -18,12 +18,12 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Scope
 
-from sixfold import errors, zones
+from sixfold import errors
 from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws import cbor, parser, s3, serializer, service, validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Handler, RejectionCallback, Service, UnknownOperation
-from sixfold.gateway.problems import Problem
+from sixfold.gateway.problems import HomeOnlyError, Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
 from sixfold.gateway.routes import BODY_TIMEOUT_S
 
@@ -298,6 +298,8 @@ class AwsEndpoint:
             result = await handler(call)
         except AwsError as aws_error:
             return _encode_error(codec, aws_error, model, request_id)
+        except HomeOnlyError:
+            raise
         except errors.SixfoldError as error:
             structlog.get_logger().error(
                 "AWS call failed with a server error", action="aws.unavailable", operation=operation, reason=str(error)
@@ -326,11 +328,6 @@ class AwsEndpoint:
             raise AwsError("AccessDenied", f"{name} cannot be called by a presigned URL; sign the request's headers")
         if service is None and request.service in self._alternatives:
             raise AwsError(codec.unknown, self._alternatives[request.service])
-        if service is None and zones.get_home_url():
-            names = ", ".join(sorted(name.upper() for name in self._services))
-            raise AwsError(
-                "InvalidAction", f"This zone serves only {names}; call the home zone at {zones.get_home_url()}"
-            )
         if operation is None or service is None or target.operation not in service.handlers:
             name = target.operation[:NAME_CHARS_MAX]
             version = target.address.version[:NAME_CHARS_MAX]
