@@ -25,31 +25,34 @@ class Installation:
         self._zones = zones
         self._passphrase_file = zones.outside.directory / "passphrase"
 
-    def set_up(self) -> Login:
-        """Starts the three zones and the backup, and creates the database."""
+    def start_zones(self) -> None:
         zones = self._zones
         self._passphrase_file.touch(0o600)
         self._passphrase_file.write_text(secrets.token_hex())
         for zone in zones:
             zone.environment["SIXFOLD_KMS_PASSPHRASE_FILE"] = str(self._passphrase_file)
+            zone.environment["SIXFOLD_GATEWAY_NAMES"] += f",{zones.outside.address}"  # that of the load balancer
             if zone.name != HOME:
                 self._copy_secret(HOME, zone.name)
-            self._run(zone, "kms", "init", "--seal", "passphrase", "--passphrase-file", self._passphrase_file)
-            self._run(zone, *UP)
+            self._start(zone)
 
-        self._run(zones[HOME], "backup", "start", zones.shared_dir)
-        created = json.loads(self._run(zones[HOME], "mysql", "create", DATABASE, "--json"))
+    def start_backup(self) -> None:
+        self._run(self._zones[HOME], "backup", "start", self._zones.shared_dir)
+
+    def create_database(self) -> Login:
+        created = json.loads(self._run(self._zones[HOME], "mysql", "create", DATABASE, "--json"))
         password = Path(created["password_file"]).read_text()
         tls = ssl.create_default_context(cafile=created["ca_file"])
         return Login(created["hosts"], created["user"], password, created["schema"], tls)
 
-    def replace_home(self) -> None:
-        zones = self._zones
-        zones.replace(HOME)
-        self._copy_secret("b", HOME)
-        options = ("--keep-topics", "--passphrase-file", self._passphrase_file)
-        self._run(zones[HOME], "backup", "restore", zones.shared_dir, *options)
-        self._run(zones[HOME], *UP)
+    def replace(self, name: str, neighbour: str) -> None:
+        self._zones.replace(name)
+        self._copy_secret(neighbour, name)
+        self._start(self._zones[name])
+
+    def _start(self, zone: Machine) -> None:
+        self._run(zone, "kms", "init", "--seal", "passphrase", "--passphrase-file", self._passphrase_file)
+        self._run(zone, *UP)
 
     def _copy_secret(self, source: str, target: str) -> None:
         self.command_count += 1

@@ -21,7 +21,7 @@ from tests.support.projects import LOCAL_INDEX, build_wheel, store_version
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
-from sixfold import errors, times
+from sixfold import errors, home_files, times, zones
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_bus, reader
 from sixfold.bus.embedded import Settings as BusSettings
 from sixfold.bus.embedded.bus import EmbeddedBus, EmbeddedExporter
@@ -569,3 +569,43 @@ async def test_only_one_of_two_concurrent_starts_chooses_the_location(
     assert not isinstance(first, BaseException)
     assert isinstance(second, errors.UsageError)
     assert f"the backup goes to {first.url}" in str(second)
+
+
+async def test_a_home_zone_without_its_lease_stores_and_confirms_nothing(system: System) -> None:
+    zones.set_home_url(system.data_dir, "")
+    home_files.set_lease_end(system.data_dir, system.clock.monotonic() + 100)
+    system.write("pipeline/secret", b"first")
+    waiting = asyncio.create_task(home_files.wait_for_backup(system.data_dir, system.clock))
+    await system.step()
+    await waiting
+
+    points = system.objects("points")
+    system.clock.ahead_s += 100
+    system.write("pipeline/secret", b"second")
+    assert not await system.backup.step()
+    assert "cannot confirm" in system.backup.status.problem
+    assert system.objects("points") == points
+
+
+async def test_a_successor_continues_the_backup_without_a_full_copy(system: System, tmp_path: Path) -> None:
+    await system.bus.publish([NewRecord(topic=ORDERS.topic, value=b"first")])
+    system.write("pipeline/deleted", b"old")
+    system.write("pipeline/kept", b"kept")
+    await system.step()
+    await system.restart()
+    backup = system.open_backup()
+    (tmp_path / "download").mkdir()
+    entry = restore.write_files(backup, tmp_path / "download", lambda _: None)
+    shutil.rmtree(system.data_dir / "pipeline")
+    (tmp_path / "download" / "pipeline").rename(system.data_dir / "pipeline")
+    journal.replace(system.data_dir, entry)
+    restore.continue_backup(backup, system.data_dir, system.clock)
+
+    (system.data_dir / "pipeline" / "deleted").unlink()
+    await system.bus.publish([NewRecord(topic=ORDERS.topic, value=b"second")])
+    await system.step()
+    assert system.open_backup().newest.base == backup.newest.base
+    restored = await system.run_restore()
+    assert [path.name for path in (restored / "pipeline").iterdir()] == ["kept"]
+    async with EmbeddedBus(restored / "bus", clock=system.clock) as bus:
+        assert (await bus.offsets(ORDERS)).end == 2

@@ -11,7 +11,7 @@ import itertools
 import json
 import os
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -32,7 +32,9 @@ from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
 
+from sixfold import home_files, zones
 from sixfold.bus.base import BusUnavailableError
+from sixfold.clock import SystemClock
 from sixfold.files import system_file
 from sixfold.files.content_store import Owner
 from sixfold.gateway import login_limit
@@ -398,3 +400,59 @@ async def test_after_failed_ssh_logins_only_unknown_keys_wait(team: Team, monkey
     delays.clear()
     async with team.connect(ben):
         assert not delays
+
+
+@contextlib.contextmanager
+def stall_backup(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Makes this a home zone whose backup has just stored its last restore point."""
+    clock = SystemClock()
+    monkeypatch.setattr(home_files, "TIMEOUT_S", 0)
+    monkeypatch.setattr(home_files, "AGE_S_MAX", 3600)
+    zones.set_home_url(data_dir, "")
+    (data_dir / "backup").mkdir(exist_ok=True)
+    (data_dir / home_files.BACKUP_SETTINGS).touch()
+    home_files.set_lease_end(data_dir, float("inf"))
+    home_files.confirm_backup(data_dir, clock, clock.monotonic())
+    try:
+        yield
+    finally:
+        (data_dir / zones.HOME_FILE.pattern).unlink()
+
+
+@pytest.mark.integrity
+@both_ways
+async def test_no_change_succeeds_in_a_home_zone_before_the_backup_has_it(
+    team: Team, way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    git = team.ann.git
+    (name, directory) = await team.create_repository(way)
+    await git("lfs", "track", "*.bin", cwd=directory)
+    with stall_backup(team.system.data_dir, monkeypatch):
+        with pytest.raises(GitFailedError, match="the outcome is unknown"):
+            await git("push", "origin", "main", cwd=directory)
+        await git.commit(directory, "tool.bin", CONTENT)
+        async with team.system.http(operator=True) as http:
+            assert "is unknown" in (await http.put(f"/git/{name}.git/info/lfs/objects/{OID}", content=CONTENT)).text
+            assert "the outcome is unknown" in (await http.post("/git", json={"name": f"{name}-route"})).text
+            for operation, status in (("CreateRepository", 500), ("GetRepository", 200)):
+                headers = {
+                    "X-Amz-Target": f"CodeCommit_20150413.{operation}",
+                    "Content-Type": "application/x-amz-json-1.1",
+                }
+                response = await http.post("/", json={"repositoryName": f"{name}-api"}, headers=headers)
+                assert (response.status_code // 100, "is unknown" in response.text) == (status // 100, status != 200)
+        with structlog.testing.capture_logs():
+            result = await asyncio.to_thread(Sixfold(team.system.data_dir).run, "git", "create", f"{name}-command")
+        assert (result.returncode, result.stdout, "outcome is unknown" in " ".join(result.stderr.split())) == (
+            1,
+            "",
+            True,
+        )
+
+        # Git would report that everything is up to date.
+        monkeypatch.setattr(home_files, "AGE_S_MAX", 0)
+        with pytest.raises(GitFailedError, match="nothing was changed"):
+            await git("push", "--no-verify", "origin", "main~:main", cwd=directory)
+        with pytest.raises(GitFailedError, match="nothing was changed"):
+            await git("-c", "lfs.transfer.maxretries=1", "lfs", "push", "origin", "main", cwd=directory)
+        await git("fetch", "origin", cwd=directory)

@@ -56,7 +56,9 @@ def test_another_zone_runs_nothing_that_needs_the_home_zones_disk(tmp_path: Path
         "--only iam,kms,mysql,schema_registry,volume --all --without kms.maintenance,kms.archive"
     )
     assert "kms.sync" not in CliRunner().invoke(app, args).stdout
-    assert "only in the home zone" in str(CliRunner().invoke(app, [*args, "--only", "git"], env=OTHER_ZONE).exception)
+    assert "git" not in CliRunner().invoke(app, [*args, "--only", "git"], env=OTHER_ZONE).stdout.replace(
+        str(tmp_path), ""
+    )
 
 
 @pytest.mark.parametrize(
@@ -105,7 +107,7 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
 
         async with system.http(operator=True) as operator:  # with the variable, it is a gateway of another zone
             form = {"Version": "2010-05-08", "UserName": "ada"}
-            assert "Only the home zone" in (await operator.post("/", data={"Action": "CreateUser", **form})).text
+            assert "only the home zone" in (await operator.post("/", data={"Action": "CreateUser", **form})).text
 
         secret.chmod(0o644)
         with pytest.raises(errors.UsageError, match="chmod 600"):

@@ -43,6 +43,7 @@ UNRELATED = {
     "tls": "ca",
     "topics": "apply create delete list plan show",
     "workflows": "list show",
+    "zones": "promote",
 }
 """The commands of each group that neither execute nor move a function."""
 PROMISES: dict[str, str] = {}

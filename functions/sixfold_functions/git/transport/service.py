@@ -213,6 +213,8 @@ class GitService:
             raise access.ForbiddenError(
                 f"repository '{name}' is archived and read-only; an operator can run: sixfold git unarchive {name}"
             )
+        if writes:  # also if the client then finds that the server has everything, and sends nothing
+            await home_files.require_current_backup(self._process.data_dir, self._process.clock)
         return path
 
     async def advertise_refs(self, program: Program, call: iam.ApiCall, name: str, protocol: str) -> bytes:
@@ -221,8 +223,6 @@ class GitService:
         With 100,000 refs, the response has about 7 MB.
         """
         path = await self.admit(call, name, writes=program == "git-receive-pack")
-        if program == "git-receive-pack":  # git may find that everything is up to date, and send nothing
-            await home_files.require_current_backup(self._process.data_dir, self._process.clock)
         is_constant = (program, protocol) == ("git-upload-pack", _VERSION_2)
         if program == "git-upload-pack" and not is_constant:  # it has the refs, which is all that `git ls-remote` reads
             await access.record(call, name)
