@@ -59,6 +59,11 @@ def get_name() -> str:
     return os.environ.get(_ZONE, "") if is_multi_zone() else ""
 
 
+def format_local_note() -> str:
+    """Returns the sentence that ends the output of a command for this machine only; empty in a system of one zone."""
+    return f" This applies only to zone {get_name()}; repeat it in the others." if is_multi_zone() else ""
+
+
 def check(bus_url: str) -> None:
     """Checks the environment variables of a system with several zones, and that its bus is Kafka. Raises UsageError."""
     if not is_multi_zone():

@@ -33,7 +33,7 @@ async def advance(clock: ManualClock, duration_s: float) -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_change_waits_for_a_scan_that_began_after_it(tmp_path: Path, clock: ManualClock) -> None:
+async def test_a_change_waits_for_a_scan_that_started_after_it(tmp_path: Path, clock: ManualClock) -> None:
     changed_s = clock.monotonic()
     waiting = asyncio.create_task(home_files.wait_for_backup(tmp_path, clock))
     for scanned_s in (changed_s - 0.1, changed_s + 10**6):  # the latter is from before a reboot

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from sixfold.capability import Capability, Format, Store
 
+_SUMMARY = "Back up and restore the system, or its home zone"
+
 capability = Capability(
     name="backup",
-    summary="Back up the whole system continuously, and restore it",
+    summary=_SUMMARY,
     needs=("volume",),
     extra="services",
     stores=(Store("directory", "backup", "settings, status, and a journal since the last daily full copy"),),
     handlers="sixfold_functions.backup.handlers",
     routes="sixfold_functions.backup.routes:routes",
     commands="sixfold_functions.backup.cli:app",
-    command_groups={"zones": ("sixfold_functions.backup.cli:zones_app", "Make this zone the home zone.")},
+    command_groups={"zones": ("sixfold_functions.backup.cli:zones_app", _SUMMARY)},
     zone_commands=("backup restore", "backup verify", "zones"),
     checks={"backup": "sixfold_functions.backup.checks:problems"},
     formats=(

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors, times
+from sixfold import errors, times, zones
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
 from sixfold.clock_guard import ClockGuard
@@ -43,4 +43,5 @@ def confirm(
             "be deleted; if that time is right, and the clock was not behind when they were dated, add --yes"
         )
     ClockGuard(data_dir, clock).confirm()
-    return Result({"confirmed_at_ms": now_ms}, f"All time up to {times.format_time(now_ms)} counts as passed.")
+    message = f"All time up to {times.format_time(now_ms)} counts as passed.{zones.format_local_note()}"
+    return Result({"confirmed_at_ms": now_ms}, message)

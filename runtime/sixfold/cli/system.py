@@ -66,6 +66,8 @@ async def status(ctx: typer.Context) -> Result:
         f"{name} has stuck runs: {count:,}; see `sixfold workflows list {name} --status stuck`"
         for name, count in (stuck_runs or {}).items()
     ]
+    if zones.is_multi_zone():
+        notes.append(f"the processes are those of zone {zones.get_name()}; `sixfold doctor` checks all zones")
     assert isinstance(result.view, list)
     return Result({**result.data, "stuck_runs": stuck_runs}, [*result.view, *notes])
 
@@ -194,7 +196,8 @@ async def down(ctx: typer.Context) -> Result:
     Example:  sixfold down
     """
     await _stop_system(ctx)
-    return Result({"stopped": True}, "the system is stopped")
+    subject = f"zone {zones.get_name()}" if zones.is_multi_zone() else "the system"
+    return Result({"stopped": True}, f"{subject} is stopped")
 
 
 async def _stop_system(ctx: typer.Context) -> None:

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, zones
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -90,7 +90,7 @@ async def unseal(ctx: typer.Context, passphrase_file: PassphraseOption = None, p
     if kind in INTERACTIVE_KINDS:
         unseal_secrets.put(data_dir, document.seal.get_shared_secret())
     unseal_secrets.get_marker_path(data_dir).unlink(missing_ok=True)
-    return Result({"sealed": False}, "The system is unsealed.")
+    return Result({"sealed": False}, f"The root key is unsealed.{zones.format_local_note()}")
 
 
 @command()
@@ -109,7 +109,8 @@ async def seal(ctx: typer.Context) -> Result:
     unseal_secrets.drop(data_dir)
     with Wait("waiting until all processes have deleted their keys"):
         await clocks.SystemClock().sleep(vault.POLL_INTERVAL_S)
-    return Result({"sealed": True}, "The system is sealed. Unseal it with `sixfold kms unseal`.")
+    message = f"The root key is sealed, until `sixfold kms unseal`.{zones.format_local_note()}"
+    return Result({"sealed": True}, message)
 
 
 @command()
@@ -159,7 +160,7 @@ async def rotate_root(
     root_status = root_key.read_status(data_dir)
     message = (
         f"The root key was replaced (seal: {root_status.seal}), epoch {header.epoch}. Back up {root_status.path} again, "
-        "and delete its older backups within a day."
+        f"and delete its older backups within a day.{zones.format_local_note()}"
     )
     return Result({"seal": root_status.seal, "epoch": header.epoch, "rotated_ms": header.rotated_ms}, message)
 
