@@ -63,6 +63,10 @@ async def test_read_once_reads_from_the_start_to_the_current_end() -> None:
         await harness.publish(PriceSet(cents=1), PriceSet(cents=2))
         await reader.read_once(harness.bus, harness.process.registry, TOPIC.name, events.append)
         assert events == [PriceSet(cents=1), PriceSet(cents=2)]
+        for start, count in ((1, 1), (2, 0), (3, 2)):  # an offset after the end is that of another log
+            events.clear()
+            await reader.read_once(harness.bus, harness.process.registry, TOPIC.name, events.append, starts=[start])
+            assert len(events) == count
 
 
 async def test_all_partitions_are_read() -> None:

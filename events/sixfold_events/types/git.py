@@ -35,6 +35,8 @@ class GitPushed(Event, key="repository"):
     """Unique id of the repository, whose name can change."""
     is_bulk: bool = False
     """Whether the ref is one of many tags or branches of its push. It then starts no pipeline and no trigger."""
+    number: int = 0
+    """Number of this change among all changes of the ref, starting at 1; 0 if unknown."""
 
 
 class PullRequestChanged(Event, topic="git.pull_requests", key="repository", type="git.pull_request.changed"):

@@ -22,12 +22,15 @@ capability = Capability(
     commands="sixfold_functions.git.cli.main:app",
     zone_commands=("git login", "git protections", "git setup", "git ssh-keys", "pr"),
     checks={"git": "sixfold_functions.git.storage.command:problems"},
+    bus_checks={"pushes": "sixfold_functions.git.checks:check_pushes"},
     command_groups={
         "pr": ("sixfold_functions.git.review.cli.pull_requests:app", "Open, review and merge pull requests.")
     },
     state_files=(
+        "sixfold_functions.git.lost_pushes:LOST_PUSHES",
         "sixfold_functions.git.pruner:UNREACHABLE",
         "sixfold_functions.git.push_events:PUBLISHED",
+        "sixfold_functions.git.recovery:COMPARED",
         "sixfold_functions.git.storage.repositories:REPOSITORY_ID",
         "sixfold_functions.git.transport.ssh_access:ANNOUNCEMENT",
     ),

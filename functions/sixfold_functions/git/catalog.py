@@ -47,6 +47,8 @@ class Trigger(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 class RepositorySettings(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """The settings of a repository that git itself does not store."""
 
+    name: str = ""
+    """The repository's name when these settings were stored. The directory's name is the one that counts."""
     description: str = ""
     tags: dict[str, str] = {}
     triggers: tuple[Trigger, ...] = ()
@@ -79,6 +81,17 @@ class Catalog(Entries):
     """The current entries of the git catalog."""
 
     kinds = (*_KEYED_BY_REPOSITORY, TEMPLATES, PULL_REQUESTS, PULL_REQUEST_EVENTS, COUNTERS, COMMENTS)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.deleted_ids: set[str] = set()
+        """The ids of the deleted repositories."""
+
+    def index(self, kind: str, key: str, before: Any, after: Any) -> None:
+        if kind == REPOSITORIES.name:
+            self.deleted_ids.discard(key)
+            if after is None:
+                self.deleted_ids.add(key)
 
     def get_repository(self, repository_id: str) -> RepositorySettings:
         """Returns the settings of a repository."""
@@ -127,3 +140,8 @@ async def read_tag_keys(process: Process, repository: str, *, age_s_max: float =
     except GitError:
         return {}
     return {f"aws:ResourceTag/{key}": (value,) for key, value in tags.items()}
+
+
+async def is_deleted(process: Process, repository_id: RepositoryId) -> bool:
+    """Returns whether a repository was deleted. One that is only missing from the data directory was not."""
+    return repository_id in (await STORE.read(process)).deleted_ids

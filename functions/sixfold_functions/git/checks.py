@@ -1,4 +1,4 @@
-"""The check of repositories that `sixfold doctor --deep` runs. It changes nothing."""
+"""The checks of repositories that `sixfold doctor` runs, `problems` only with `--deep`. They change nothing."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ import contextlib
 import hashlib
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 from sixfold.capability import Problem
 from sixfold.concurrency.waits import Wait
 from sixfold.files.state_file import DamagedFileError
-from sixfold_functions.git import push_events, reflog
+from sixfold.process import Process
+from sixfold_functions.git import catalog, lost_pushes, push_events, reflog
+from sixfold_functions.git.review.entries import PULL_REQUESTS
 from sixfold_functions.git.storage import command, repositories
 
 _ERROR_LINES_MAX = 5
@@ -94,3 +96,28 @@ def _run_fsck(path: Path) -> subprocess.CompletedProcess[str]:
     arguments = ["git", f"--git-dir={path}", "fsck", "--full", "--no-dangling", "--no-reflogs", "--no-progress"]
     environment = command.build_base_environment()
     return subprocess.run(arguments, env=environment, capture_output=True, text=True, errors="replace", check=False)
+
+
+async def check_pushes(process: Process) -> AsyncIterator[Problem]:
+    """Finds the pushes, renames and deletions that the bus has, and that `recovery.py` could not repeat."""
+    if not await process.require_bus().topics([catalog.STORE.topic.name]):
+        return
+    git_catalog = await catalog.STORE.read(process)
+    store = repositories.GitRepositories(process.data_dir)
+    for name in store.names():
+        repository_id = repositories.REPOSITORY_ID.read(store.path(name) / "sixfold" / "id") or ""
+        if repository_id in git_catalog.deleted_ids:
+            fix = f"sixfold git delete {name}; to keep it without its protections, run `sixfold git unarchive {name}`"
+            yield Problem(f"repository '{name}' was deleted, but a restore has brought it back", fix)
+        elif (stored_name := git_catalog.get_repository(repository_id).name) not in ("", name):
+            fix = f"sixfold git rename {name} {stored_name}"
+            yield Problem(f"repository '{name}' was last named '{stored_name}'", fix, is_warning=True)
+        file = store.path(name) / lost_pushes.FILE
+        for push in lost_pushes.LOST_PUSHES.read(file) or ():
+            pull = git_catalog[PULL_REQUESTS].get(push.pull_request_id)
+            if not (pull and pull.merged):
+                cure = f"merge pull request {pull.id} again" if pull else "push it again from a clone that has it"
+                yield Problem(
+                    f"repository '{name}' has lost {push.commit}, which {push.pusher or 'a user'} pushed to {push.ref}",
+                    f"{cure}; to accept all losses of this repository, delete {file}",
+                )

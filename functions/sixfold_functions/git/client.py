@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sixfold.process import Process
-from sixfold_functions.git.catalog import arn, get_changed_repository, read_tag_keys
+from sixfold_functions.git.catalog import arn, get_changed_repository, is_deleted, read_tag_keys
 from sixfold_functions.git.review.statuses import read as read_statuses
 from sixfold_functions.git.storage.command import GIT_TIMEOUT_S, git, git_bytes
 from sixfold_functions.git.storage.errors import (
@@ -49,6 +49,7 @@ __all__ = [
     "get_changed_repository",
     "git",
     "git_bytes",
+    "is_deleted",
     "open_repositories",
     "read_statuses",
     "read_tag_keys",

@@ -22,7 +22,7 @@ from sixfold.files.lock import FileLock
 from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold_events.types.git import GitPushed
 from sixfold_events.unique_ids import RepositoryId
-from sixfold_functions.git import bulk_push, reflog
+from sixfold_functions.git import bulk_push, lost_pushes, reflog
 from sixfold_functions.git.storage.repositories import (
     PUBLISHED_FILE,
     GitRepositories,
@@ -84,9 +84,10 @@ class PushEventPublisher:
         the bus rejects the events; the updates then stay unpublished.
         """
         path = self._repositories.path(name)
-        async with self._lock(path).hold(self._clock):
-            published, updates = await asyncio.to_thread(self._find_unpublished, name, refs)
+        async with self.lock(path).hold(self._clock):
+            published, updates = await asyncio.to_thread(self.find_unpublished, name, refs)
             bulk_refs = await self._send(name, updates)
+            await lost_pushes.forget_repeated(self._repositories, name, updates)
             if on_durable is not None:
                 await on_durable(bulk_refs)
             if updates:
@@ -102,15 +103,16 @@ class PushEventPublisher:
         Publishes the unpublished updates of these refs as events, and stores that the user `deleter` deletes the refs.
         """
         path = self._repositories.path(name)
-        async with self._lock(path).hold(self._clock):
-            published, updates = await asyncio.to_thread(self._find_unpublished, name, refs)
+        async with self.lock(path).hold(self._clock):
+            published, updates = await asyncio.to_thread(self.find_unpublished, name, refs)
             await self._send(name, updates)
             for ref in refs:
                 if (old := published.refs.get(ref, reflog.PublishedPosition()).commit) != reflog.NO_COMMIT:
                     published.deletions[ref] = Deletion(old, deleter, tuple(options))
             await asyncio.to_thread(_store, path, published)
 
-    def _lock(self, path: Path) -> FileLock:
+    def lock(self, path: Path) -> FileLock:
+        """Returns the lock for the file `published.json` of the repository at `path`."""
         return self._locks.setdefault(path.name, FileLock(path / "sixfold" / "lock"))
 
     async def _send(self, name: str, updates: Sequence[reflog.RefUpdate]) -> list[str]:
@@ -136,9 +138,10 @@ class PushEventPublisher:
             )
         return list(bulk_refs)
 
-    def _find_unpublished(
+    def find_unpublished(
         self, name: str, refs: Collection[str] | None
     ) -> tuple[PublishedState, list[reflog.RefUpdate]]:
+        """Returns the state to store after the unpublished updates of `refs` are published, and these updates."""
         path = self._repositories.path(name)
         stored = PUBLISHED.read(path / PUBLISHED_FILE)
         is_damaged = stored is None and (path / PUBLISHED_FILE).exists()
@@ -177,6 +180,7 @@ class PushEventPublisher:
             pushed_at_ms=update.at_ms,
             options=list(update.options),
             is_bulk=is_bulk,
+            number=update.index + 1,
         )
         identifier = reflog.derive_event_id(repository_id, update)
         return publisher.create_record(event, source=f"/git/{name}", clock=self._clock, event_id=identifier)

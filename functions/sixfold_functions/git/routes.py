@@ -16,7 +16,7 @@ from sixfold import errors
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.permissions import NoPermission
-from sixfold_functions.git import client
+from sixfold_functions.git import client, recovery
 from sixfold_functions.git.access import KINDS, GitPasswords
 from sixfold_functions.git.api.service import CODECOMMIT
 from sixfold_functions.git.maintenance import RepositoryMaintenance, open_maintenance
@@ -57,8 +57,12 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
     frame.serve(gateway, CODECOMMIT)
     tasks: list[asyncio.Task[None]] = []
 
+    async def maintain() -> None:
+        await recovery.wait_until_compared(process)
+        await maintenance.run()
+
     async def start() -> None:
-        tasks.append(asyncio.create_task(maintenance.run(), name="git.sweep"))
+        tasks.append(asyncio.create_task(maintain(), name="git.sweep"))
         tasks.append(asyncio.create_task(Pruner(process, repositories).run(), name="git.prune"))
         tasks.append(asyncio.create_task(ssh.run(), name="git.ssh"))
 

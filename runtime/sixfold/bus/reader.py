@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import heapq
 from collections import defaultdict, deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
 import structlog
@@ -249,8 +249,10 @@ def _build_sort_key(record: Record) -> tuple[int, int]:
     return cloudevents.get_time_us(record.headers, record.timestamp_ms), record.partition
 
 
-async def read_once(bus: Bus, registry: TypeRegistry, topic: str, apply: Callable[[Event], None]) -> None:
-    """Passes the events of `topic` to `apply`, from its start to its current end.
+async def read_once(
+    bus: Bus, registry: TypeRegistry, topic: str, apply: Callable[[Event], None], *, starts: Sequence[int] = ()
+) -> None:
+    """Passes the events of `topic` to `apply`, from its start or each partition's offset in `starts` to its current end.
 
     Events are in order within each partition, and otherwise by time. Logs and skips invalid records. Raises BusError,
     and UnknownFormatError for one of Sixfold's own events that needs another version.
@@ -262,6 +264,9 @@ async def read_once(bus: Bus, registry: TypeRegistry, topic: str, apply: Callabl
 
     applier = _Applier(bus, registry, apply)
     async with bus.assign(partitions, start=EARLIEST) as consumer:
+        for partition, start in zip(partitions, starts, strict=False):
+            if (await bus.offsets(partition)).start < start <= ends[partition]:
+                await consumer.seek(partition, start)
         await _PartitionMerger(applier.add).read(dict.fromkeys(partitions, consumer), ends, STALL_TIMEOUT_S)
     applier.check_complete()
 

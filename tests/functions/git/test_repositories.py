@@ -61,7 +61,7 @@ async def test_a_repository_is_renamed_and_deleted_and_its_first_branch_is_the_d
         with pytest.raises(RepositoryBusyError):
             await GitRepositories(data_dir, GitSettings(wait_timeout_s=0)).delete("shop")
     await asyncio.to_thread(sixfold.run_ok, "git", "delete", "shop", "--force")
-    assert sorted(os.listdir(repositories.directory)) == ["taken.git", "web.git"]
+    assert sorted(os.listdir(repositories.directory)) == [".compared", "taken.git", "web.git"]
 
 
 @pytest.mark.parametrize("date", [b"1313584730 +051800", b"1313584730 +05:30", b"1313584730000 +0000"])

@@ -190,7 +190,8 @@ async def _rename(request: CodeCommitRequest) -> Result:
         await request.repositories.rename(repository.name, name)
     except client.RepositoryExistsError:
         raise _name_exists_error(name) from None
-    await request.change_settings(repository, repository.settings)  # this change makes the pipeline take the new name
+    # This change makes the pipeline take the new name.
+    await request.change_settings(repository._replace(name=name), repository.settings)
     return {}
 
 

@@ -150,7 +150,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
 
     async def change_settings(self, repository: Repository, settings: RepositorySettings) -> Repository:
         """Records the call in the audit trail, then replaces a repository's settings. Returns the updated repository."""
-        settings = msgspec.structs.replace(settings, modified_s=self.now_s)
+        settings = msgspec.structs.replace(settings, name=repository.name, modified_s=self.now_s)
         await self.commit(catalog.REPOSITORIES.put(repository.id, settings))
         return repository._replace(settings=settings)
 

@@ -10,7 +10,7 @@ from sixfold.gateway import permissions
 from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
-from sixfold_functions.git import access, catalog, client, refs
+from sixfold_functions.git import access, catalog, client, recovery, refs
 from sixfold_functions.git.api import (
     approval_rules,
     branches,
@@ -177,6 +177,7 @@ CODECOMMIT = frame.Api(
     store=catalog.STORE,
     request_type=CodeCommitRequest,
     source=SOURCE,
+    prepare=recovery.ensure_compared,
     validate=_validate,
     translate_errors=_translate_errors,
     allows_large_bodies=True,

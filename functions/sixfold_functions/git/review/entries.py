@@ -218,6 +218,13 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
             mergeMetadata=self.merge_metadata,
         )
 
+    def reopen(self, now_s: float) -> None:
+        """Opens a merged pull request whose merge was lost. It is closed again if the merge commit returns."""
+        self.merging = self.merged
+        self.merged = None
+        self.closed_by = None
+        self.add_event("STATUS_CHANGED", "pullRequestStatusChanged", Actor(""), now_s, pullRequestStatus="OPEN")
+
     def put_rule(self, rule: ApprovalRule, actor: Actor, now_s: float) -> ApprovalRule:
         """Adds an approval rule, or replaces the one with the same id. Returns the stored rule."""
         rule = msgspec.structs.replace(rule, modified_s=now_s, modified_by=actor.arn)

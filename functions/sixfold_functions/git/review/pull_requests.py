@@ -120,6 +120,8 @@ def _compare(
             # Pruning removes the commit of a merge that never moved the destination.
             return objects.commit(commit) is not None and merge.find_base(objects, destination, commit) == commit
 
+        if objects.commit(source) is None:  # a restore has lost the source branch
+            return "", None
         base = merge.find_base(objects, destination, source)
         if pull.merging and is_merged(pull.merging.commit):
             return base, pull.merging

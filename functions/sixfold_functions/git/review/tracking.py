@@ -6,13 +6,14 @@ import msgspec
 
 from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged, GitPushed, PullRequestChanged
-from sixfold_functions.git import catalog, client
+from sixfold_functions.git import catalog, client, recovery
 from sixfold_functions.git.review import pull_requests
 from sixfold_functions.git.review.entries import PULL_REQUESTS, PullRequest
 
 
 async def follow_push(process: Process, push: GitPushed) -> None:
     """Updates the open pull requests whose source or destination is the pushed branch."""
+    await recovery.ensure_compared(process)
     repositories = client.GitRepositories(process.data_dir)
     name = repositories.find_name(push.repository_id, push.repository)
     if not name:

@@ -106,7 +106,9 @@ class GitRepositories:
         """Returns the names of all repositories, sorted."""
         return sorted(path.parent.name.removesuffix(".git") for path in self.directory.glob("[!.]*.git/HEAD"))
 
-    async def create(self, name: str, *, branch: str = "main", fast_forward_only: bool = False) -> Path:
+    async def create(
+        self, name: str, *, branch: str = "main", fast_forward_only: bool = False, repository_id: str = ""
+    ) -> Path:
         """Creates an empty repository atomically and returns its directory. Raises RepositoryExistsError.
 
         With `fast_forward_only`, the repository rejects pushes that delete a branch or rewrite its history.
@@ -130,7 +132,7 @@ class GitRepositories:
             if fast_forward_only:
                 stored_config |= {"receive.denyNonFastForwards": "true", "receive.denyDeletes": "true"}
             try:
-                await asyncio.to_thread(_finish, partial, target, stored_config)
+                await asyncio.to_thread(_finish, partial, target, stored_config, repository_id)
             except OSError:
                 if await asyncio.to_thread(target.exists):
                     raise exists_error from None
@@ -489,17 +491,17 @@ def _require_commit_id(commit: str) -> str:
     return commit
 
 
-def _assign_id(path: Path) -> str:
+def _assign_id(path: Path, repository_id: str = "") -> str:
     (path / "sixfold").mkdir(mode=0o700, exist_ok=True)
-    return REPOSITORY_ID.create(path / "sixfold" / "id", str(uuid.uuid4()))
+    return REPOSITORY_ID.create(path / "sixfold" / "id", repository_id or str(uuid.uuid4()))
 
 
-def _finish(partial: Path, target: Path, values: dict[str, str]) -> None:
+def _finish(partial: Path, target: Path, values: dict[str, str], repository_id: str) -> None:
     with (partial / "config").open("a") as file:
         for key, value in values.items():
             section, _, name = key.rpartition(".")
             file.write(f"[{section}]\n\t{name} = {value}\n")
-    _assign_id(partial)
+    _assign_id(partial, repository_id)
     for name in ("HEAD", "config"):  # `git init` does not sync them
         platform.sync_path(partial / name)
     platform.sync_path(partial)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
-from sixfold_functions.git import bulk_push, catalog, reflog
+from sixfold_functions.git import bulk_push, catalog, recovery, reflog
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.storage import command, packing
 from sixfold_functions.git.storage.command import git_bytes
@@ -88,6 +88,7 @@ class Mirror:
         process = self._process
         repositories = self._repositories
         name = self._name
+        await recovery.ensure_compared(process)
         if (await catalog.STORE.read(process)).get_repository(repositories.get_id(name)).archived:
             return
         event_publisher = PushEventPublisher(repositories, process.require_bus(), process.clock)

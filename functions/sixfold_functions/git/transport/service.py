@@ -24,7 +24,7 @@ from sixfold import errors, home_files
 from sixfold.bus.base import BusError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
-from sixfold_functions.git import access, bulk_push, catalog, lfs_check, object_database
+from sixfold_functions.git import access, bulk_push, catalog, lfs_check, object_database, recovery
 from sixfold_functions.git.maintenance import RepositoryMaintenance
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage import command, packing
@@ -207,6 +207,7 @@ class GitService:
 
         The caller must be allowed to read it or, with `writes`, to push to at least one ref.
         """
+        await recovery.ensure_compared(self._process)
         await access.require(call, access.PUSH if writes else access.PULL, name)
         path = self.repositories.path(name)
         if writes and (await catalog.STORE.read(self._process)).get_repository(self.repositories.get_id(name)).archived:
