@@ -49,15 +49,11 @@ async def build_statuses(
     repository = repositories.find_name(change.repository_id, change.repository)
     if not repository:
         return []
-    try:
-        repository_id = repositories.get_id(repository)
-        results = await _evaluate(process, repositories, replace(change, repository=repository), requests)
-    except (git.RepositoryNotFoundError, git.RevisionNotFoundError):  # deleted since then
-        return []
+    results = await _evaluate(process, repositories, replace(change, repository=repository), requests)
     return [
         CommitStatusPosted(
             repository=repository,
-            repository_id=repository_id,
+            repository_id=change.repository_id,
             commit=commit,
             context=f"pipeline/{name}",
             state=result.state,

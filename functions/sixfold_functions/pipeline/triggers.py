@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold.errors import UsageError
+from sixfold.errors import PermanentError, TemporaryError, UsageError
 from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import Origin, PipelineTriggered
@@ -97,6 +97,7 @@ async def match_triggers(process: Process, change: Change, event_id: str) -> lis
 
     A repeated event gives the same execution ids. If a pushed `pipeline.yaml` is invalid, the request contains the
     error, so that the execution fails and the pusher sees why. In a pull request, an invalid file starts nothing.
+    Raises SixfoldError if the commit or the repository is lost.
     """
     is_push = isinstance(change, GitPushed)
     if isinstance(change, GitPushed) and (
@@ -106,12 +107,20 @@ async def match_triggers(process: Process, change: Change, event_id: str) -> lis
     repositories = await process.resources.get(git.open_repositories)
     current_name = repositories.find_name(change.repository_id, change.repository)
     if not current_name:
-        return []
+        if await git.is_deleted(process, change.repository_id):
+            return []
+        raise TemporaryError(f"repository '{change.repository}' is missing in {repositories.directory}; restore it")
     change = msgspec.structs.replace(change, repository=current_name)
     try:
         origin, in_file = await asyncio.to_thread(_inspect_change, repositories, change)
-    except (git.RepositoryNotFoundError, git.RevisionNotFoundError):  # deleted since then, or a tag of a tree
-        return []
+    except git.RevisionNotFoundError:
+        commit = change.new if isinstance(change, GitPushed) else change.merged_commit or change.source_commit
+        if b"missing" not in await repositories.run(current_name, "cat-file", "--batch-check", stdin=commit.encode()):
+            return []  # a tag of a tree
+        raise PermanentError(
+            f"repository '{current_name}' has lost the commit {commit}, so no pipeline was started for it; push it "
+            "again, which starts them, and delete this dead letter"
+        ) from None
     options = change.options if isinstance(change, GitPushed) else []
     pairs = (
         option.removeprefix(VARIABLE_OPTION).partition("=") for option in options if option.startswith(VARIABLE_OPTION)

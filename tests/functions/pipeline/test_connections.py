@@ -222,6 +222,7 @@ async def test_a_new_repository_with_the_name_of_a_deleted_mirror_starts_no_pipe
     pushed = msgspec.structs.replace(pushed, options=[])
     assert len(await triggers.match_triggers(site.harness.process, pushed, "1")) == 1
     await site.repositories.delete("web")
+    await git_catalog.STORE.write(site.harness.process, git_catalog.REPOSITORIES.delete(pushed.repository_id))
     await site.git("push", str(await site.repositories.create("web")), "main", cwd=site.directory)
     assert await triggers.match_triggers(site.harness.process, pushed, "2") == []
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tests.functions.pipeline.local_system import World
 
 from sixfold.bus import NewRecord
-from sixfold.errors import UsageError
+from sixfold.errors import TemporaryError, UsageError
 from sixfold.testing import Harness
 from sixfold_events.types.deploy import DeploymentFinished, DeploymentRequested
 from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
@@ -23,6 +23,7 @@ from sixfold_functions.deploy import catalog as deploy_catalog
 from sixfold_functions.deploy.alarms import new_alarm
 from sixfold_functions.deploy.client import build_deployment_owner
 from sixfold_functions.deploy.entries import Alarm
+from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import client, handlers, tasks, triggers
 
@@ -242,3 +243,21 @@ async def test_no_name_of_a_pipeline_reaches_the_rows_of_another(harness: Harnes
     await harness.publish(PipelineSignalled(pipeline=web, signal="abandon", actor="x", execution="../declaration"))
     await harness.until_idle()
     assert await harness.table(handlers.advance, "state") == before
+
+
+@pytest.mark.slow
+async def test_a_lost_commit_or_repository_is_not_taken_for_a_deleted_one(harness: Harness, world: World) -> None:
+    await world.git("tag", "tree", "HEAD^{tree}", cwd=world.directory)
+    await world.git("push", "--quiet", "origin", "tree", cwd=world.directory)
+    commit = await world.run(GATE)
+    lost = build_change(world, "heads/main", commit, "1" * 40)
+    await harness.publish(lost)
+    await harness.until_idle()
+    [letter] = await harness.dead_letters(handlers.source)
+    assert f"has lost the commit {'1' * 40}" in str(letter)
+
+    await GitRepositories(harness.data_dir).delete("web")
+    with pytest.raises(TemporaryError, match="repository 'web' is missing"):
+        await triggers.match_triggers(harness.process, lost, "id")
+    await git_catalog.STORE.write(harness.process, git_catalog.REPOSITORIES.delete(lost.repository_id))
+    assert await triggers.match_triggers(harness.process, lost, "id") == []
