@@ -241,6 +241,12 @@ async def test_the_old_workers_continue_while_the_new_ones_do_not_start(
     await wait_until_equal(shop.summarize, ("ok", ""))
     assert not [problem async for problem in checks.check_functions(host.process)]
 
+    code = host.process.objects.directory / first.code.digest
+    moved = code.rename(code.with_suffix(".lost"))
+    [problem] = [problem async for problem in checks.check_functions(host.process)]
+    moved.rename(code)
+    assert f"the code of version {first.number} of {first.application} is not in" in problem.description
+
 
 @embedded_only
 @pytest.mark.parametrize(

@@ -43,5 +43,6 @@ capability = Capability(
         "sixfold_functions.deploy.agent.state_directory:LAST_INSTALL",
         "sixfold_functions.deploy.revision.sources:TOKEN_FILE",
     ),
+    bus_checks={"revisions": "sixfold_functions.deploy.checks:check_revisions"},
     deep_checks={"signing-key": "sixfold_functions.deploy.signed_command:problems"},
 )

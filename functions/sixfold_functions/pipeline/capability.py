@@ -37,6 +37,7 @@ capability = Capability(
     panels=("sixfold_functions.pipeline.panels:panel",),
     commands="sixfold_functions.pipeline.cli.main:app",
     zone_commands=("pipeline lint",),
+    bus_checks={"pipeline-secrets": "sixfold_functions.pipeline.api.lost_secrets:check_secrets"},
     security_warning="sixfold_functions.pipeline.build.build_user:get_isolation_warning",
     state_files=(
         "sixfold_functions.pipeline.api.artifact_store:UPLOAD",

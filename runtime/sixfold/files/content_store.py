@@ -186,6 +186,12 @@ class DirectoryObjects:
         """Returns the size of the object in bytes, without verifying it."""
         return await asyncio.to_thread(self.read_size, owner, digest)
 
+    def has(self, owner: Owner, digest: str) -> bool:
+        """Returns whether the owner has the object, without verifying it. Blocks."""
+        with contextlib.suppress(ObjectNotFoundError), self._open(owner, digest):
+            return True
+        return False
+
     def read_size(self, owner: Owner, digest: str) -> int:
         """Like `size`, but blocks."""
         with self._open(owner, digest) as file:

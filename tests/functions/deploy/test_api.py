@@ -26,7 +26,7 @@ from tests.support.waiting import eventually_sync, wait_for_next_ms
 from sixfold.auth import credentials
 from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.deploy import catalog, owners, registration
+from sixfold_functions.deploy import catalog, checks, owners, registration
 from sixfold_functions.deploy.api import revisions, service
 
 pytestmark = pytest.mark.slow
@@ -399,3 +399,26 @@ def test_the_documented_session_works_with_the_aws_command_line(cloud: Cloud, tm
     output = aws_cli.run(aws_cli.extract_session(PAGE), cloud.system.url, cloud.system.data_dir, tmp_path)
     assert re.search(r"^AfterInstall\s+Succeeded$", output, re.MULTILINE)
     assert cloud.cloudwatch.describe_alarms(AlarmNames=["freeze"])["MetricAlarms"][0]["StateValue"] == "ALARM"
+
+
+def test_a_deployment_whose_revision_is_lost_fails_and_doctor_names_that_of_a_group(cloud: Cloud) -> None:
+    system = cloud.system
+    names = cloud.group(agents=1)
+    group = names["deploymentGroupName"]
+    files = hooks(AfterInstall=f"echo {group}")
+
+    async def find_problems() -> list[str]:
+        problems = [problem.description async for problem in checks.check_revisions(system.process)]
+        return [problem for problem in problems if group in problem]
+
+    good = cloud.deploy(names, files)
+    assert (good["status"], cloud.loop.call(find_problems)) == ("Succeeded", [])
+    cloud.loop.call(system.kill_agent, f"{group}-0")
+    running = cloud.wait_for_status(cloud.create(names, files | {"new": group}), "InProgress")
+    for deployment in (good, running):
+        (system.process.objects.directory / deployment["revision"]["s3Location"]["key"]).unlink()
+    cloud.loop.call(system.start_agent, f"{group}-0", group)
+    cloud.wait_for_status(running["deploymentId"], "Failed")
+    [problem] = cloud.loop.call(find_problems)
+    assert good["deploymentId"] in problem
+    assert (cloud.deploy(names, files)["status"], cloud.loop.call(find_problems)) == ("Succeeded", [])

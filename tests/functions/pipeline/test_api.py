@@ -28,7 +28,7 @@ from tests.support.waiting import eventually_sync
 from sixfold.bus import EARLIEST, TopicPartition, reader
 from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.pipeline.api import service
+from sixfold_functions.pipeline.api import lost_secrets, secret_files, service
 
 pytestmark = pytest.mark.slow
 
@@ -477,3 +477,29 @@ def test_the_documented_session_works_with_the_aws_command_line(cloud: Cloud, tm
     cloud.commit("shop", {"a": "a"})
     stdout = aws_cli.run(aws_cli.extract_session(PAGE), cloud.system.url, cloud.system.data_dir, tmp_path)
     assert stdout.split()[-1] == "Succeeded"
+
+
+def test_a_job_whose_secret_is_lost_fails_and_doctor_names_the_secrets_until_they_are_set_again(cloud: Cloud) -> None:
+    kind = cloud.create_action_type(
+        configurationProperties=[{"name": "Key", "required": True, "key": False, "secret": True}]
+    )
+    fetch = stage(action("Fetch", kind, Key="secret"))
+    name = cloud.create_pipeline(fetch, GATE)
+    webhook: Json = {"name": name, "targetPipeline": name, "targetAction": "Fetch", "filters": []}
+    webhook |= {"authentication": "GITHUB_HMAC", "authenticationConfiguration": {"SecretToken": "secret"}}
+    cloud.pipelines.put_webhook(webhook=webhook)
+    process = cloud.system.process
+
+    async def find_problems() -> list[str]:
+        return [problem.description async for problem in lost_secrets.check_secrets(process)]
+
+    for owner in (name, f"webhook:{name}"):
+        cloud.loop.call(secret_files.write, process, owner, {})
+    lost = f"the secret Key of action Fetch of pipeline {name} is lost"
+    assert cloud.loop.call(find_problems) == [lost, f"the secret of webhook {name} is lost"]
+    assert cloud.pipelines.poll_for_jobs(actionTypeId=parse_type_id(kind))["jobs"] == []
+    assert cloud.wait_for_end(name)["status"] == "Failed"
+    assert lost in str(cloud.runs(name)["Fetch"]["output"])
+    cloud.pipelines.update_pipeline(pipeline=cloud.build_declaration(fetch, GATE, name=name))
+    cloud.pipelines.put_webhook(webhook=webhook)
+    assert cloud.loop.call(find_problems) == []

@@ -95,6 +95,9 @@ def test_a_failed_execution_shows_its_tests_and_logs_and_is_retried(sixfold: Six
     attempts = [action["attempts"] for action in json.loads(retried.stdout)["stages"][1]["actions"]]
     assert (retried.returncode, attempts) == (1, [1, 1, 2])
     assert read_audited_actions(sixfold, "shop") == ["RetryStageExecution"]
+    for log in sixfold.data_dir.glob("pipeline/builds/*/log"):
+        log.unlink()
+    assert "the log of say-2 is not stored" in sixfold.run("pipeline", "logs", "shop/1", "--action", "say-2").stderr
 
 
 @pytest.mark.slow

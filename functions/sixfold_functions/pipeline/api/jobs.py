@@ -19,7 +19,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
 from sixfold_functions.pipeline import catalog, client, model, permission, work
-from sixfold_functions.pipeline.api import action_types, artifact_store, declaration, secret_files
+from sixfold_functions.pipeline.api import action_types, artifact_store, declaration, lost_secrets, secret_files
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.catalog import Document
 from sixfold_functions.pipeline.model import Execution, Run
@@ -136,14 +136,16 @@ async def _poll(request: CodePipelineRequest) -> Result:
 async def _admit(process: Process, execution: Execution, run: Run, type_key: str) -> bool:
     """Returns whether the pipeline may use the custom action type `type_key`. Only then may a worker get the job.
 
-    If the pipeline may not, reports `run` as failed. Only pipelines from a `pipeline.yaml` are checked.
+    If the pipeline may not, reports `run` as failed. Only pipelines from a `pipeline.yaml` are checked. Other pipelines
+    must have their secrets.
     """
-    if not execution.in_file:
-        return True
     try:
-        arn = catalog.to_arn(f"actiontype:{type_key}")
-        await permission.require(process, work.build_work(execution, run), USE_ACTION_TYPE, arn)
-    except (permission.DeniedError, work.UnresolvedError) as error:
+        if execution.in_file:
+            arn = catalog.to_arn(f"actiontype:{type_key}")
+            await permission.require(process, work.build_work(execution, run), USE_ACTION_TYPE, arn)
+        else:
+            await lost_secrets.require(process, execution.pipeline_id, run.stage, execution.get_action(run))
+    except (permission.DeniedError, work.UnresolvedError, lost_secrets.LostSecretError) as error:
         names: dict[str, Any] = {"pipeline": execution.pipeline_id, "execution": execution.id, "run": run.id}
         report = ActionReported(status=model.FAILED, summary=str(error), error_code="PermissionError", **names)
         await client.send(process, report)

@@ -344,6 +344,8 @@ async def _print_log(
             lines, rest = [*lines, rest], b""
         write(lines)
     write([rest] if rest else [])
+    if run.starts and not build_logs.read_tail(process.data_dir, run.id, 1):
+        sys.stderr.write(f"the log of {run.name} is not stored: it has expired, or a restore has lost it\n")
 
 
 @command(app)

@@ -6,7 +6,8 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 
 from sixfold.capability import Problem
 from sixfold.process import Process
-from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE, VERSIONS
+from sixfold_functions.serverless.build.objects import build_owner
+from sixfold_functions.serverless.catalog import ALIASES, FUNCTIONS, STATUS, STORE, VERSIONS
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.isolation import variables
 from sixfold_functions.serverless.kubernetes import objects
@@ -27,6 +28,17 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
     ]
     for problem in await variables.find_key_problems(process, versions):
         yield problem
+    for alias in catalog[ALIASES].values():
+        version = catalog.get_version(alias.application, alias.number)
+        if (
+            version
+            and not version.code.image
+            and not process.objects.has(build_owner(version.application_id), version.code.digest)
+        ):
+            description = (
+                f"the code of version {alias.number} of {alias.application} is not in {process.objects.directory}"
+            )
+            yield Problem(description, f"release it again, or run `sixfold releases rollback {alias.application}`")
     workloads = list_workloads(catalog)
     for problem in find_problems(workloads, (await STATUS.read(process))[FUNCTIONS], catalog.controller):
         yield problem
