@@ -205,6 +205,16 @@ class InstanceProfileAssociated(Event, topic="iam.directory", key="entry"):
     deleted: bool = False
 
 
+class AgentCredentialChanged(Event, topic="iam.directory", key="entry"):
+    """The credential of an instance's agent was created, replaced or revoked, in a system with several zones."""
+
+    entry: str
+    """Record key: `agent/<instance>`."""
+    instance: str
+    encrypted_secret: bytes
+    """The hash of its token, encrypted with a key from the zones' secret; empty if it was revoked."""
+
+
 class IamCallRecorded(Event, topic="iam.calls", key="call_id"):
     """A request for credentials or a change in IAM, allowed or denied. Contains no secrets."""
 

@@ -17,6 +17,7 @@ from sixfold.auth.credentials import Principal
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.entries import ADDRESS_TAG, Instance
+from sixfold_functions.iam.client import replicate_agent_credentials
 
 KIND = "agent"
 FLEET = "production"
@@ -61,6 +62,7 @@ async def register(process: Process, name: str, *, fleet: str = "", tags: Mappin
     """
     tags = tags or {}
     credential = ensure_credential(process.data_dir, name, fleet, tags.get(ADDRESS_TAG, ""))
+    await replicate_agent_credentials(process)
     async with catalog.lock(process) as deploy_catalog:
         instance = get_or_new_instance(deploy_catalog, name, process.clock.now())
         instance = replace(instance, fleet=fleet or instance.fleet, tags={**instance.tags, **tags})
@@ -88,6 +90,7 @@ async def register_agent(process: Process, agent: Principal) -> None:
 async def deregister(process: Process, instance: str) -> None:
     """Removes an instance from the catalog and revokes its credential. An unknown instance is no error."""
     credentials.revoke(process.data_dir, kind=KIND, name=instance)
+    await replicate_agent_credentials(process)
     if instance in (await catalog.read(process)).instances:
         await catalog.write(process, catalog.INSTANCES.delete(instance))
 

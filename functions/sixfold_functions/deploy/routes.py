@@ -20,7 +20,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from sixfold import clock as clocks
-from sixfold import publisher
+from sixfold import publisher, zones
 from sixfold.bus import Record, Start
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import SixfoldError
@@ -28,18 +28,21 @@ from sixfold.files import content_store
 from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
+from sixfold.supervisor import zone_client
 from sixfold_events.types.deploy import AgentCommandIssued, AgentSeen, DeploymentStepReported, Step
 from sixfold_events.unique_ids import InstanceId
 from sixfold_functions.deploy import catalog, client, model, owners, registration
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.api import s3
 from sixfold_functions.deploy.api import service as api
-from sixfold_functions.iam.client import has_profile
+from sixfold_functions.iam.client import has_profile, replicate_agent_credentials
 
 AGENT_SEEN_INTERVAL_S = 60.0
 """Minimum interval between two AgentSeen events of an agent."""
 CATALOG_AGE_S_MAX = 5.0
 """How late an agent's poll may learn that a group was deleted."""
+ZONES_INTERVAL_S = 5.0
+"""How late a new zone is noticed, or a credential that no command has changed, such as a deleted file."""
 DOWNLOADS_MAX = 16
 """Number of artifacts that a gateway sends at the same time."""
 DOWNLOADS_PER_CALLER_MAX = 2
@@ -60,8 +63,8 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     The consumer of the topic `deploy.commands` starts and stops with the gateway.
     """
     agents = _Agents(gateway.process)
-    gateway.on_start.append(agents.command_queue.start)
-    gateway.on_stop.append(agents.command_queue.stop)
+    gateway.on_start.append(agents.start)
+    gateway.on_stop.append(agents.stop)
     api.register(gateway)
     return (
         s3.build_route(gateway),
@@ -87,6 +90,26 @@ class _Agents:
         self._last_seen_s: dict[str, float] = {}
         self._downloads = asyncio.Semaphore(DOWNLOADS_MAX)
         self._caller_downloads = weakref.WeakValueDictionary[Principal, asyncio.Semaphore]()
+        self._gateway_urls: list[str] = []
+
+    async def start(self) -> None:
+        await self.command_queue.start()
+        self._following = asyncio.create_task(self._follow_zones())
+
+    async def stop(self) -> None:
+        await cancel_and_wait(self._following)
+        await self.command_queue.stop()
+
+    async def _follow_zones(self) -> None:
+        """Tells the other zones about the agents, and finds the gateways that the agents are told about."""
+        while zones.is_multi_zone():
+            try:
+                await replicate_agent_credentials(self._process)
+                reports = await zone_client.load_reports(self._bus)
+                self._gateway_urls = [report.gateway_url for report in reports.values()]
+            except (SixfoldError, OSError) as error:
+                log.warning("cannot share agents with other zones", action="deploy.zones.waiting", reason=str(error))
+            await self._process.clock.sleep(ZONES_INTERVAL_S)
 
     async def commands(self, request: Request) -> Response:
         """Responds to an agent's long poll with the commands for its instance that follow the offset in the request."""
@@ -102,7 +125,7 @@ class _Agents:
         envelopes = await self.command_queue.wait(agent.name, int(after), min(float(wait), messages.WAIT_S_MAX))
         role = bool(envelopes) and await has_profile(self._process, agent.name)
         deleted_groups = await self._select_deleted(request.query_params.get("groups", ""))
-        response = messages.Commands(envelopes, role, deleted_groups)
+        response = messages.Commands(envelopes, role, deleted_groups, self._gateway_urls)
         return Response(msgspec.json.encode(response), media_type="application/json")
 
     async def _select_deleted(self, group_ids: str) -> list[str]:

@@ -26,6 +26,7 @@ from sixfold_functions.iam.admin import associate as associate_profile
 from sixfold_functions.iam.admin import disassociate as disassociate_profile
 from sixfold_functions.iam.admin import has_profile, load_directory, register_issuer, require_profile
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
+from sixfold_functions.iam.agent_credentials import replicate_agent_credentials
 from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
 from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, ApiCall, CallRecorder, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
@@ -144,6 +145,7 @@ __all__ = [
     "read_directory",
     "read_kms_keys",
     "register_issuer",
+    "replicate_agent_credentials",
     "require_profile",
     "serve_credentials",
     "simulate",

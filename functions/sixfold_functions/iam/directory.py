@@ -26,6 +26,7 @@ from sixfold_events import Event
 from sixfold_events.types.iam import (
     AccessKeyChanged,
     AccessKeyUsed,
+    AgentCredentialChanged,
     GroupChanged,
     InstanceProfileAssociated,
     InstanceProfileChanged,
@@ -234,6 +235,8 @@ class Directory:
     profiles: dict[str, InstanceProfileChanged] = field(default_factory=dict)
     instances: dict[str, InstanceProfileAssociated] = field(default_factory=dict)
     """Instance profile assignments by instance."""
+    agent_secrets: dict[str, bytes] = field(default_factory=dict)
+    """By instance; see `agent_credentials.py`."""
     changes: int = 0
     """Number of applied events that can change an authorization decision. If it has increased, cached decisions are
     invalid."""
@@ -271,6 +274,8 @@ class Directory:
                 _store(self.profiles, event.name, event)
             case InstanceProfileAssociated():
                 _store(self.instances, event.instance, event)
+            case AgentCredentialChanged():
+                self.agent_secrets[event.instance] = event.encrypted_secret
 
     def find_managed_policy(self, arn: str) -> ManagedPolicy | None:
         """Returns a managed policy of the account or of AWS, or None."""

@@ -24,7 +24,7 @@ from sixfold.gateway.aws.service import get_status, load_model
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.iam import admin
+from sixfold_functions.iam import admin, agent_credentials
 from sixfold_functions.iam.api.instance_profiles import PASSED_TO
 from sixfold_functions.iam.api.service import IamService
 from sixfold_functions.iam.api_call import ApiCall, CallRecorder
@@ -58,6 +58,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     gateway.aws.append(sts.service())
     gateway.aws.append(IamService(gateway.process).service())
     gateway.signers.append(AccessKeyResolver(gateway.process).sign)
+    gateway.signers.append(functools.partial(agent_credentials.find_signer, gateway.process))
     gateway.on_signed.append(AccessKeyUsage(gateway.process).record_use)
     gateway.on_rejected.append(sts.record_unknown_operation)
     recorder = CallRecorder(gateway.process, "/gateway/dashboard")

@@ -229,6 +229,11 @@ class Verifier:
         principal = self.find_principal(secret)
         return None if principal is None else (secret, principal)
 
+    def list_secrets(self, kind: str) -> dict[str, bytes]:
+        """Returns the secret keys of all credentials of one kind, by name. See `read_signing_key`."""
+        self._refresh()
+        return {principal.name: digest for digest, principal in self._records if principal.kind == kind}
+
     def _refresh(self) -> None:
         try:
             changed_ns = self._directory.stat().st_mtime_ns

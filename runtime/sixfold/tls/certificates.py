@@ -73,6 +73,7 @@ class ServerCertificates:
         if self._loaded is not None:
             local_name = authority.to_general_name(self._local_address)
             if authority.to_general_name(address) != local_name or local_name in _get_names(self._loaded.chain[0]):
+                self._loaded.context.sni_callback = self._on_server_name  # also after a reload
                 return self._loaded.context
             address = self._local_address
         generated = self._generated  # `refresh` may replace it from another thread
@@ -131,8 +132,15 @@ class ServerCertificates:
         return context
 
     def _on_server_name(self, connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, _context: object) -> None:
-        """Switches to the operator's certificate if the client names a host. Clients send no name for an address."""
-        if name is not None and self._loaded is not None:
+        """Switches to the operator's certificate if the client names a host. Clients send no name for an address.
+
+        Programs that come through their instance's agent name `localhost`, which that certificate rarely covers.
+        """
+        if name is None or self._loaded is None:
+            return
+        if name == "localhost" and x509.DNSName(name) not in _get_names(self._loaded.chain[0]):
+            connection.context = self._generated[self._local_address]
+        else:
             connection.context = self._loaded.context
 
     def _write_trust_files(self, loaded: _Loaded | None) -> None:

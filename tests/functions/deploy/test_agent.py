@@ -451,13 +451,13 @@ async def test_a_second_agent_does_not_start_in_the_directory_of_another(deploye
 
 
 async def test_after_a_failed_poll_the_agent_requests_all_commands_because_a_restore_lowers_offsets() -> None:
-    responses = [([{"position": 7}], False, []), UnreachableError("away"), EOFError]
+    responses = [([{"position": 7}], False, [], []), UnreachableError("away"), EOFError]
     with (
         mock.patch.object(agent, "Connection") as connection,
         mock.patch.object(agent, "compute_backoff_s", return_value=0),
     ):
         (poll := connection.return_value.poll_commands).side_effect = responses
-        polling = agent.Agent(mock.Mock(directory=os.devnull), log=mock.Mock(), ready=mock.Mock())
+        polling = agent.Agent(mock.Mock(directory=os.devnull, gateway=""), log=mock.Mock(), ready=mock.Mock())
         with (
             mock.patch.multiple(polling, _receive=mock.Mock(), _update_role_files=mock.Mock()),
             pytest.raises(EOFError),

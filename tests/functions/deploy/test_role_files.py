@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pwd
+import queue
 import socket
 import ssl
 import threading
@@ -19,7 +20,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import platform
 from sixfold_functions.deploy.agent import agent, credentials_endpoint, role_files
-from sixfold_functions.deploy.agent.gateway_client import UnreachableError
+from sixfold_functions.deploy.agent.gateway_client import RejectedError, UnauthenticatedError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
 from sixfold_functions.iam import policy_check
 
@@ -28,7 +29,7 @@ ENDPOINT = role_files.Endpoint(1, "token")
 
 @contextlib.contextmanager
 def run_server(fetch: Callable[[], bytes], now: Callable[[], float], *users: str) -> Iterator[role_files.Endpoint]:
-    server = credentials_endpoint.CredentialsServer(0, fetch, now, users)
+    server = credentials_endpoint.CredentialsServer(0, fetch, mock.Mock(), now, users)
     thread = threading.Thread(target=server.serve)
     thread.start()
     try:
@@ -50,6 +51,41 @@ def test_credentials_are_reused_for_ten_seconds_and_failures_are_not() -> None:
         for now.return_value, expected in ((100, "1"), (109, "1"), (110, "away"), (110, "2"), (50, "3")):
             response = get(endpoint)
             assert (response.text if response.is_success else response.json()["message"]) == expected
+
+
+CREDENTIALS = b'{"Expiration": "1970-01-01T01:00:00Z"}'
+
+
+@pytest.mark.parametrize(
+    ("error", "statuses"),
+    [
+        (UnreachableError("away"), [200, 200, 200, 503]),
+        (UnauthenticatedError("unknown key"), [200, 503, 503, 503]),
+        (RejectedError("no profile"), [200, 403, 503, 503]),
+    ],
+)
+def test_the_last_credentials_are_returned_until_they_expire_or_a_gateway_denies_them(
+    error: Exception, statuses: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(credentials_endpoint, "REFRESH_WAIT_S", HANG_TIMEOUT_S)
+    fetch = mock.Mock(side_effect=[CREDENTIALS, error, UnreachableError("away"), UnreachableError("away")])
+    now = mock.Mock()
+    with run_server(fetch, now) as endpoint:
+        for now.return_value, status in zip((0, 20, 3599, 3600), statuses, strict=True):
+            assert get(endpoint).status_code == status
+
+
+def test_a_request_does_not_wait_for_a_silent_gateway_while_credentials_are_valid(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(credentials_endpoint, "REFRESH_WAIT_S", 0.0)
+    responses: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+    responses.put(CREDENTIALS)
+    now = mock.Mock()
+    with run_server(responses.get, now) as endpoint:
+        for now.return_value in (0, 20, 40):
+            assert get(endpoint).content == CREDENTIALS
+        responses.put(b"")
 
 
 def test_idle_connections_do_not_block_the_role() -> None:

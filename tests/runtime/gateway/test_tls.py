@@ -165,6 +165,17 @@ def test_local_clients_verify_a_gateway_whose_certificate_has_another_name(tmp_p
         assert shake_hands(server.get_context(address), name) == certificate
 
 
+def test_programs_behind_an_agent_verify_a_gateway_whose_certificate_has_another_name(tmp_path: Path) -> None:
+    files = OperatorFiles(tmp_path)
+    files.write("build.example")
+    server = open_certificates(tmp_path, files.options, SetClock())
+    client = create_strict_context(trust.get_ca_path(tmp_path).read_bytes())
+    shake_hands(server.get_context("192.0.2.7"), "localhost", client)
+    certificate = files.write("build.example", "localhost")
+    server.refresh()
+    assert shake_hands(server.get_context("192.0.2.7"), "localhost") == certificate
+
+
 def iter_damaged(content: bytes, rng: random.Random) -> Iterator[bytes]:
     """Yields prefixes of a PEM file, and copies with another character."""
     yield from (content[:size] for size in range(0, len(content), 29))

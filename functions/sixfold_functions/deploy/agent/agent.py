@@ -33,7 +33,7 @@ from typing import Any, Protocol
 from sixfold import platform
 from sixfold.concurrency.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import json_checksum
-from sixfold_functions.deploy.agent import role_files
+from sixfold_functions.deploy.agent import gateways, role_files
 from sixfold_functions.deploy.agent.credentials_endpoint import CredentialsServer
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, RejectedError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
@@ -131,9 +131,13 @@ def _read_journal(path: str) -> Document:
 
 
 def _write_journal(path: str, document: Document) -> None:
+    _write_durably(path, json_checksum.add(json.dumps({"value": document}).encode()))
+
+
+def _write_durably(path: str, content: bytes) -> None:
     """Replaces a private file atomically and durably: after a crash it has either the old or the new content."""
     with open(os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(json_checksum.add(json.dumps({"value": document}).encode()))
+        file.write(content)
         file.flush()
         platform.sync_file(file.fileno())
     os.replace(f"{path}.new", path)
@@ -250,6 +254,7 @@ class Agent:
         self._log = log
         self._ready = ready
         self._connection = Connection(settings)
+        self._checked_urls: list[str] = []
         self._ended: queue.SimpleQueue[Exception | None] = queue.SimpleQueue()
         self._changed = threading.Condition()
         """Protects the journal and the attributes below, and wakes the threads when one of them changes."""
@@ -324,7 +329,7 @@ class Agent:
         """Opens the credentials endpoint on the port of the last run, and writes the files that name it."""
         last_port = role_files.read_port(self._settings)
         self._credentials_server = CredentialsServer(
-            last_port, self._connection.fetch_credentials, _now_s, self._settings.role_users
+            last_port, self._connection.fetch_credentials, self._connection.connect, _now_s, self._settings.role_users
         )
         with contextlib.closing(self._credentials_server):
             endpoint = self._credentials_server.endpoint
@@ -370,7 +375,8 @@ class Agent:
         wait_s = 0.0
         while not self._stopping:
             try:
-                envelopes, role, deleted_ids = self._connection.poll_commands(after, wait_s, self._list_groups())
+                envelopes, role, deleted_ids, urls = self._connection.poll_commands(after, wait_s, self._list_groups())
+                self._store_gateways(urls)
                 self._update_role_files()
                 if not wait_s:  # the first poll returns at once, and the gateway has then enrolled the instance
                     wait_s = LONG_POLL_S
@@ -386,6 +392,25 @@ class Agent:
             else:
                 after = max([after, *(envelope["position"] for envelope in envelopes)])
                 failures = 0
+
+    def _store_gateways(self, urls: list[str]) -> None:
+        """Remembers the gateways of all zones, and decides whether programs reach them through the agent."""
+        # Never from TLS to plain HTTP. The path of a gateway.json matches no URL: that instance ends with its zone.
+        scheme = self._settings.gateway.partition("://")[0]
+        urls = [url for url in urls if url.startswith(f"{scheme}://")]
+        if not urls or urls == self._checked_urls:
+            return
+        try:
+            learned = gateways.ZoneGateways(urls, scheme == "https" and self._connection.can_relay())
+            path = os.path.join(self._settings.directory, gateways.FILE)
+            _write_durably(path, json.dumps({self._settings.gateway: learned}).encode())
+        except OSError as error:
+            self._log("warning", "cannot store the gateways", action="deploy.agent.zones-failed", reason=str(error))
+            return
+        self._checked_urls = urls
+        if not learned.is_relayed:
+            message = "programs reach only --gateway; for all zones, give it a zone's https URL, and set --ca-file"
+            self._log("warning", message, action="deploy.agent.not-relayed")
 
     def _list_groups(self) -> list[str]:
         """Returns the ids of the groups that have revisions here; a random selection if there are many."""

@@ -3,6 +3,7 @@
 A request needs the token of `role_files`. Each start of the agent replaces it, because another program may have
 listened on the port in the meantime. If the role has further users, the kernel says whose connection it is. Their names
 are resolved for each request, so a user can be created or deleted at any time. Credentials stay in memory.
+The same port accepts TLS connections for `relay.py`.
 
 Source: AWS SDKs and Tools Reference Guide, "Container credential provider".
 """
@@ -10,6 +11,7 @@ Source: AWS SDKs and Tools Reference Guide, "Container credential provider".
 from __future__ import annotations
 
 import contextlib
+import datetime
 import hmac
 import http.client
 import io
@@ -22,28 +24,41 @@ from collections.abc import Callable, Sequence
 from http import HTTPStatus
 
 from sixfold import errors, platform
-from sixfold_functions.deploy.agent.gateway_client import RejectedError, UnreachableError
+from sixfold_functions.deploy.agent import relay
+from sixfold_functions.deploy.agent.gateway_client import (
+    GatewayError,
+    RejectedError,
+    UnauthenticatedError,
+    UnreachableError,
+)
 from sixfold_functions.deploy.agent.role_files import PATH, Endpoint
 
 REUSE_S = 10.0
 """How long credentials are given to further requests. A changed profile or a revocation takes effect after this time."""
+REFRESH_WAIT_S = 1.0
+"""How long a request waits for new credentials while the last ones are valid. AWS's SDKs give up after 2 s."""
 REQUEST_TIMEOUT_S = 10.0
 """Timeout for the next bytes of a request."""
 REQUEST_BYTES_MAX = 16 * 1024
-CONNECTIONS_MAX = 64
-"""Maximum number of connections that have not sent a request yet, and also of those that wait for the gateway."""
+CONNECTIONS_MAX = 256
+"""Maximum number of connections that are relayed or have sent no request yet, and also of those that wait for the gateway."""
 
 
 class CredentialsServer:
     """The HTTP server from which programs on an instance get the credentials of its role."""
 
     def __init__(
-        self, port: int, fetch: Callable[[], bytes], now: Callable[[], float], users: Sequence[str] = ()
+        self,
+        port: int,
+        fetch: Callable[[], bytes],
+        connect: Callable[[], socket.socket],
+        now: Callable[[], float],
+        users: Sequence[str] = (),
     ) -> None:
         """Listens on `port`, or on a free port if that one is 0 or in use. Raises OSError.
 
-        `fetch` requests credentials from the gateway, and `now` returns the time in seconds. `users` have the role
-        besides the agent's own user.
+        `fetch` requests credentials from a gateway, `connect` connects to one, and `now` returns the time in seconds.
+        `users` have the role besides the agent's own user.
         """
         try:
             self._listener = socket.create_server(("127.0.0.1", port))
@@ -51,15 +66,18 @@ class CredentialsServer:
             self._listener = socket.create_server(("127.0.0.1", 0))
         self.endpoint = Endpoint(self._listener.getsockname()[1], os.urandom(32).hex())
         self._fetch = fetch
+        self._connect = connect
         self._now = now
         self._users = users
         self._is_closed = False
         self._cached: tuple[float, bytes] | None = None
         """The time at which credentials arrived, and their JSON."""
+        self._refresher = threading.Thread()
+        self._refresh_error: GatewayError = UnreachableError("the instance's role may have changed; try again")
         self._fetch_lock = threading.Lock()
         self._fetch_slots = threading.Semaphore(CONNECTIONS_MAX)
         self._unauthenticated: list[socket.socket] = []
-        """The connections whose requests are being read, oldest first."""
+        """The connections that are relayed or whose requests are being read, oldest first."""
         self._unauthenticated_lock = threading.Lock()
 
     def serve(self) -> None:
@@ -94,8 +112,13 @@ class CredentialsServer:
 
     def _handle(self, connection: socket.socket) -> None:
         # After invalid HTTP, a timeout or a lost connection, there is no client to respond to.
-        with connection, contextlib.suppress(OSError, http.client.HTTPException):
+        with connection, contextlib.suppress(OSError, http.client.HTTPException, GatewayError):
             try:
+                connection.settimeout(REQUEST_TIMEOUT_S)
+                if relay.is_tls(connection):
+                    with self._connect() as gateway:
+                        relay.copy_both_ways(connection, gateway)
+                    return
                 head = _read_head(connection)
             finally:
                 with self._unauthenticated_lock, contextlib.suppress(ValueError):
@@ -141,6 +164,7 @@ class CredentialsServer:
             raise RejectedError(f"the user {uid} does not have the instance's role; the agent's --role-user gives it")
 
     def _get_credentials(self) -> bytes:
+        """Returns recent credentials, or the last valid ones while no gateway decides. Raises GatewayError."""
         if not self._fetch_slots.acquire(blocking=False):
             raise UnreachableError(f"{CONNECTIONS_MAX} requests already wait for the gateway")
         try:
@@ -149,11 +173,33 @@ class CredentialsServer:
                     fetched_at_s, credentials = cached
                     if 0 <= self._now() - fetched_at_s < REUSE_S:
                         return credentials
-                credentials = self._fetch()
-                self._cached = self._now(), credentials
-                return credentials
+                if not self._refresher.is_alive():
+                    self._refresher = threading.Thread(target=self._refresh, daemon=True)
+                    self._refresher.start()
+                refresher = self._refresher
+            for timeout_s in (REFRESH_WAIT_S, None):
+                refresher.join(timeout_s)
+                if credentials := self._get_unexpired():
+                    return credentials
+            raise self._refresh_error.with_traceback(None)
         finally:
             self._fetch_slots.release()
+
+    def _refresh(self) -> None:
+        try:
+            credentials = self._fetch()
+            self._cached = self._now(), credentials
+        except GatewayError as error:
+            self._refresh_error = error
+            if isinstance(error, RejectedError | UnauthenticatedError):
+                self._cached = None
+
+    def _get_unexpired(self) -> bytes:
+        fetched_at_s, credentials = self._cached or (0.0, b"")
+        expires_at_s = fetched_at_s + REUSE_S
+        with contextlib.suppress(LookupError, TypeError, ValueError):
+            expires_at_s = datetime.datetime.fromisoformat(json.loads(credentials)["Expiration"]).timestamp()
+        return credentials if self._now() < expires_at_s else b""
 
 
 def _find_uid(user: str) -> int | None:
@@ -165,7 +211,6 @@ def _find_uid(user: str) -> int | None:
 
 def _read_head(connection: socket.socket) -> bytes:
     """Reads a request up to the end of its headers. Raises OSError."""
-    connection.settimeout(REQUEST_TIMEOUT_S)
     head = b""
     while b"\r\n\r\n" not in head:
         chunk = connection.recv(REQUEST_BYTES_MAX)

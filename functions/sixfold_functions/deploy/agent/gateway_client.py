@@ -10,6 +10,7 @@ import functools
 import hashlib
 import http.client
 import json
+import socket
 import ssl
 import time
 import urllib.parse
@@ -17,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
 
 from sixfold.auth import sigv4
+from sixfold_functions.deploy.agent import gateways, relay
 from sixfold_functions.deploy.agent.settings import Settings
 
 REGION = "local"
@@ -36,18 +38,23 @@ class UnreachableError(GatewayError):
     """The gateway does not respond or is temporarily unavailable. A retry may succeed."""
 
 
+class UnauthenticatedError(UnreachableError):
+    """The gateway does not accept the credential. It may not be registered yet, or this machine's clock may be wrong."""
+
+
 class RejectedError(GatewayError):
     """The gateway rejected the request. A retry does not help."""
 
 
 class Connection:
-    """Sends requests to the gateway. Every method blocks, may be called from any thread, and raises GatewayError."""
+    """Sends requests to any gateway. Every method blocks, may be called from any thread, and raises GatewayError."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
+        self._connector = gateways.Connector()
 
     def url(self) -> str:
-        """Returns the gateway's current URL."""
+        """Returns the current URL of the gateway in `--gateway`."""
         gateway = self._settings.gateway
         if gateway.startswith(("http://", "https://")):
             return gateway
@@ -61,11 +68,11 @@ class Connection:
 
     def poll_commands(
         self, after: int, wait_s: float, group_ids: list[str]
-    ) -> tuple[list[dict[str, Any]], bool, list[str]]:
+    ) -> tuple[list[dict[str, Any]], bool, list[str], list[str]]:
         """Fetches this instance's signed commands from the gateway, starting after the offset given as `after`.
 
-        Waits up to `wait_s` for a command. Returns the commands, whether the instance has an IAM role, and those of
-        `group_ids` whose groups were deleted.
+        Waits up to `wait_s` for a command. Returns the commands, whether the instance has an IAM role, those of
+        `group_ids` whose groups were deleted, and the URLs of the zones' gateways.
         """
         path = f"/deploy/agents/{self._settings.instance}/commands?after={after}&wait={wait_s:g}"
         if group_ids:
@@ -83,7 +90,8 @@ class Connection:
                 for envelope in document["commands"]
             ]
             deleted_ids = [group_id for group_id in group_ids if group_id in document.get("deleted_groups", ())]
-            return envelopes, bool(document.get("role")), deleted_ids
+            gateway_urls = [str(url) for url in document.get("gateways", ())]
+            return envelopes, bool(document.get("role")), deleted_ids, gateway_urls
         except (LookupError, TypeError, ValueError, OverflowError, RecursionError) as error:
             raise UnreachableError(f"the gateway sent an invalid response: {error!r}") from error
 
@@ -109,18 +117,60 @@ class Connection:
         if hasher.hexdigest() != digest:
             raise UnreachableError(f"the downloaded file has digest {hasher.hexdigest()}; expected {digest}")
 
+    def connect(self) -> socket.socket:
+        """Opens a TCP connection to a gateway. Raises OSError too."""
+        _, connection = next(self._connect_each(RESPONSE_TIMEOUT_S))
+        return connection
+
+    def can_relay(self) -> bool:
+        """Returns whether a program would trust the gateway's certificate through `relay.py`. Raises OSError too."""
+        context = _create_tls_context(self.read_ca())
+        try:
+            with self.connect() as connection, context.wrap_socket(connection, server_hostname=relay.HOST):
+                return True
+        except ssl.SSLEOFError:  # the gateway is stopping
+            raise
+        except ssl.SSLError:
+            return False
+
+    def _connect_each(self, timeout_s: float) -> Iterator[tuple[str, socket.socket]]:
+        urls = [self.url(), *gateways.read_zone_gateways(self._settings).urls]
+        return self._connector.connect_each(urls, timeout_s)
+
     @contextlib.contextmanager
     def _request(
         self, method: str, target: str, body: bytes = b"", wait_s: float = 0.0
     ) -> Iterator[http.client.HTTPResponse]:
-        """Sends a signed request to the gateway. Yields the response if it is successful."""
+        """Sends a signed request to one gateway after another, until one decides it. Yields a successful response."""
+        failure: UnreachableError | None = None
         with contextlib.ExitStack() as stack:
             try:
-                url = urllib.parse.urlsplit(self.url())
-                target = url.path.rstrip("/") + target
+                for url, connected in self._connect_each(wait_s + RESPONSE_TIMEOUT_S):
+                    try:
+                        response = stack.enter_context(self._send(url, connected, method, target, body))
+                        break
+                    except UnauthenticatedError:
+                        raise
+                    except UnreachableError as error:
+                        failure = failure or error
+            except OSError as error:
+                raise failure or UnreachableError(f"the gateway does not respond: {error}") from error
+            yield response
+
+    @contextlib.contextmanager
+    def _send(
+        self, gateway_url: str, connected: socket.socket, method: str, target: str, body: bytes
+    ) -> Iterator[http.client.HTTPResponse]:
+        url = urllib.parse.urlsplit(gateway_url)
+        target = url.path.rstrip("/") + target
+        with connected, contextlib.ExitStack() as stack:
+            try:
                 headers = self._sign(method, url.netloc, target, body)
-                connection = self._connect(url, wait_s + RESPONSE_TIMEOUT_S)
-                stack.callback(connection.close)
+                connection = stack.enter_context(contextlib.closing(http.client.HTTPConnection(url.netloc)))
+                connection.sock = connected
+                if url.scheme == "https":
+                    context = _create_tls_context(self.read_ca())
+                    connection.sock = context.wrap_socket(connected, server_hostname=url.hostname)
                 connection.request(method, target, body, {**headers, "Connection": "close"})
                 response = stack.enter_context(connection.getresponse())
             except ssl.SSLCertVerificationError as error:
@@ -132,12 +182,6 @@ class Connection:
                 raise UnreachableError(f"the gateway does not respond: {error}") from error
             _check_status(response)
             yield response
-
-    def _connect(self, url: urllib.parse.SplitResult, timeout_s: float) -> http.client.HTTPConnection:
-        if url.scheme != "https":
-            return http.client.HTTPConnection(url.netloc, timeout=timeout_s)
-        context = _create_tls_context(self.read_ca())
-        return http.client.HTTPSConnection(url.netloc, timeout=timeout_s, context=context)
 
     def read_ca(self) -> str:
         """Returns the content of `--ca-file`; empty without that option. The file may change while the agent runs."""
@@ -194,8 +238,8 @@ def _check_status(response: http.client.HTTPResponse) -> None:
         return
     reason = _read(response, _ERROR_BYTES_MAX).decode(errors="replace")
     message = f"the gateway responded with {status}: {reason}"
-    # A rejected signature may be temporary: the credential may not be registered yet, or this machine's clock may be
-    # wrong.
-    if "x-amzn-ErrorType" in response.headers or status in (401, 408, 429) or status >= 500:
+    if status == 408 or status >= 500:
         raise UnreachableError(message)
+    if "x-amzn-ErrorType" in response.headers or status in (401, 429):  # 429 replaces repeated rejections
+        raise UnauthenticatedError(message)
     raise RejectedError(message)

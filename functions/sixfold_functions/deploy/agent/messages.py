@@ -36,6 +36,8 @@ class Commands(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the instance has a profile. If so, its scripts get credentials for the role."""
     deleted_groups: list[str] = []
     """Those of the ids in the poll's parameter `groups` whose groups were deleted. The agent deletes their revisions."""
+    gateways: list[str] = []
+    """The URLs of the gateways of all zones; none in a system without zones."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -17,7 +17,7 @@ import ssl
 from pathlib import Path
 from typing import NamedTuple
 
-from sixfold_functions.deploy.agent import login
+from sixfold_functions.deploy.agent import gateways, login, relay
 from sixfold_functions.deploy.agent.gateway_client import REGION, Connection
 from sixfold_functions.deploy.agent.settings import Settings
 
@@ -81,6 +81,8 @@ class RoleFiles:
         if user not in (None, _get_own_user(), *self._settings.role_users):
             return {}
         url = Connection(self._settings).url()
+        if gateways.read_zone_gateways(self._settings).is_relayed:
+            url = f"https://{relay.HOST}:{self._endpoint.port}"
         region = self._find_region()
         environment = {
             "AWS_CONTAINER_CREDENTIALS_FULL_URI": f"http://127.0.0.1:{self._endpoint.port}{PATH}",

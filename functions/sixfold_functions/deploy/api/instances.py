@@ -215,7 +215,9 @@ async def register_agent(request: Request, *, name: str, fleet: str, tags: list[
     instance = registration.get_or_new_instance(request.catalog, name, request.now_s)
     instance = _with_added_tags(replace(instance, fleet=fleet or instance.fleet), tags)
     await request.commit(catalog.INSTANCES.put(name, instance))
-    return registration.ensure_credential(request.process.data_dir, name, fleet, instance.address)
+    credential = registration.ensure_credential(request.process.data_dir, name, fleet, instance.address)
+    await iam.replicate_agent_credentials(request.process)
+    return credential
 
 
 @local_operation("RemoveInstance", Access.WRITE)  # terminating takes too long to hold the catalog's lock
