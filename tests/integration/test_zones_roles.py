@@ -24,17 +24,31 @@ from sixfold_functions.deploy.agent.settings import Settings
 pytestmark = [pytest.mark.slow, pytest.mark.kafka, pytest.mark.timeout(900)]
 WAIT_S = 120
 SERVICE = """
-import boto3, botocore.exceptions, sys
-kms = boto3.client("kms")
+import functools, sys
+import boto3
+from botocore import exceptions
+
+def on_response(exception, **_):
+    assert not isinstance(exception, exceptions.ReadTimeoutError), "the connection to the lost zone stayed open"
+
+@functools.cache
+def create_client():
+    kms = boto3.client("kms")
+    kms.meta.events.register("response-received", on_response)
+    return kms
+
+def generate(attempts):
+    try:
+        return create_client().generate_data_key(KeyId="alias/web", KeySpec="AES_256")["Plaintext"]
+    except (exceptions.ClientError, exceptions.CredentialRetrievalError):
+        if not attempts:
+            raise
+        return generate(attempts - 1)
+
 for _ in sys.stdin:
-    while True:
-        try:
-            print(len(kms.generate_data_key(KeyId="alias/web", KeySpec="AES_256")["Plaintext"]), flush=True)
-            break
-        except botocore.exceptions.ClientError as error:  # the lost zone has a share of the keys until its session ends
-            assert error.response["ResponseMetadata"]["HTTPStatusCode"] >= 500, error
+    print(len(generate(10)), flush=True)
 """
-"""Requests a data key for each line of input. It ends if it cannot connect, or gets no credentials."""
+"""Requests a data key for each line of input. It repeats calls that fail while the other zones take over."""
 
 
 @pytest.fixture
