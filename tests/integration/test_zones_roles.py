@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from tests.conftest import missing
@@ -68,7 +69,9 @@ def register(zones: Zones, instance: str) -> Settings:
     summary = json.loads(output)
     directory = zones.outside.directory / instance
     directory.mkdir()
-    files = {name: shutil.copy(summary[name], directory) for name in ("credential", "public_key", "ca_file")}
+    files: dict[str, Any] = {
+        name: shutil.copy(summary[name], directory) for name in ("credential", "public_key", "ca_file")
+    }
     return Settings(instance, f"https://{zones['a'].address}:6480", str(directory), root=str(directory), **files)
 
 
