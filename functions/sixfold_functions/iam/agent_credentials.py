@@ -11,7 +11,7 @@ import hmac
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from sixfold import zones
+from sixfold import home_files, zones
 from sixfold.auth.credentials import Verifier
 from sixfold.files.lock import FileLock
 from sixfold.gateway import Principal
@@ -26,7 +26,7 @@ KIND = "agent"
 
 async def replicate_agent_credentials(process: Process) -> None:
     """In the home zone, publishes each credential that was created, replaced or revoked. Raises SixfoldError."""
-    if not zones.is_multi_zone() or zones.get_home_url():
+    if not zones.is_multi_zone() or zones.get_home_url(process.data_dir):
         return
     cipher = await process.resources.get(_create_cipher)
     verifier = await process.resources.get(_create_verifier)
@@ -42,13 +42,14 @@ async def replicate_agent_credentials(process: Process) -> None:
             if current.get(name, b"") != published.get(name, b"")
         ]
         if changes:
+            home_files.require_lease(process.data_dir, process.clock)
             await Publisher(process.require_bus(), source="/identity/agents", clock=process.clock).publish(*changes)
 
 
 async def find_signer(process: Process, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
     """Returns the secret key and the owner of an agent's access key, outside the home zone; None if it is unknown."""
     kind, _, instance = access_key.partition("-")
-    if kind != KIND or session_token is not None or not zones.get_home_url():
+    if kind != KIND or session_token is not None or not zones.get_home_url(process.data_dir):
         return None
     cipher = await process.resources.get(_create_cipher)
     for age_s_max in (FRESH_S, 0.0):

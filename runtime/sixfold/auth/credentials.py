@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, zones
 from sixfold.files import private_files
 from sixfold.files.state_file import DamagedFileError, StateFile
 
@@ -192,6 +192,8 @@ class Verifier:
 
     def __init__(self, data_dir: Path, clock: clocks.Clock | None = None) -> None:
         self._directory = data_dir / DIRECTORY
+        # Other zones find agents on the bus. A former home zone still has their files, which are outdated.
+        self._ignored_kind = "agent" if zones.is_multi_zone() and zones.get_home_url(data_dir) else ""
         self._clock = clock or clocks.SystemClock()
         self._records: list[tuple[bytes, Principal]] = []
         self._mtime_ns = -1
@@ -247,7 +249,8 @@ class Verifier:
         is_mtime_stable = self._clock.now() - changed_ns / 1e9 > _MTIME_RESOLUTION_S
         # Not `glob`: newer versions of Python hide its errors.
         records = (_read(path) for path in sorted(self._directory.iterdir()) if path.suffix == ".json")
-        self._records = [(record.sha256.encode(), _to_principal(record)) for record in records if record]
+        valid = [record for record in records if record and record.kind != self._ignored_kind]
+        self._records = [(record.sha256.encode(), _to_principal(record)) for record in valid]
         self._mtime_ns = changed_ns
         self._is_mtime_stable = is_mtime_stable  # not after an error, so that the next call reads again
 

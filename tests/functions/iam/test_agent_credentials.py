@@ -8,7 +8,7 @@ import pytest
 from tests.support.records import read_all
 from tests.support.system import run_system
 
-from sixfold import zones
+from sixfold import home_files, zones
 from sixfold.auth import credentials
 from sixfold_functions.deploy import registration
 from sixfold_functions.deploy.capability import capability as deploy
@@ -42,6 +42,23 @@ async def test_another_zone_follows_registration_replacement_and_revocation(
             token_file.unlink()
         await registration.deregister(system.process, "web-1")
         assert await find_in_other_zone() is None
+        zones.set_home_url(system.process.data_dir, "")  # it still takes itself for the home zone, but has no lease
+        with pytest.raises(home_files.NotBackedUpError):
+            await registration.register(system.process, "web-1")
         records = await read_all(system.process.require_bus(), "iam.directory")
     assert len(records) == 3, "one for each change"
     assert not [secret for secret in secrets for record in records if secret.encode() in (record.value or b"")]
+
+
+def test_a_former_home_zone_ignores_its_outdated_files_of_agents(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(zones.SECRET_FILE, str(tmp_path / "zone.secret"))
+    token = credentials.read_token(registration.ensure_credential(tmp_path, "web-1"))
+    operator_token = credentials.read_token(credentials.bootstrap(tmp_path))
+    assert credentials.Verifier(tmp_path).find_signer("agent-web-1")
+    zones.set_home_url(tmp_path, "https://b")
+    verifier = credentials.Verifier(tmp_path)
+    assert verifier.find_signer("agent-web-1") is None
+    assert verifier.find_principal(token) is None
+    assert verifier.find_principal(operator_token)
