@@ -49,9 +49,10 @@ _FILES = {
 }
 _SERVICE = """
 import time, boto3
-kms = boto3.client("kms")
+kms = None
 while True:
     try:
+        kms = kms or boto3.Session().client("kms")
         kms.generate_data_key(KeyId="alias/web", KeySpec="AES_256")
         print(time.monotonic(), flush=True)
     except Exception:

@@ -18,6 +18,7 @@ from tests.faults import cell
 from tests.support.waiting import eventually_sync
 from tests.support.zones import Machine, Zones, run_zones
 
+from sixfold.auth import credentials
 from sixfold_functions.shared.root_key import root_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.kafka, pytest.mark.integrity, pytest.mark.timeout(1500)]
@@ -145,7 +146,9 @@ def test_another_zone_takes_over_and_no_acknowledged_change_is_lost(zones: Zones
 
     # A home zone that is stopped hands the role over at once. The older files of its successor are replaced.
     zones[winner].sixfold("down")
+    revoked = credentials.create(first.data_dir, kind="agent", name="revoked-meanwhile")
     assert "outdated files" in first.sixfold("zones", "promote").stdout
+    assert not revoked.exists()
     start(zones[winner])
     assert "backup" not in list_processes(zones[winner])
     assert developer.push(zones[winner]).returncode == 0

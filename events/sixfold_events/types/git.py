@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from sixfold_events.event import Event
-from sixfold_events.unique_ids import RepositoryId
+from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId, RepositoryId
 
 NO_COMMIT = "0" * 40
 """The commit id for "none", as in git's protocol: in `old` for a new ref, in `new` for a deleted one."""
@@ -37,6 +37,8 @@ class GitPushed(Event, key="repository"):
     """Whether the ref is one of many tags or branches of its push. It then starts no pipeline and no trigger."""
     number: int = 0
     """Number of this change among all changes of the ref, starting at 1; 0 if unknown."""
+    pusher_id: PrincipalId = NO_PRINCIPAL
+    """Unique id of the pusher, whose name can be used again; empty for a deletion."""
 
 
 class PullRequestChanged(Event, topic="git.pull_requests", key="repository", type="git.pull_request.changed"):

@@ -120,8 +120,7 @@ def _install(download: _Download, data_dir: Path, other_zones: set[str], clock: 
         if source.is_dir():
             # A directory may be on a disk of its own, so only its content moves. A zone keeps its own credentials.
             private_files.make_directory(target)
-            if source.name != credentials.DIRECTORY:
-                _move_content(target, aside / source.name)
+            _move_content(target, aside / source.name, "agent-*" if source.name == credentials.DIRECTORY else "*")
             _move_content(source, target)
         elif not target.exists():
             shutil.move(source, target)
@@ -139,9 +138,9 @@ def _install(download: _Download, data_dir: Path, other_zones: set[str], clock: 
     return warnings
 
 
-def _move_content(source: Path, target: Path) -> None:
-    """Moves each entry of the directory `source` that `target` lacks."""
-    for path in source.iterdir():
+def _move_content(source: Path, target: Path, pattern: str = "*") -> None:
+    """Moves each entry of the directory `source` that matches `pattern`, and that `target` lacks."""
+    for path in list(source.glob(pattern)):
         if path.name != "lost+found" and not (target / path.name).exists():
             private_files.make_directory(target)
             shutil.move(path, target / path.name)

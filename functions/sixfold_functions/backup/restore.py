@@ -33,8 +33,8 @@ SILENCE_MS = 10_000
 _ROOTS_MAX = 8
 _EMBEDDED = "embedded"
 _KEEP_TOPICS_WARNING = (
-    "the topics are as they were, so their last events may name commits or artifacts that are gone; volumes whose "
-    "copies were lost must be restored by hand. See docs/operations/backup.md"
+    "the topics are as they were, so run `sixfold doctor` after the start, which names what the files lack; volumes "
+    "whose copies were lost must be restored by hand. See docs/operations/backup.md"
 )
 _KAFKA_WARNINGS = (
     (

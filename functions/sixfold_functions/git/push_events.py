@@ -177,6 +177,7 @@ class PushEventPublisher:
             old=update.old,
             new=update.new,
             pusher=update.pusher,
+            pusher_id=update.pusher_id,
             pushed_at_ms=update.at_ms,
             options=list(update.options),
             is_bulk=is_bulk,

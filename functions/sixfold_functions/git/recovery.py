@@ -165,7 +165,9 @@ async def _advance(
             break
         if can_move and (push.new == NO_COMMIT or await lost_pushes.is_complete(repositories, name, push.new)):
             path = repositories.path(name)
-            environment = command.build_serving_environment(path, repositories.settings, pusher=push.pusher)
+            environment = command.build_serving_environment(
+                path, repositories.settings, pusher=push.pusher, pusher_id=push.pusher_id
+            )
             arguments = ("update-ref", "--no-deref", push.ref, push.new, position.commit)
             await command.git(f"--git-dir={path}", *arguments, extra=environment)
             log.warning("a ref was moved forward", action="git.ref.repaired", repository=name, ref=push.ref)

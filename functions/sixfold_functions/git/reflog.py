@@ -64,6 +64,7 @@ class RefUpdate(msgspec.Struct, frozen=True):
     index: int
     """Index of this update among all updates of the ref, starting at 0."""
     options: tuple[str, ...] = ()
+    pusher_id: PrincipalId = NO_PRINCIPAL
 
 
 def check_name(name: str) -> str:
@@ -134,12 +135,16 @@ def find_unpublished_updates(
     updates: list[RefUpdate] = []
     position = published_position.commit
 
-    def advance(new: str, pusher: str = "", at_ms: int = now_ms, options: tuple[str, ...] = ()) -> None:
+    def advance(new: str, line: ReflogLine | None = None) -> None:
         nonlocal position
         if new != position:
-            updates.append(
-                RefUpdate(ref, position, new, pusher, at_ms, published_position.update_count + len(updates), options)
-            )
+            index = published_position.update_count + len(updates)
+            if line is None:
+                updates.append(RefUpdate(ref, position, new, "", now_ms, index))
+            else:
+                updates.append(
+                    RefUpdate(ref, position, new, line.pusher, line.at_ms, index, line.options, line.pusher_id)
+                )
             position = new
 
     applied_lines = [] if current == NO_COMMIT else _filter_applied(lines, current)
@@ -154,7 +159,7 @@ def find_unpublished_updates(
         read_bytes = 0  # git deletes the reflog together with the ref
     for line in applied_lines:
         advance(line.old)  # fills a gap: the reflog was deleted with the ref, or lost its end in a power failure
-        advance(line.new, line.pusher, line.at_ms, line.options)
+        advance(line.new, line)
         read_bytes = line.end
     advance(current)
     return updates, PublishedPosition(position, read_bytes, published_position.update_count + len(updates))

@@ -15,6 +15,7 @@ from sixfold_events.types.git import GitPushed
 from sixfold_functions.git import checks
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.push_events import PushEventPublisher
+from sixfold_functions.git.review.pull_requests import find_last_pusher
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]
 
@@ -137,6 +138,9 @@ def test_refs_move_forward_without_an_event_and_later_pushes_continue_their_numb
     commit = cloud.commit("behind", "main", {"file": "3"})
     [push] = restored.list_new_pushes("behind")
     assert (push.old, push.new, push.number) == (restored.commits["behind"], commit, 4)
+    repositories = GitRepositories(cloud.system.data_dir)
+    pusher = find_last_pusher(repositories, "behind", "refs/heads/main", restored.commits["behind"])
+    assert pusher == find_last_pusher(repositories, "behind", "refs/heads/main", commit)  # so it cannot approve
 
 
 def test_a_lost_push_is_named_until_its_commit_is_in_its_ref_again(restored: Restored) -> None:
