@@ -296,6 +296,15 @@ def bind_private(unbound: socket.socket, path: Path) -> None:
         unbound.bind(str(path))
 
 
+def reset_after_close(connection: socket.socket) -> None:
+    """Makes the kernel reset a closed TCP connection once the peer has received all of its data. Raises OSError.
+
+    The peer's next write then fails. Without Linux's TCP_LINGER2, it does nothing.
+    """
+    if hasattr(socket, "TCP_LINGER2"):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_LINGER2, -1)
+
+
 def set_keepalive(connection: socket.socket, *, idle_s: int, timeout_s: int) -> None:
     """Makes the kernel close a TCP connection whose peer has been unreachable for `timeout_s`. Raises OSError.
 

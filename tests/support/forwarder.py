@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
+import socket
+import struct
 from collections.abc import AsyncIterator, Callable
+
+_SO_ATTACH_FILTER = 26
+_BPF_RETURN = 6
 
 
 class Link:
@@ -16,6 +22,14 @@ class Link:
         self.writers: set[asyncio.StreamWriter] = set()
         self.frozen: set[asyncio.StreamWriter] = set()
         self.dropped_writes = 0
+        self.listeners: list[socket.socket] = []
+
+    def drop_packets(self) -> None:
+        """Makes the kernel discard all packets to the proxy from now on, as if its machine were lost."""
+        reject_all = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, 0))
+        program = struct.pack("HP", 1, ctypes.addressof(reject_all))
+        for connection in (*self.listeners, *(writer.get_extra_info("socket") for writer in self.writers)):
+            connection.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
 
     def freeze(self) -> None:
         """Drops all further responses on the current connections, and leaves them open."""
@@ -58,6 +72,7 @@ async def forward(get_target: Callable[[], str], *, port: int = 0, link: Link | 
     server = await asyncio.start_server(
         lambda *streams: tasks.add(asyncio.create_task(serve(*streams))), "127.0.0.1", port
     )
+    link.listeners += server.sockets
     try:
         yield "{}:{}".format(*server.sockets[0].getsockname())
     finally:

@@ -152,6 +152,9 @@ class _ProxySocket(asyncio.Protocol):
         with contextlib.suppress(OSError):  # the peer has already gone
             connection = transport.get_extra_info("socket")
             platform.set_keepalive(connection, idle_s=KEEPALIVE_IDLE_S, timeout_s=UNREACHABLE_S)
+            # With TLS, MariaDB's C library reports a failed write as error 2006, after which pools connect again. For
+            # a failed read it reports 2026.
+            platform.reset_after_close(connection)
         self._on_connected(self)
 
     def join(self, other: _ProxySocket) -> None:

@@ -6,31 +6,38 @@ import asyncio
 import concurrent.futures
 import configparser
 import contextlib
+import ctypes
+import importlib.machinery
 import itertools
 import os
+import select
 import signal
 import socket
 import ssl
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pymysql
 import pytest
+import sqlalchemy
+from tests.conftest import missing
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import WAITING, Database, query
 from tests.runtime.cli.commands import Sixfold
-from tests.support import brokers
+from tests.support import brokers, forwarder
 from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import start_detached
-from tests.support.waiting import eventually_sync
+from tests.support.waiting import eventually, eventually_sync
 
 from sixfold.bus import open_bus
 from sixfold.bus.base import TopicPartition
 from sixfold.bus.reader import read_to_end
 from sixfold.catalog import load_catalog
 from sixfold_events.types.mysql import DatabaseServerReported
+from sixfold_functions.deploy.traffic import service as traffic
 from sixfold_functions.mysql import endpoint, proxy_protocol, topics
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.replication import binlog, protocol
@@ -83,6 +90,18 @@ def without_quorum(shop: Database, statement: str) -> Iterator[concurrent.future
             shop.sixfold.run_ok("start", *THREE_NODES)
 
 
+def commit_row(connection: pymysql.Connection[Any], table: str, number: int) -> str:
+    """Inserts a row, and returns its GTID."""
+    query(connection, f"INSERT INTO {table} (id) VALUES ({number})")
+    return str(query(connection, "SELECT @@last_gtid")[0][0])
+
+
+def wait_for_commit(reader: pymysql.Connection[Any], gtid: str, timeout_s: float = HANG_TIMEOUT_S) -> int:
+    """Returns the result of the statement in the documentation's "Read your own writes"."""
+    statement = Page(ROOT / "docs/services/mysql.md").select_blocks("Addresses")[0].lines[-1]
+    return int(query(reader, statement.replace(", 5)", f", {timeout_s})").replace("0-7-25", gtid))[0][0])
+
+
 async def test_no_reader_is_sent_to_a_new_server_before_it_has_the_user(shop: Database) -> None:
     await asyncio.to_thread(shop.wait_until_synced)
     registry = load_catalog().registry
@@ -110,15 +129,30 @@ def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_
     assert Path(access["password_file"]).stat().st_mode & 0o777 == 0o600
     tls = {"ssl_ca": access["ca_file"], "ssl_verify_cert": True, "ssl_verify_identity": True}
     with shop.connect(**tls) as primary, shop.connect(port=access["port"] + 1, **tls) as replica:
-        write = primary.cursor()
         read = replica.cursor()
         for number in range(20):
-            write.execute(f"INSERT INTO {table} (id) VALUES ({number})")
-            write.execute("SELECT @@last_gtid")
-            read.execute("DO MASTER_GTID_WAIT(%s)", write.fetchone())
+            assert wait_for_commit(replica, commit_row(primary, table, number)) == 0
             assert read.execute(f"SELECT * FROM {table}") == number + 1
         with pytest.raises(pymysql.MySQLError, match="read-only"):
             read.execute(f"DELETE FROM {table}")
+
+
+def test_clients_can_read_their_writes_when_the_port_for_reads_leads_to_the_primary(shop: Database) -> None:
+    table = new_table(shop)
+    former = shop.primary()["server"]
+    with shop.connect() as writer:
+        before_switch_over = commit_row(writer, table, 1)
+    shop.sixfold.run_ok("mysql", "promote")
+    shop.sixfold.run_ok("stop", f"mysql.server.shop.{former}")
+    try:
+        with shop.connect() as writer, shop.connect(port=shop.access["port"] + 1) as reader:
+            assert query(reader, "SELECT @@read_only") == [(0,)]
+            assert wait_for_commit(reader, before_switch_over, timeout_s=0) == 0
+            assert wait_for_commit(reader, commit_row(writer, table, 2), timeout_s=0) == 0
+            # A primary that is cut off is still writable, and lacks the commits of its successor.
+            assert wait_for_commit(reader, "0-1-1000000", timeout_s=0) == -1
+    finally:
+        shop.sixfold.run_ok("start", f"mysql.server.shop.{former}")
 
 
 def test_the_server_sees_the_address_of_the_client(shop: Database) -> None:
@@ -151,6 +185,97 @@ def test_kill_on_another_server_reaches_no_client(shop: Database) -> None:
             with pytest.raises(pymysql.MySQLError, match=r"Unknown thread id|not owner"):
                 readers[0].cursor().execute(f"KILL {writer.thread_id()}")
         writers[0].cursor().execute(f"KILL {writers[1].thread_id()}")
+
+
+@pytest.fixture
+def mysqlclient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes Debian's mysqlclient importable. It uses MariaDB's C library."""
+    try:
+        root = debian.fetch("mysqlclient", ["python3-mysqldb"]).root
+    except debian.PackageError as error:
+        missing(str(error))
+    assert root is not None
+    for library in root.glob("usr/lib/*/libmariadb.so.3"):
+        ctypes.CDLL(str(library))
+    monkeypatch.syspath_prepend(root / "usr/lib/python3/dist-packages")
+    if importlib.machinery.PathFinder.find_spec("_mysql", [f"{sys.path[0]}/MySQLdb"]) is None:
+        missing("Debian's mysqlclient is for another version of Python")
+
+
+@contextlib.contextmanager
+def open_pool(shop: Database, port: int) -> Iterator[sqlalchemy.Engine]:
+    """Yields SQLAlchemy's pool of mysqlclient connections with TLS."""
+    access = shop.access
+    password = Path(access["password_file"]).read_text()
+    url = sqlalchemy.URL.create("mysql+mysqldb", access["user"], password, access["host"], port, access["schema"])
+    engine = sqlalchemy.create_engine(url, pool_pre_ping=True, connect_args={"ssl": {"ca": access["ca_file"]}})
+    try:
+        yield engine
+    finally:
+        engine.dispose()
+
+
+@pytest.mark.usefixtures("mysqlclient")
+@pytest.mark.parametrize("cause", ["KILL", "death of the endpoint"])
+def test_a_pool_of_mysqlclient_replaces_a_closed_tls_connection(shop: Database, cause: str) -> None:
+    with open_pool(shop, shop.access["port"]) as engine:
+        with engine.connect() as connection:
+            poller = select.poll()
+            poller.register(connection.connection.fileno(), select.POLLHUP)
+            connection_id = connection.exec_driver_sql("SELECT CONNECTION_ID()").scalar()
+        if cause == "KILL":
+            shop.run(f"KILL {connection_id}")
+        else:
+            shop.signal("mysql.endpoint.shop")
+        assert poller.poll(HANG_TIMEOUT_S * 1000), "the connection is reset"
+        shop.wait_until_healthy()
+        with engine.connect() as connection:
+            assert connection.exec_driver_sql("SELECT 1").scalar() == 1
+
+
+@pytest.mark.usefixtures("mysqlclient")
+async def test_with_the_documented_haproxy_a_client_without_timeouts_leaves_a_lost_endpoint(
+    shop: Database, tmp_path: Path
+) -> None:
+    """The pool also needs the documented listener, because its ping is under way when the connection ends."""
+    page = Page(ROOT / "docs/operations/zones.md")
+    blocks = {block.kind: block.text for block in page.select_blocks("Connect an application")}
+    port = int(databases.free_port())
+    links = {zone: forwarder.Link() for zone in "abc"}
+    configuration = blocks["haproxy"].replace("127.0.0.1:3306", f"127.0.0.1:{port}").replace("tcp-ut 10s", "tcp-ut 3s")
+
+    def read_connection_id(engine: sqlalchemy.Engine) -> object:
+        with engine.connect() as connection:
+            return connection.exec_driver_sql("SELECT CONNECTION_ID()").scalar()
+
+    async with contextlib.AsyncExitStack() as stack:
+        for zone, link in links.items():
+            proxy = forwarder.forward(lambda: f"127.0.0.1:{shop.access['port']}", link=link)
+            configuration = configuration.replace(f"{zone}.example.com:3306", await stack.enter_async_context(proxy))
+        (tmp_path / "haproxy.cfg").write_text(configuration)
+        programs = await asyncio.to_thread(traffic.find_programs)
+        haproxy = await asyncio.create_subprocess_exec(
+            programs.path("haproxy"), "-db", "-f", tmp_path / "haproxy.cfg", env=programs.environment
+        )
+        stack.push_async_callback(haproxy.wait)
+        stack.callback(haproxy.kill)
+        engine = stack.enter_context(open_pool(shop, port))
+        names: dict[str, Any] = {}
+        exec(blocks["python"], names)
+        stack.callback(sqlalchemy.event.remove, sqlalchemy.Engine, "handle_error", names["on_error"])
+
+        async def connect() -> object:
+            with contextlib.suppress(sqlalchemy.exc.OperationalError):
+                return await asyncio.to_thread(read_connection_id, engine)
+            return None
+
+        first_id = await eventually(connect, "HAProxy listens")
+        [lost] = [link for link in links.values() if link.writers]
+        lost.drop_packets()
+        assert await asyncio.to_thread(read_connection_id, engine) != first_id
+        for _ in links:  # HAProxy tries each zone in turn
+            engine.dispose()
+            await asyncio.to_thread(read_connection_id, engine)
 
 
 def test_servers_limit_the_time_of_a_vanished_client_and_of_crash_recovery(shop: Database) -> None:
