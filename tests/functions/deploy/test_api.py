@@ -199,6 +199,24 @@ def test_a_wrong_update_of_a_group_is_rejected_with_its_code_and_changes_nothing
     assert read_stored_group(cloud, group) == before
 
 
+@pytest.mark.parametrize(
+    ("member", "removal"),
+    [
+        ("loadBalancerInfo", {}),
+        ("loadBalancerInfo", {"elbInfoList": []}),
+        ("alarmConfiguration", {}),
+        ("ec2TagSet", {"ec2TagSetList": []}),
+    ],
+)
+def test_a_removed_setting_is_absent_as_in_a_new_group(member: str, removal: Json, cloud: Cloud) -> None:
+    """Terraform takes an empty structure for a block that it must remove again."""
+    names = cloud.group()
+    (application, name) = names.values()
+    cloud.api.update_deployment_group(applicationName=application, currentDeploymentGroupName=name, **{member: removal})
+    assert member not in cloud.api.get_deployment_group(**names)["deploymentGroupInfo"]
+    assert member not in cloud.wait_for_status(cloud.create(names), "Failed")
+
+
 def test_a_wrong_call_about_deployments_is_rejected_with_its_code(cloud: Cloud, group: dict[str, str]) -> None:
     """Nothing is accepted and then ignored."""
     create = cloud.api.create_deployment

@@ -25,6 +25,7 @@ from sixfold_functions.deploy.api.request import (
     build_arn,
     to_json,
     to_members,
+    to_settings,
     unsupported_error,
 )
 from sixfold_functions.deploy.entries import DeploymentStyle, Group, RevisionLocation
@@ -277,7 +278,7 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
     """
     application, name = _get_current_names(request, deployment)
     group = request.catalog.groups.get(deployment.group_id)
-    settings = to_members(group) if group else {}
+    settings = to_settings(group) if group else {}
     others = history.list_newest_first(deployment.group_id)
     earlier = [other for other in others if other.number < deployment.number]
     options = json.loads(deployment.options or "{}")

@@ -22,6 +22,7 @@ from sixfold_functions.deploy.api.request import (
     build_arn,
     check_limit,
     to_members,
+    to_settings,
     unsupported_error,
 )
 from sixfold_functions.deploy.entries import Application, DeploymentStyle, Group, LoadBalancerInfo
@@ -141,7 +142,7 @@ def _to_info(request: Request, group: Group, history: client.History) -> Result:
     last_successful = next((deployment for deployment in deployments if deployment.status == model.SUCCEEDED), None)
     return {
         **_DEFAULTS,
-        **to_members(group),
+        **to_settings(group),
         "applicationName": request.parameters["applicationName"],
         "targetRevision": revisions.find_target_revision(deployments),
         "lastSuccessfulDeployment": last_successful and _to_last_deployment_info(last_successful),

@@ -127,6 +127,11 @@ def to_members(entry: msgspec.Struct) -> dict[str, Any]:
     return members
 
 
+def to_settings(group: Group) -> dict[str, Any]:
+    """Returns the members of a group for a response. Omits empty structures, which Terraform takes for settings."""
+    return {member: value for member, value in to_members(group).items() if value != {}}
+
+
 def to_json(document: object) -> str:
     """Returns a document as canonical JSON. Raises AwsError if it is too large to store."""
     text = json.dumps(msgspec.to_builtins(document), separators=(",", ":"), sort_keys=True)
