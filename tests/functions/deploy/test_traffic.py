@@ -312,6 +312,17 @@ async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_r
     assert "did not start and does not end" in await site.sixfold("fleets delete production", code=2)
 
 
+async def test_a_fleet_grows_in_its_emptiest_zones(site: Site) -> None:
+    site.name = f"web{next(NUMBERS)}"
+    external = {f"{site.name}-{number}": zone for number, zone in enumerate("aaab")}
+    for name, zone in external.items():
+        await site.sixfold(f"instances register {name} --fleet NAME --tag Zone={zone}")
+    await site.sixfold("fleets scale NAME --size 6")
+    instances = fleet.list_instances(await catalog.read(site.process), site.name)
+    assert sorted(instance.zone for instance in instances) == list("aaabbb")
+    await site.sixfold("fleets scale NAME --size 4")
+
+
 async def test_blue_green_replaces_the_fleet_in_steps_and_a_bad_revision_gets_no_request(site: Site) -> None:
     blue = await site.set_up()
     await site.sixfold("groups create NAME NAME --blue-green --steps 10,50 --step-s 0.2")

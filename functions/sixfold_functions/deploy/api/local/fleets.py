@@ -5,6 +5,7 @@ They do not hold the catalog's lock while instances start, because an agent need
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import hashlib
 import uuid
@@ -83,7 +84,17 @@ async def _resize(request: Request, name: str, size: int) -> None:
     await request.commit()
     surplus = launched[: max(0, len(members) - size)]
     await fleet.terminate(request.process, [*interrupted, *surplus])
-    zones = [instance.zone for instance in members]
-    emptiest_first = sorted(set(zones), key=zones.count)
+    zones = _choose_zones([instance.zone for instance in members], size - len(members))
     settings = fleet.get_fleet(deploy_catalog, name)
-    await fleet.launch(request.process, settings, size - len(members), seed=uuid.uuid4().hex, zones=emptiest_first)
+    await fleet.launch(request.process, settings, size - len(members), seed=uuid.uuid4().hex, zones=zones)
+
+
+def _choose_zones(current_zones: list[str], count: int) -> list[str]:
+    """Returns the zones of `count` new instances. Each goes to the zone that has the fewest instances by then."""
+    sizes = collections.Counter(current_zones)
+    zones = []
+    for _ in range(count if sizes else 0):
+        emptiest = min(sizes, key=sizes.__getitem__)
+        sizes[emptiest] += 1
+        zones.append(emptiest)
+    return zones
