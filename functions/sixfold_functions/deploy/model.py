@@ -165,14 +165,20 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     def has_capacity(self) -> bool:
         """Whether the deployment may take one more instance out of service.
 
-        Failed instances count as out of service, except in a rollback or a deployment to newly joined instances.
+        Failed instances count as out of service, except in a rollback or a deployment to newly joined instances, and
+        after the installation of a blue/green deployment.
         """
         assert self.plan is not None, "a deployment has instances once it is prepared"
         phase = self.current_phase
         busy = len(self.targets)
-        failed = 0 if is_repair(self.spec) else len(self.failures)
+        failed = 0 if is_repair(self.spec) or self.is_switching else len(self.failures)
         failed_here = failed and sum(self.statuses[instance] == FAILED for instance in phase.instances)
         return busy + failed < self.plan.down_max and busy + failed_here < phase.down_max
+
+    @property
+    def is_switching(self) -> bool:
+        """Whether it is blue/green, and past the phases that install the revision."""
+        return bool(self.plan and self.plan.labels) and self.current_phase.events != list(INSTALL)
 
     @property
     def switches_back(self) -> bool:

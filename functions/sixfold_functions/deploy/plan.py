@@ -199,7 +199,10 @@ def _compute_failures_max(settings: Settings, spare: int, instances: int) -> int
 
 
 def _split_by_zone(single_phase: Phase, zonal: ZonalConfig, zones: Mapping[str, str]) -> list[Phase]:
-    """Splits the deployment phase `single_phase` into one phase per zone, with a waiting time between the phases."""
+    """Splits the deployment phase `single_phase` into one phase per zone, with a waiting time between the phases.
+
+    The last phase ends with the wait of `single_phase`.
+    """
     phases: list[Phase] = []
     for zone in sorted({zones[instance] for instance in single_phase.instances}):
         size = sum(instance_zone == zone for instance_zone in zones.values())
@@ -211,18 +214,36 @@ def _split_by_zone(single_phase: Phase, zonal: ZonalConfig, zones: Mapping[str, 
             instances=[instance for instance in single_phase.instances if zones[instance] == zone],
             down_max=min(single_phase.down_max, _count_spare(zonal.minimum_healthy_hosts_per_zone, size)),
             wait_ms=1000 * wait_s,
+            wait_status=model.IN_PROGRESS,
         )
         phases.append(phase)
-    return [*phases[:-1], replace(phases[-1], wait_ms=0)]
+    return [*phases[:-1], replace(phases[-1], wait_ms=single_phase.wait_ms, wait_status=single_phase.wait_status)]
+
+
+def _pace_replacements(phase: Phase, config: Config, zones: Mapping[str, str]) -> list[Phase]:
+    """Returns the phases in which the new instances in `zones` go through `phase` at the pace of `config`.
+
+    One instance at a time is always allowed, because none leaves service.
+    """
+    phase = replace(phase, down_max=compute_down_max(config, len(zones)))
+    phases = _split_by_zone(phase, config.zonal_config, zones) if config.zonal_config else [phase]
+    return [replace(zone_phase, down_max=max(1, zone_phase.down_max)) for zone_phase in phases]
 
 
 def add_blue_green_phases(
-    plan: Plan, settings: Settings, config: Config, blue: Sequence[str], green: Sequence[str], selection: Selection
+    plan: Plan,
+    settings: Settings,
+    config: Config,
+    blue: Sequence[str],
+    green_zones: Mapping[str, str],
+    selection: Selection,
 ) -> Plan:
-    """Adds the phases of a blue/green deployment to `plan`. `blue` lists the old instances, `green` the new ones.
+    """Adds the phases of a blue/green deployment to `plan`.
 
+    `blue` lists the old instances, and `green_zones` has the zone of each new one.
     `selection` holds the settings that make the deployment group use the new instances once the deployment succeeds.
     """
+    green = list(green_zones)
     extras = settings.extras
     ready = settings.blue_green.ready
     termination = settings.blue_green.termination
@@ -234,6 +255,9 @@ def add_blue_green_phases(
     if ready.action_on_timeout == "STOP_DEPLOYMENT":
         wait_ms = _MINUTE_MS * (ready.wait_minutes or READY_MINUTES)
         install = replace(install, wait_ms=wait_ms, wait_status=model.READY)
+    *earlier_installs, last_install = _pace_replacements(install, config, green_zones)
+    # The waits between zones are for watching a zone that has traffic.
+    installs = [*(replace(phase, wait_ms=0) for phase in earlier_installs), last_install]
     steps = [
         Phase(
             failures_max=green_phase.failures_max,
@@ -256,7 +280,7 @@ def add_blue_green_phases(
     )
     return replace(
         plan,
-        phases=[install, allow, *steps[1:], block],
+        phases=[*installs, *_pace_replacements(allow, config, green_zones), *steps[1:], block],
         labels={**dict.fromkeys(blue, "Blue"), **dict.fromkeys(green, "Green")},
         after_success=Retirement(
             instances=list(blue), terminate=terminate, selection=msgspec.json.encode(selection).decode()
@@ -280,6 +304,20 @@ def compute_weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> 
     new = percent / len(green)
     scale = _WEIGHT_MAX / max(old, new)
     return {**dict.fromkeys(blue, max(1, round(old * scale))), **dict.fromkeys(green, max(1, round(new * scale)))}
+
+
+def list_step_warnings(percentages: Sequence[int], blue: Sequence[str], green: Sequence[str]) -> list[str]:
+    """Describes the traffic steps whose weights miss their percentage by more than a tenth of the smaller share."""
+    warnings = []
+    for percent in percentages if blue else ():
+        weights = compute_weights(percent, blue, green)
+        real_percent = 100 * sum(weights[instance] for instance in green) / sum(weights.values())
+        if abs(real_percent - percent) > min(percent, 100 - percent) / 10:
+            warnings.append(
+                f"the step of {percent} % gives the new instances {real_percent:.1f} % of the traffic, because a weight "
+                f"is a whole number from 1 to {_WEIGHT_MAX}; make the numbers of old and new instances more alike"
+            )
+    return warnings
 
 
 def switch_back(plan: Plan, statuses: Mapping[str, str]) -> Plan:

@@ -456,7 +456,7 @@ class _Decision:
             ]
             self._retire(plan, model.exclude_instances(plan.after_failure, frozenset(serving)))
             return model.format_still_serving(serving)
-        if plan.labels and deployment.phase == 0:
+        if plan.labels and not deployment.is_switching:
             self._retire(plan, plan.after_failure)
             return ". The new instances had no traffic"
         if plan.labels:  # blue/green is always rolled back, or two revisions would share the traffic forever
@@ -484,7 +484,7 @@ class _Decision:
                 if status not in model.TARGET_ENDED:
                     self._set_status(instance, model.FAILED if status == model.IN_PROGRESS else model.SKIPPED)
             green = deployment.plan and deployment.plan.after_failure
-            if green and (deployment.phase or deployment.switches_back):
+            if green and deployment.is_switching:
                 reason += model.format_still_serving(green.instances)
             elif green:
                 self._retire(self.plan, green)

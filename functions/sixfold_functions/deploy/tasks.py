@@ -59,11 +59,11 @@ async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[st
         original = group_settings.fleets[0].name
         copy, green = await fleet.copy(ctx.process, original, spec.deployment_id, size=len(zones))
         selection = Selection(fleets=(Reference(copy),))
-    return (
-        artifact,
-        plan.add_blue_green_phases(outline, group_settings, config, list(zones), green, selection),
-        warnings,
-    )
+    instances = (await catalog.read(ctx.process)).instances
+    green_zones = {name: instances[name].zone if name in instances else "" for name in green}
+    blue = list(zones)
+    warnings += plan.list_step_warnings(group_settings.extras.traffic_steps, blue, green)
+    return artifact, plan.add_blue_green_phases(outline, group_settings, config, blue, green_zones, selection), warnings
 
 
 def _list_filter_warnings(deploy_catalog: catalog.Catalog, group_settings: plan.Settings) -> list[str]:

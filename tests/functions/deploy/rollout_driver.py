@@ -16,6 +16,7 @@ T = TypeVar("T")
 LIMITS = model.Limits(agent_timeout_ms=60_000, grace_ms=1_000)
 FOUR = ("i-1", "i-2", "i-3", "i-4")
 GREEN = ("g-1", "g-2")
+GREEN_ZONES = {"g-1": "a", "g-2": "b"}
 NEW_FLEET = Selection(fleets=(Reference("new"),))
 AWS: dict[str, Any] = {"sixfold": {}}
 """A group as CodeDeploy's API creates it: the configuration decides how many instances may fail."""
@@ -110,7 +111,7 @@ class World:
                 raise plan.PlanError("NO_INSTANCES", "none")
             if plan.is_blue_green(group_settings, spec):
                 planned = plan.add_blue_green_phases(
-                    outline, group_settings, config, list(self.zones), GREEN, NEW_FLEET
+                    outline, group_settings, config, list(self.zones), GREEN_ZONES, NEW_FLEET
                 )
             else:
                 planned = plan.add_in_place_phases(outline, group_settings, spec, config, self.zones)

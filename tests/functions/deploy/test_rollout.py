@@ -243,6 +243,56 @@ def test_a_stopped_blue_green_deployment_leaves_the_traffic_with_the_old_instanc
     assert set(world.instances_that_ran("ApplicationStop")) <= set(GREEN), "the old instances were never stopped"
 
 
+@pytest.mark.parametrize(("config", "count"), [("OneAtATime", 1), ("HalfAtATime", 1), ("AllAtOnce", 2), ("2", 1)])
+@pytest.mark.parametrize("event", ["ApplicationStop", "BeforeAllowTraffic"])
+def test_new_instances_are_installed_and_get_traffic_at_the_pace_of_the_configuration(
+    config: str, count: int, event: str
+) -> None:
+    world = released_world(*FOUR, **blue_green())
+    world.deploy("d", config=config, until=event)
+    assert len(world.work) == count
+    world.run()
+    assert world.state("d").status == "Succeeded"
+
+
+ZONAL = {"zonal": {"zonalConfig": {"monitorDurationInSeconds": 600}}}
+
+
+def test_new_instances_get_traffic_zone_after_zone() -> None:
+    world = released_world(*FOUR, configs=ZONAL, **blue_green(manual=True, steps=(50,)))
+    world.deploy("d", config="zonal", until="ApplicationStop")
+    assert list(world.work) == ["g-1"]
+    world.run()
+    assert (world.state("d").status, world.instances_that_ran("Install")) == ("Ready", [*GREEN])
+    world.signal("d", "switch")
+    for wait_s, serving in ((0, {*FOUR, "g-1"}), (599, {*FOUR, "g-1"}), (1, {*FOUR, *GREEN}), (10, {*GREEN})):
+        world.wait(wait_s)
+        world.run()
+        assert set(world.traffic) == serving
+
+
+def test_a_failed_installation_in_a_later_zone_needs_no_rollback() -> None:
+    world = released_world(*FOUR, configs=ZONAL, **blue_green())
+    assert world.deploy("d", "g-2", config="zonal").reason.endswith("The new instances had no traffic")
+
+
+def test_a_tolerated_failure_of_a_new_instance_does_not_keep_traffic_from_the_others() -> None:
+    world = released_world(*FOUR, **blue_green() | AWS)
+    assert world.deploy("d", "g-2", config="OneAtATime").status == "Succeeded"
+    assert set(world.traffic) == {"g-1"}
+
+
+@pytest.mark.parametrize(
+    ("percent", "old", "new", "share"), [(5, 1, 50, "16.3"), (1, 1, 10, "3.8"), (99, 10, 1, "96.2")]
+)
+def test_a_step_that_the_weights_cannot_express_gets_a_warning(percent: int, old: int, new: int, share: str) -> None:
+    blue = [f"i-{number}" for number in range(old)]
+    green = [f"g-{number}" for number in range(new)]
+    [warning] = plan.list_step_warnings([percent, 50], blue, green)
+    assert f"the step of {percent} % gives the new instances {share} %" in warning
+    assert plan.list_step_warnings(range(1, 96), FOUR, GREEN) == plan.list_step_warnings([percent], [], green) == []
+
+
 def test_new_instances_are_terminated_if_the_switch_times_out() -> None:
     world = released_world("i-1", **blue_green(manual=True))
     world.deploy("d")
