@@ -137,6 +137,16 @@ class AccessKeyUsed(Event, topic="iam.directory", key="entry"):
     region: str
 
 
+class RoleUsed(Event, topic="iam.directory", key="entry"):
+    """A role was assumed, or one of its sessions made a call. Derived from the audit trail about once a minute."""
+
+    entry: str
+    """Record key: `role-used/<name>`."""
+    name: str
+    used_at_ms: int
+    region: str
+
+
 class PolicyChanged(Event, topic="iam.directory", key="entry"):
     """The current state of a managed policy, which several roles and users can share."""
 

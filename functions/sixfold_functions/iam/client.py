@@ -144,6 +144,7 @@ __all__ = [
     "read_credentials",
     "read_directory",
     "read_kms_keys",
+    "record_service_session",
     "register_issuer",
     "replicate_agent_credentials",
     "require_profile",
@@ -254,17 +255,22 @@ async def issue_for_service(process: Process, session: Session, service: str, na
     """
     named_session = replace(session, access_key_id=generate_access_key_id(os.urandom), name=name)
     credentials = mint(await get_session_keys(process), named_session, os.urandom)
+    await record_service_session(process, named_session, service)
+    return credentials
+
+
+async def record_service_session(process: Process, session: Session, service: str) -> None:
+    """Records in the audit trail that `service` has assumed the role of `session`. Raises AwsError."""
     record = IamCallRecorded(
         call_id=str(uuid.uuid4()),
         action="AssumeRole",
         principal=service,
         resource=format_role_arn(session.role),
-        session_name=name,
-        access_key_id=named_session.access_key_id,
+        session_name=session.name,
+        access_key_id=session.access_key_id,
         called_at_ms=round(process.clock.now() * 1000),
     )
     await CallRecorder(process, "/identity/lending").record(record)
-    return credentials
 
 
 async def forward_credentials(process: Process, caller: Caller | None) -> Credentials:

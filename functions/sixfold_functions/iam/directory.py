@@ -33,6 +33,7 @@ from sixfold_events.types.iam import (
     IssuerRegistered,
     PolicyChanged,
     RoleDefined,
+    RoleUsed,
     UserChanged,
 )
 from sixfold_functions.iam import aws_policies
@@ -230,6 +231,8 @@ class Directory:
     """Groups with a policy that this version cannot read."""
     keys: dict[str, AccessKeyChanged] = field(default_factory=dict)
     used: dict[str, AccessKeyUsed] = field(default_factory=dict)
+    role_uses: dict[str, RoleUsed] = field(default_factory=dict)
+    """Last uses by the role's name."""
     managed: dict[str, ManagedPolicy] = field(default_factory=dict)
     """Managed policies by ARN."""
     profiles: dict[str, InstanceProfileChanged] = field(default_factory=dict)
@@ -250,6 +253,12 @@ class Directory:
         """
         if isinstance(event, AccessKeyUsed):
             self.used[event.access_key_id] = event
+            return
+        if isinstance(event, RoleUsed):
+            # Each partition of the audit trail reports its own last use.
+            self.role_uses[event.name] = max(
+                event, self.role_uses.get(event.name, event), key=lambda use: use.used_at_ms
+            )
             return
         self.changes += 1
         self.versions[_get_entry(event)] += 1

@@ -6,6 +6,7 @@ Everything that follows from a request is committed together: the audit entry, t
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Mapping
 from typing import Any
 
@@ -14,7 +15,7 @@ import msgspec
 from sixfold import Batch, BatchContext, Context, TableSpec, TemporaryError, function, service
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold_events.types.iam import IamCallRecorded, RoleDefined
+from sixfold_events.types.iam import IamCallRecorded, RoleDefined, RoleUsed
 from sixfold_events.types.kms import (
     AliasChanged,
     AuditArchiveChanged,
@@ -30,7 +31,7 @@ from sixfold_events.types.kms import (
 )
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.kms import aws_json, epochs, maintenance, serving, signed_requests, uncommitted_changes
-from sixfold_functions.kms.audit import archiver, chains, checkpoints, entries, records, trees
+from sixfold_functions.kms.audit import archiver, chains, checkpoints, entries, records, role_uses, trees
 from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.engine import AuthenticatedSession, check_partition, open_engine
 from sixfold_functions.kms.operations import last_usage
@@ -143,7 +144,7 @@ async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
 @function(
     name=archiver.CHECKPOINT_GROUP,
     on=(AuditRecordAppended, AuditRecordsAppended),
-    emits=(AuditCheckpointed, KeyUsed),
+    emits=(AuditCheckpointed, KeyUsed, RoleUsed),
     batch=Batch(size=1000, window_s=60.0, bisect=False),
     # Shared, so that a record with a wrong key cannot fail the batch of audit entries around it.
     tables=TableSpec(trees.TREES, trees.TreeRow, shared=True),
@@ -160,6 +161,8 @@ async def checkpoint(events: list[AuditRecordAppended | AuditRecordsAppended], c
     grown_trees = await trees.add_entries(events, audit_entries, ctx)
     for event_index, key_used in last_usage.find_last_uses(audit_entries).values():
         ctx[event_index].emit(key_used)
+    for role_used in role_uses.find_last_uses(itertools.chain.from_iterable(audit_entries)):
+        ctx[len(events) - 1].emit(role_used)
     await trees.sign(grown_trees, ctx)
 
 

@@ -84,6 +84,8 @@ async def open_call(process: Process, work: Work, action: str, resource: str) ->
             f"{resource} with `sixfold iam roles create NAME --for-pipeline {work.pipeline} --policy FILE`, and add "
             "`role: NAME` to pipeline.yaml"
         )
+    if session is not None:
+        await iam.record_service_session(process, session, trust_policy.PIPELINES)
     operator = Principal("operator", work.actor.removeprefix("operator:"))
     service, _, operation = action.partition(":")
     call = Call(

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from tests.functions.iam import principals
 from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import System
+from tests.support.waiting import eventually
 
 from sixfold.publisher import Publisher
 from sixfold_functions.iam import aws_policies
@@ -311,3 +312,50 @@ async def test_a_change_fails_if_another_machine_changes_the_same_user_meanwhile
     tags = [{"Key": "level", "Value": "3"}]
     await call(iam.tag_user, UserName="bob", Tags=tags)
     assert await rejected(iam.tag_user, UserName="alice", Tags=tags) == ("ConcurrentModification", 409)
+
+
+async def test_the_last_use_of_a_role_is_its_last_session_or_call(system: System) -> None:
+    iam = await principals.operator(system)
+    trusted = principals.trust(f"{principals.ACCOUNT}:user/alice")
+    sts = principals.client(system, "sts", await principals.create_user(system, "alice"))
+    used = await principals.create_role(system, "used", trusted, DECRYPT, Path="/team/")
+    unused = await principals.create_role(system, "unused", principals.trust(used))
+
+    async def get_last_use(name: str) -> Mapping[str, Any]:
+        return dict((await call(iam.get_role, RoleName=name))["Role"]["RoleLastUsed"])
+
+    assert await rejected(sts.assume_role, RoleArn=unused, RoleSessionName="session") == ("AccessDenied", 403)
+    credentials = (await call(sts.assume_role, RoleArn=used, RoleSessionName="session"))["Credentials"]
+    assumed = await eventually(lambda: get_last_use("used"), "the session is known")
+    assert assumed["Region"] == "local"
+    assert await get_last_use("unused") == {}
+
+    kms = principals.client(system, "kms", credentials)
+
+    async def has_later_use() -> bool:
+        await call(kms.list_keys)
+        return bool((await get_last_use("used"))["LastUsedDate"] > assumed["LastUsedDate"])
+
+    await eventually(has_later_use, "a call of the session is known")
+
+
+async def test_what_iam_does_not_have_is_rejected(system: System) -> None:
+    iam = await principals.operator(system)
+    trusted = principals.trust(f"{principals.ACCOUNT}:root")
+    arn = await principals.create_role(system, "r", trusted)
+    simulation = {"PolicySourceArn": arn, "ActionNames": ["kms:Decrypt"]}
+    for method, required, ignored in (
+        (iam.update_role, {"RoleName": "r"}, {"MaxSigninSessionDuration": 3600}),
+        (iam.create_role, {"RoleName": "s", "AssumeRolePolicyDocument": trusted}, {"MaxSigninSessionDuration": 3600}),
+        (iam.simulate_principal_policy, simulation, {"CallerArn": arn}),
+        (iam.simulate_principal_policy, simulation, {"ResourceOwner": "arn:aws:iam::111111111111:root"}),
+        (iam.simulate_principal_policy, simulation, {"ResourceHandlingOption": "EC2-VPC-EBS"}),
+    ):
+        with pytest.raises(botocore.exceptions.ClientError, match=f"{next(iter(ignored))} is not supported"):
+            await call(method, **required, **ignored)
+
+
+async def test_a_missing_operation_of_aws_is_called_unsupported(system: System) -> None:
+    iam = await principals.operator(system)
+    with pytest.raises(botocore.exceptions.ClientError, match="Sixfold does not support iam:CreateSAMLProvider"):
+        await call(iam.create_saml_provider, Name="login", SAMLMetadataDocument="x" * 1000)

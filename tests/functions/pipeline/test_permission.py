@@ -8,7 +8,7 @@ from tests.functions.pipeline.local_system import World, role
 
 from sixfold.testing import Harness
 from sixfold_events.types.deploy import DeploymentRequested
-from sixfold_events.types.iam import RoleDefined
+from sixfold_events.types.iam import IamCallRecorded, RoleDefined
 from sixfold_functions.deploy import catalog as deploy_catalog
 
 pytestmark = pytest.mark.slow
@@ -53,6 +53,9 @@ async def test_a_pipeline_deploys_what_its_role_may(
     await world.run(f"role: deployer\n{BUILD}" if names_role else BUILD, pusher=pusher)
     [execution] = await world.executions()
     assert len(await harness.emitted(DeploymentRequested)) == (rejection is None)
+    if names_role and rejection is None:  # otherwise the role would look unused
+        assumed = [call.resource for call in await harness.emitted(IamCallRecorded) if call.action == "AssumeRole"]
+        assert set(assumed) == {"arn:aws:iam::000000000000:role/deployer"}
     assert execution.reason.startswith(f"deploy/deploy: {rejection}") if rejection else execution.status == "InProgress"
 
 

@@ -105,6 +105,13 @@ def delete_conflict_error(reason: str) -> AwsError:
     return AwsError("DeleteConflict", f"Cannot delete entity, must {reason} first.")
 
 
+def reject_unsupported(request: OperationRequest, *members: str) -> None:
+    """Raises AwsError if the request has one of `members`, which would have no effect."""
+    for member in members:
+        if request.get(member):
+            raise AwsError("InvalidInput", f"{member} is not supported; remove it")
+
+
 def check_quota(count: int, limit: int, name: str) -> None:
     """Raises AwsError (LimitExceeded) if `count` is larger than `limit`."""
     if count > limit:

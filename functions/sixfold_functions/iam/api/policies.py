@@ -473,9 +473,8 @@ SIMULATED_CALLS_MAX = 1000
 
 def simulate(request: OperationRequest) -> OperationResult:
     """Handles SimulatePrincipalPolicy, with results in pages."""
-    for member in ("PermissionsBoundaryPolicyInputList", "ResourcePolicy", "PolicyExclusionList"):
-        if request.get(member):
-            raise AwsError("InvalidInput", f"{member} is not supported; remove it")
+    operation.reject_unsupported(request, "PermissionsBoundaryPolicyInputList", "PolicyExclusionList")
+    operation.reject_unsupported(request, "ResourcePolicy", "ResourceOwner", "ResourceHandlingOption", "CallerArn")
     try:
         session = build_session(
             request.directory, request.parameters["PolicySourceArn"], request.now_ms / 1000, tags={}

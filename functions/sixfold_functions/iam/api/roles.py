@@ -41,6 +41,7 @@ def build_condition_keys(request: OperationRequest) -> Mapping[str, tuple[str, .
 
 def create(request: OperationRequest) -> OperationResult:
     """Handles CreateRole."""
+    operation.reject_unsupported(request, "MaxSigninSessionDuration")
     name = request.parameters["RoleName"]
     if operation.is_name_in_use(request.directory.roles, name):
         raise operation.already_exists_error(f"Role with name {name}")
@@ -77,8 +78,14 @@ def _with_trusted_ids(request: OperationRequest, event: RoleDefined) -> RoleDefi
 
 
 def get(request: OperationRequest) -> OperationResult:
-    """Handles GetRole."""
-    return OperationResult({"Role": {**format_role(request, operation.get_role(request)), "RoleLastUsed": {}}})
+    """Handles GetRole. A use appears in the result after about a minute."""
+    role = operation.get_role(request)
+    use = request.directory.role_uses.get(role.name)
+    last_used = {}
+    # An earlier role can have had the name. The audit trail has whole seconds.
+    if use is not None and use.used_at_ms // 1000 >= role.event.created_at_ms // 1000:
+        last_used = {"LastUsedDate": operation.to_datetime(use.used_at_ms), "Region": use.region}
+    return OperationResult({"Role": {**format_role(request, role), "RoleLastUsed": last_used}})
 
 
 def list_(request: OperationRequest) -> OperationResult:
@@ -92,6 +99,7 @@ def list_(request: OperationRequest) -> OperationResult:
 def update(request: OperationRequest) -> OperationResult:
     """Handles UpdateRole."""
     check_exclusive(request.parameters, "MaxSigninSessionDuration", "ResetMaxSigninSessionDuration", "ValidationError")
+    operation.reject_unsupported(request, "MaxSigninSessionDuration")
     event = operation.get_role(request).event
     changed = replace(
         event,

@@ -328,7 +328,9 @@ class AwsEndpoint:
             raise AwsError("AccessDenied", f"{name} cannot be called by a presigned URL; sign the request's headers")
         if service is None and request.service in self._alternatives:
             raise AwsError(codec.unknown, self._alternatives[request.service])
-        if operation is None or service is None or target.operation not in service.handlers:
+        if operation is not None and service is not None and operation.name not in service.handlers:
+            raise AwsError(codec.unknown, f"Sixfold does not support {service.name}:{operation.name}")
+        if operation is None or service is None:
             name = target.operation[:NAME_CHARS_MAX]
             version = target.address.version[:NAME_CHARS_MAX]
             raise AwsError(codec.unknown, f"Could not find operation {name} for version {version}")
