@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -231,19 +231,13 @@ def _pace_replacements(phase: Phase, config: Config, zones: Mapping[str, str]) -
 
 
 def add_blue_green_phases(
-    plan: Plan,
-    settings: Settings,
-    config: Config,
-    blue: Sequence[str],
-    green_zones: Mapping[str, str],
-    selection: Selection,
+    plan: Plan, settings: Settings, config: Config, blue: Sequence[str], green: Mapping[str, str], selection: Selection
 ) -> Plan:
     """Adds the phases of a blue/green deployment to `plan`.
 
-    `blue` lists the old instances, and `green_zones` has the zone of each new one.
+    `blue` lists the old instances, and `green` has the zone of each new one.
     `selection` holds the settings that make the deployment group use the new instances once the deployment succeeds.
     """
-    green = list(green_zones)
     extras = settings.extras
     ready = settings.blue_green.ready
     termination = settings.blue_green.termination
@@ -255,7 +249,7 @@ def add_blue_green_phases(
     if ready.action_on_timeout == "STOP_DEPLOYMENT":
         wait_ms = _MINUTE_MS * (ready.wait_minutes or READY_MINUTES)
         install = replace(install, wait_ms=wait_ms, wait_status=model.READY)
-    *earlier_installs, last_install = _pace_replacements(install, config, green_zones)
+    *earlier_installs, last_install = _pace_replacements(install, config, green)
     # The waits between zones are for watching a zone that has traffic.
     installs = [*(replace(phase, wait_ms=0) for phase in earlier_installs), last_install]
     steps = [
@@ -280,7 +274,7 @@ def add_blue_green_phases(
     )
     return replace(
         plan,
-        phases=[*installs, *_pace_replacements(allow, config, green_zones), *steps[1:], block],
+        phases=[*installs, *_pace_replacements(allow, config, green), *steps[1:], block],
         labels={**dict.fromkeys(blue, "Blue"), **dict.fromkeys(green, "Green")},
         after_success=Retirement(
             instances=list(blue), terminate=terminate, selection=msgspec.json.encode(selection).decode()
@@ -298,7 +292,7 @@ def must_start_instances(settings: Settings) -> bool:
     return copies_fleet and settings.replacements == Selection()
 
 
-def compute_weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> dict[str, int]:
+def compute_weights(percent: int, blue: Sequence[str], green: Collection[str]) -> dict[str, int]:
     """Returns a load balancer weight for each instance. The `green` ones together get about `percent` % of traffic."""
     old = (100 - percent) / len(blue)
     new = percent / len(green)

@@ -256,9 +256,8 @@ class Directory:
             return
         if isinstance(event, RoleUsed):
             # Each partition of the audit trail reports its own last use.
-            self.role_uses[event.name] = max(
-                event, self.role_uses.get(event.name, event), key=lambda use: use.used_at_ms
-            )
+            known_use = self.role_uses.get(event.name, event)
+            self.role_uses[event.name] = max(event, known_use, key=lambda use: use.used_at_ms)
             return
         self.changes += 1
         self.versions[_get_entry(event)] += 1
