@@ -59,7 +59,8 @@ def create_app(
     for rest_routes in gateway.rest_apis.values():
         routes.extend(rest_routes)
     _schedule_garbage_collection(gateway, capabilities)
-    aws = endpoint.AwsEndpoint(gateway.aws, gateway.on_rejected, gateway.aws_alternatives)
+    forwards = zones.is_multi_zone() and bool(zones.get_home_url(process.data_dir))
+    aws = endpoint.AwsEndpoint(gateway.aws, gateway.on_rejected, gateway.aws_alternatives, forwards=forwards)
     if gateway.aws:
         # Public, because the endpoint authorizes each operation itself. First, because routes are tried in order.
         routes.insert(0, Route(path="/", endpoint=aws.handle, methods=("POST",), public=True))
@@ -68,7 +69,6 @@ def create_app(
         routes.append(
             Route(path="/", endpoint=aws.reject_get, allow=("operator", "role", "user"), permission=no_permission)
         )
-    forwards = zones.is_multi_zone() and bool(zones.get_home_url(process.data_dir))
     return assemble(gateway, catalog, monitoring, routes, Verifier(process.data_dir, process.clock), forwards=forwards)
 
 

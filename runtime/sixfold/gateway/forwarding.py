@@ -64,7 +64,7 @@ class Forwarder:
         body_ended = asyncio.Event()
 
         async def read_body() -> AsyncIterator[bytes]:
-            if "aws_body" in request.scope:  # the check of the signature has read it
+            if "aws_body" in request.scope:  # it was read before the decision to forward it
                 yield request.scope["aws_body"]
             else:
                 async for chunk in request.stream():

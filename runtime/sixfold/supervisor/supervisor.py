@@ -89,6 +89,8 @@ class Supervisor:
         """Those whose last command was a stop. The start of the system leaves them out."""
         self._bus: bus.Bus | None = None
         self._role = Role.HOME
+        self._role_changes = 0
+        self._reconciled_role_changes = 0
         self._listening = contextlib.ExitStack()
         self._listen: socket.socket | None = None
         self._gateway_url = ""
@@ -185,6 +187,7 @@ class Supervisor:
             self._listen = self._listening.enter_context(listener.open_listener(self._settings.host, port))
         self._role = role
         await asyncio.gather(*(self.remove([child.spec.name]) for child in children))
+        self._role_changes += 1
         if role is Role.SUSPENDED:
             self._listening.close()  # clients are refused, so they try another zone
 
@@ -193,8 +196,9 @@ class Supervisor:
         await self._started.wait()
         capabilities = [capability for capability in self._catalog.capabilities if capability.sync_zone]
         services = [service.name for capability in capabilities for service in load_services(capability)]
-        services += [service.name for service in self._load_outside_catalog().services.values() if service.outside_home]
-        services += [*plan.list_home_services(self._catalog.capabilities), plan.FUNCTIONS, plan.GATEWAY.name]
+        role_changes = self._role_changes
+        if role_changes != self._reconciled_role_changes:
+            services += self._list_role_processes()
 
         def select(prefixes: Sequence[str]) -> list[Child]:
             names = [name for name in self._children if plan.matches_any(name, services)]
@@ -216,7 +220,13 @@ class Supervisor:
             starting.update(select(request.start))
         for child in starting - self._stopped_children:
             child.apply(ChildEvent.START)
+        self._reconciled_role_changes = role_changes
         return problems
+
+    def _list_role_processes(self) -> list[str]:
+        """Returns the names or prefixes of the processes that differ between the home zone and the others."""
+        outside = [service.name for service in self._load_outside_catalog().services.values() if service.outside_home]
+        return [*outside, *plan.list_home_services(self._catalog.capabilities), plan.FUNCTIONS, plan.GATEWAY.name]
 
     def _prepare_tls(self) -> None:
         """Checks the gateway's certificate, and writes the files that its clients trust before any of them starts."""

@@ -104,6 +104,9 @@ async def test_only_what_this_zone_cannot_do_is_forwarded(zone: System, client: 
     assert not await is_forwarded("iam", Action="ListUsers", Version="2010-05-08")
     assert not await is_forwarded("sts", Action="GetCallerIdentity", Version="2011-06-15")
     assert await is_forwarded("codecommit")
+    async with zone.http(operator=True) as http:  # a token names no service
+        headers = {"X-Amz-Target": "CodeCommit_20150413.ListRepositories", "Content-Type": "application/x-amz-json-1.1"}
+        assert (await http.post("/", content="{}", headers=headers)).json()["body"] == hashlib.sha256(b"{}").hexdigest()
     assert await is_forwarded("s3", "/health")
     assert await is_forwarded("lambda", "/2015-03-31/functions/released/invocations")
     assert (await client.get("/health")).status_code == 200

@@ -226,6 +226,7 @@ class AwsEndpoint:
     """The endpoint for AWS clients. It passes each call to the handler of its service and operation.
 
     `alternatives` says what to do instead of calling a service that is not served, by the service's signing name.
+    With `forwards`, a call of such a service raises HomeOnlyError.
     """
 
     def __init__(
@@ -233,6 +234,8 @@ class AwsEndpoint:
         services: Sequence[Service],
         recorders: Sequence[RejectionCallback],
         alternatives: Mapping[str, str] | None = None,
+        *,
+        forwards: bool = False,
     ) -> None:
         for aws_service in services:
             if undeclared := sorted(aws_service.handlers.keys() - aws_service.declarations.keys()):
@@ -247,6 +250,7 @@ class AwsEndpoint:
         )
         self._recorders = recorders
         self._alternatives = alternatives or {}
+        self._forwards = forwards
 
     async def handle(self, request: Request) -> Response:
         """Executes the AWS API call in a Starlette request, and returns the HTTP response."""
@@ -326,6 +330,8 @@ class AwsEndpoint:
         if request.is_presigned and (service is None or target.operation not in service.presigned):
             name = target.operation[:NAME_CHARS_MAX]
             raise AwsError("AccessDenied", f"{name} cannot be called by a presigned URL; sign the request's headers")
+        if service is None and self._forwards:
+            raise HomeOnlyError
         if service is None and request.service in self._alternatives:
             raise AwsError(codec.unknown, self._alternatives[request.service])
         if operation is not None and service is not None and operation.name not in service.handlers:
@@ -402,7 +408,8 @@ async def _read_body(request: Request, bytes_max: int) -> bytes:
         raise AwsError(
             "RequestTimeout", f"The request's body did not come within {BODY_TIMEOUT_S:g} s", status=408
         ) from error
-    return bytes(body)
+    content = request.scope["aws_body"] = bytes(body)  # the call may be forwarded
+    return content
 
 
 def _encode_error(codec: Codec, error: AwsError, model: ServiceModel | None, request_id: str) -> Response:
