@@ -61,7 +61,7 @@ async def require_current_backup(data_dir: Path, clock: clocks.Clock) -> None:
 
 async def wait_for_backup(data_dir: Path, clock: clocks.Clock) -> None:
     """Returns when the backup has all files that were written before this call. Raises NotBackedUpError."""
-    await _wait(data_dir, clock, 0.0, "the outcome is unknown: the change is made, but is lost if this zone is lost")
+    await _wait(data_dir, clock, 0.0, "the outcome is unknown: the change stays unless this zone is lost")
 
 
 async def _wait(data_dir: Path, clock: clocks.Clock, age_s_max: float, outcome: str) -> None:
@@ -88,9 +88,14 @@ def confirm_backup(data_dir: Path, clock: clocks.Clock, scanned_s: float) -> Non
         _write_time(data_dir / _BACKED_UP, scanned_s)
 
 
+def has_lease(data_dir: Path, clock: clocks.Clock) -> bool:
+    """Whether no other zone can have become the home zone."""
+    return not _has_zones(data_dir) or clock.monotonic() < _read_time(data_dir / _LEASE_END)
+
+
 def require_lease(data_dir: Path, clock: clocks.Clock) -> None:
     """Raises NotBackedUpError if another zone may have become the home zone."""
-    if _has_zones(data_dir) and clock.monotonic() >= _read_time(data_dir / _LEASE_END):
+    if not has_lease(data_dir, clock):
         raise NotBackedUpError("this zone cannot confirm on the bus that it is the home zone; see `sixfold doctor`")
 
 

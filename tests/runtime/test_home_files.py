@@ -79,7 +79,7 @@ def test_the_commands_of_the_services_that_run_in_any_zone_are_known() -> None:
     }
     assert exceptions == {
         *("backup restore", "backup verify", "zones promote", "pipeline lint", "pr"),
-        *("git login", "git protections", "git setup", "git ssh-keys"),
+        *("git login", "git protections", "git setup"),
         *("iam issuers create", "iam issuers create-local", "iam issuers create-token"),
     }
     for capability in load_catalog().capabilities:

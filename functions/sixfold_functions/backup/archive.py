@@ -200,6 +200,10 @@ class Archive:
         # The store's client repeats a request whose reply was lost, and then finds its own object.
         return self.store.create(name, data) or self.store.read(name) == data
 
+    def require_point(self, sequence: int) -> None:
+        """Raises StoreError unless the store has this restore point."""
+        self.store.read(_format_point_name(sequence), 0, 1)
+
     def add_root(self, content: bytes) -> None:
         """Stores a root key file."""
         self.store.replace(f"roots/{compute_root_name(content)}", content)

@@ -205,7 +205,7 @@ async def stop(
     needed = "volumes may need their snapshots there" if force else "clones that were made meanwhile read records there"
     message = f"The backup is off. Keys deleted later stay readable in {url}. Before you remove it: {needed}."
     if zones.is_multi_zone():
-        message += " Until the next `sixfold backup start`, the other zones cannot re-create a database's server."
+        message += " Until the next `sixfold backup start`, no zone can take over, or re-create a database's server."
     return Result({"url": url, "stopped": True}, message)
 
 

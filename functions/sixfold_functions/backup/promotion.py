@@ -107,7 +107,10 @@ def _find_backup_url(data_dir: Path) -> str:
     volumes_url = volume_client.list_backup_urls(data_dir)[-1]
     url = volumes_url.rpartition("/")[0]
     if volumes_url != volumes.build_volumes_url(url):
-        raise BackupError("the home zone had no backup, so only its disk has its files; start that zone again")
+        raise BackupError(
+            "a takeover needs the backup, which is off, so only the home zone has its files; start that zone if it is "
+            "away, and run `sixfold backup start URL` there"
+        )
     return url
 
 

@@ -85,10 +85,15 @@ class BackupWriter:
         self._deleted_before = 0
         self._root_file = b""
 
-    async def open(self) -> None:
+    async def open(self, *, has_points: bool) -> None:
         """Finds the newest restore point in the backup, and checks that this system wrote it."""
         data_dir = self._process.data_dir
         sequence = await asyncio.to_thread(archive.find_newest_sequence, self.archive.store)
+        if has_points and not sequence:
+            raise BackupError(
+                f"{self._settings.url} has no restore points any more; mount it again. If they are lost, `sixfold "
+                "backup start` with this URL makes a new full copy"
+            )
         cursor = None
         if sequence:
             try:
@@ -138,6 +143,8 @@ class BackupWriter:
     async def step(self) -> RestorePoint | None:
         """Stores and returns a new restore point with all changes since the last one; None if none was needed."""
         now_ms = clocks.now_ms(self._process.clock)
+        if self.newest is not None:  # packs must not go into the empty mount point of a file system
+            await asyncio.to_thread(self.archive.require_point, self.newest.point.sequence)
         if self._recorder is None or self.newest is None or await self._may_miss_tombstones(self.newest.point, now_ms):
             await self._start_generation()
         elif self._is_next_ready:
@@ -229,6 +236,8 @@ class BackupWriter:
         recorder.unused_packs.clear()  # the point may be stored in spite of an error
         if not self.archive.add_point(sequence, data):
             raise OtherWriterError(self._settings.url)
+        if last is not None:
+            self.archive.require_point(last.sequence)
         if self._settings.takes_over_after:
             self._settings = msgspec.structs.replace(self._settings, takes_over_after=0)
             settings.write(data_dir, self._settings)
@@ -380,7 +389,7 @@ class BackupService:
         self._writer = BackupWriter(
             self._process, self._vault, Archive(self._open_store(backup_settings.url), root), backup_settings
         )
-        await self._writer.open()
+        await self._writer.open(has_points=bool(self.status.sequence))
         return self._writer
 
     def _find_lagging_volumes(self, point: _PendingPoint) -> dict[str, int]:

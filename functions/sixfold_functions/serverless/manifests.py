@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 import msgspec
 import structlog
 
-from sixfold import errors, released
+from sixfold import errors, released, zones
 from sixfold.catalog import load_catalog
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
 from sixfold.process import Process
@@ -50,6 +50,11 @@ async def list_applications(process: Process) -> list[released.Application]:
 
 
 async def _load(process: Process, version: Version) -> released.Application:
+    if not version.code.image and (url := zones.get_home_url(process.data_dir)):
+        raise errors.UsageError(
+            f"only the home zone has the declarations of the released application {version.application}; run this on "
+            f"the machine of {url}, or name the code with --app"
+        )
     try:
         manifest = await read_manifest(process, version)
     except (msgspec.DecodeError, RecursionError) as error:  # one application must not hide the others

@@ -15,7 +15,7 @@ import typer
 from rich.text import Text
 
 from sixfold import clock as clocks
-from sixfold import times
+from sixfold import times, zones
 from sixfold.cli import base, output, topics
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
@@ -65,6 +65,8 @@ def logs(
     """
     directory = base.get_settings(ctx).data_dir / DIRECTORY
     keep = _build_filter(level, function, _parse_since(since))
+    if url := zones.get_home_url(directory.parent):
+        output.errors.print(f"only the home zone, {url}, has the logs of released functions and services", markup=False)
     applications = _find_applications(ctx, names or (), directory)
     shared = _find_shared_functions(names or (), directory)
     if shared and not any(plan.SHARED.startswith(name) for name in names or () if name not in shared):

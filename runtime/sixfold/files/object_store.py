@@ -160,12 +160,16 @@ def _iter_entries(directory: Path) -> Iterator[Path]:
 
 
 class DirectoryStore:
-    """An object store in a local directory. Writes are synced to disk. The first write creates the directory."""
+    """An object store in a local directory. Writes are synced to disk. The first write creates the directory.
+
+    Later writes fail while it is missing, because they would go into the mount point of an unmounted file system.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._url = directory.as_uri()
         self._directory = directory
         self._count = itertools.count()
+        self._has_existed = False
 
     @property
     def url(self) -> str:
@@ -173,6 +177,7 @@ class DirectoryStore:
 
     def names(self, prefix: str = "") -> list[ObjectInfo]:
         with _translate_errors(self._url, "list", prefix):
+            self._has_existed = self._has_existed or self._directory.is_dir()
             return sorted(self._list_objects(self._locate(prefix)))
 
     def _list_objects(self, directory: Path) -> Iterator[ObjectInfo]:
@@ -225,8 +230,11 @@ class DirectoryStore:
         """Writes `data` to a synced temporary file. Yields its path and the final path of the object `name`."""
         path = self._locate(name)
         for missing in reversed([parent for parent in path.parents if not parent.exists()]):
+            if missing == self._directory and self._has_existed:
+                raise StoreError(f"{self._url}: the directory is gone; mount it again, or create it if it is lost")
             missing.mkdir(exist_ok=True, mode=0o700)
             platform.sync_path(missing.parent)
+        self._has_existed = True
         temporary = path.with_name(f"{path.name}#{os.getpid()}{next(self._count)}")
         try:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)

@@ -7,12 +7,14 @@ import binascii
 from collections.abc import Sequence
 
 from starlette.datastructures import Headers
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Match
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sixfold.auth import sigv4
 from sixfold.auth.credentials import Principal, Verifier
+from sixfold.bus.base import BusUnavailableError
 from sixfold.gateway import problems
 from sixfold.gateway.aws import endpoint
 from sixfold.gateway.host_names import HostNames
@@ -60,9 +62,8 @@ class Authentication:
             return  # websockets are not supported; the server closes the connection
         try:
             receive = await self._authenticate(scope, receive)
-        except Problem as problem:
-            response = endpoint.to_rejection_response(scope, problem) or problems.to_response(problem)
-            await response(scope, receive, send)
+        except (Problem, BusUnavailableError) as error:
+            await to_rejection(scope, problems.from_exception(error))(scope, receive, send)
             return
         await self._app(scope, receive, send)
 
@@ -110,6 +111,13 @@ class Authentication:
         except sigv4.SignatureError as error:
             raise to_problem(error) from error
         return None
+
+
+def to_rejection(scope: Scope, problem: Problem) -> Response:
+    """Returns the response to a request that reaches no route, in a format that its client shows."""
+    if problem.status >= 500 and Headers(scope=scope).get("user-agent", "").startswith("git/"):
+        return PlainTextResponse(f"{problem}\n", problem.status)
+    return endpoint.to_rejection_response(scope, problem) or problems.to_response(problem)
 
 
 def _is_cross_site(headers: Headers) -> bool:

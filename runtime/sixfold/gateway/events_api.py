@@ -20,12 +20,12 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold import bus, encryption, publisher, released
+from sixfold import bus, encryption, publisher, released, zones
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog
 from sixfold.errors import AmbiguousTypeError, UnknownNameError, ambiguous_type_error, unknown_name_error
 from sixfold.gateway.monitoring_api import MonitoringApi
-from sixfold.gateway.problems import Problem
+from sixfold.gateway.problems import HomeOnlyError, Problem
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
 from sixfold.schema_registry import RegistryError, SchemaUnavailableError, resolver
@@ -78,7 +78,7 @@ class EventsApi:
     async def _read_records(self, request: Request) -> list[bus.NewRecord]:
         """Returns a record for each CloudEvent of `request`, in the mode that its content type selects."""
         media = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-        body = await request.body()
+        body = request.scope["read_body"] = await request.body()  # the request may be forwarded
         types: _Types = {}
         if media == BATCH:
             batch = enumerate(_parse_batch(body))
@@ -117,6 +117,8 @@ class EventsApi:
             raise ambiguous_type_error(name, topics)
         if cls := registry.get_class(name):
             return cls, self._catalog.topic(cls.__event__.topic)
+        if zones.is_multi_zone() and zones.get_home_url(self._process.data_dir):
+            raise HomeOnlyError
         applications = await released.list_applications(self._process, self._catalog)
         names = released.list_type_names(applications)
         if name not in names:

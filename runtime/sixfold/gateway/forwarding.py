@@ -17,14 +17,12 @@ from pathlib import Path
 import httpx
 from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sixfold import platform, zones
 from sixfold.concurrency.tasks import race
-from sixfold.gateway import problems
-from sixfold.gateway.aws import endpoint
+from sixfold.gateway.auth import to_rejection
 from sixfold.gateway.host_names import HostNames
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway
@@ -53,10 +51,11 @@ class Forwarder:
         scope["is_forwarded"] = True
         try:
             if "is_from_zone" in scope or not url:
-                raise Problem(503, "another zone is becoming the home zone; nothing was changed, try again")
+                raise Problem(503, "a takeover has not ended; nothing was changed. Try again, or see `sixfold doctor`")
             await self._forward(url, Request(scope, receive), send)
         except Problem as problem:
-            await _to_response(scope, problem)(scope, receive, send)
+            problem.fields["message"] = str(problem)  # for the clients of AWS's REST APIs and of LFS
+            await to_rejection(scope, problem)(scope, receive, send)
         except ClientDisconnect:
             pass
 
@@ -64,8 +63,8 @@ class Forwarder:
         body_ended = asyncio.Event()
 
         async def read_body() -> AsyncIterator[bytes]:
-            if "aws_body" in request.scope:  # it was read before the decision to forward it
-                yield request.scope["aws_body"]
+            if "read_body" in request.scope:  # it was read before the decision to forward it
+                yield request.scope["read_body"]
             else:
                 async for chunk in request.stream():
                     yield chunk
@@ -85,9 +84,9 @@ class Forwarder:
             is_unsent = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
             raise Problem(
                 503,
-                f"only the home zone serves this, and {url} does not respond ({error or type(error).__name__}); "
-                f"{'nothing was changed' if is_unsent else 'the outcome is unknown'}. If that zone is lost, run "
-                "`sixfold zones promote` in another",
+                f"only the home zone serves this, and {url} does not respond ({str(error) or type(error).__name__}); "
+                f"{'nothing was changed' if is_unsent else 'the outcome is unknown'}. That zone is away, or has lost "
+                "the bus; `sixfold doctor` says what to do",
             ) from error
         # After an error, the response stays incomplete, and the server closes the connection.
         async with contextlib.aclosing(response):
@@ -126,13 +125,6 @@ def _list_end_to_end(headers: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes
 
 def _sign(client: bytes) -> bytes:
     return hmac.digest(zones.read_secret(), b"sixfold forwarded request\0" + client, "sha256").hex().encode()
-
-
-def _to_response(scope: Scope, problem: Problem) -> Response:
-    if Headers(scope=scope).get("user-agent", "").startswith("git/"):  # it shows only plain text
-        return PlainTextResponse(f"{problem}\n", problem.status)
-    problem.fields["message"] = str(problem)  # for the clients of AWS's REST APIs and of LFS
-    return endpoint.to_rejection_response(scope, problem) or problems.to_response(problem)
 
 
 class ForwardUnserved:
@@ -176,7 +168,7 @@ class AcceptForwarded:
             client, _, signature = header.rpartition(b" ")
             if not hmac.compare_digest(signature, _sign(client)):
                 problem = Problem(403, f"the zones have different secrets; check {zones.SECRET_FILE} in each")
-                await _to_response(scope, problem)(scope, receive, send)
+                await to_rejection(scope, problem)(scope, receive, send)
                 return
             scheme, _, address = client.decode().partition(" ")
             scope.update(scheme=scheme, client=(address, 0), is_from_zone=True)

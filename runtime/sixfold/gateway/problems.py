@@ -33,10 +33,10 @@ class Problem(errors.SixfoldError):
 
 
 class HomeOnlyError(Problem):
-    """Raised outside the home zone by an AWS call that only the home zone performs. The gateway forwards the call."""
+    """Raised outside the home zone by a request that only the home zone can serve. The gateway forwards it."""
 
     def __init__(self) -> None:
-        super().__init__(503, "only the home zone makes this change; call its gateway")
+        super().__init__(503, "only the home zone serves this request; call its gateway")
 
 
 def to_response(problem: Problem) -> Response:

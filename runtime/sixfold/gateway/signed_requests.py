@@ -79,7 +79,7 @@ class SignatureAuthenticator:
         await self._verify(claim, hashlib.sha256(body).hexdigest())
         if not header:
             body = claim.request.query.encode()
-        scope["aws_body"] = body
+        scope["read_body"] = body
         return claim.principal, _replay_body(body, receive)
 
     async def _look_up_key(self, header: str, request: sigv4.Request) -> UnverifiedRequest:

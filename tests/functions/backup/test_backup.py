@@ -25,7 +25,7 @@ from sixfold import errors, home_files, times, zones
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_bus, reader
 from sixfold.bus.embedded import Settings as BusSettings
 from sixfold.bus.embedded.bus import EmbeddedBus, EmbeddedExporter
-from sixfold.files import system_file
+from sixfold.files import object_store, system_file
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
@@ -609,3 +609,31 @@ async def test_a_successor_continues_the_backup_without_a_full_copy(system: Syst
     assert [path.name for path in (restored / "pipeline").iterdir()] == ["kept"]
     async with EmbeddedBus(restored / "bus", clock=system.clock) as bus:
         assert (await bus.offsets(ORDERS)).end == 2
+
+
+@pytest.mark.parametrize("is_mount_point", [False, True])
+async def test_a_store_that_is_unmounted_for_a_while_gets_no_gap(system: System, is_mount_point: bool) -> None:
+    await system.step()
+    mounted = system.store.rename(system.store.with_name("unmounted"))
+    if is_mount_point:
+        system.store.mkdir()
+    system.write("pipeline/secret", b"new")
+    assert not await system.backup.step()
+    await system.restart()
+    assert not await system.backup.step()
+    assert "mount it again" in system.backup.status.problem
+    assert system.objects() == []
+
+    mounted.replace(system.store)
+    await system.step()
+    assert ((await system.run_restore()) / "pipeline" / "secret").read_bytes() == b"new"
+    assert (await restore.verify(system.open_backup())).findings == []
+
+
+def test_a_directory_store_is_not_created_a_second_time(tmp_path: Path) -> None:
+    """The backups of volumes would continue in it, and leave a gap in the real one."""
+    store = object_store.open_store(str(tmp_path / "volumes"))
+    store.create("a/1", b"")
+    shutil.rmtree(tmp_path / "volumes")
+    with pytest.raises(object_store.StoreError, match="mount it again"):
+        store.create("a/2", b"")

@@ -107,6 +107,10 @@ async def test_only_what_this_zone_cannot_do_is_forwarded(zone: System, client: 
     async with zone.http(operator=True) as http:  # a token names no service
         headers = {"X-Amz-Target": "CodeCommit_20150413.ListRepositories", "Content-Type": "application/x-amz-json-1.1"}
         assert (await http.post("/", content="{}", headers=headers)).json()["body"] == hashlib.sha256(b"{}").hexdigest()
+    async with zone.http(operator=True) as http:  # only the home zone knows the types of released applications
+        event = {"specversion": "1.0", "id": "1", "source": "/shop", "type": "order.placed", "data": {}}
+        response = await http.post("/events", json=event, headers={"Content-Type": "application/cloudevents+json"})
+        assert response.json()["body"] == hashlib.sha256(response.request.content).hexdigest()
     assert await is_forwarded("s3", "/health")
     assert await is_forwarded("lambda", "/2015-03-31/functions/released/invocations")
     assert (await client.get("/health")).status_code == 200
@@ -129,4 +133,4 @@ async def test_a_client_learns_that_the_home_zone_is_away(zone: System, client: 
         zones.set_home_url(zone.data_dir, f"http://127.0.0.1:{listener.getsockname()[1]}")
     response = await client.get("/git/web/info/refs", headers={"user-agent": "git/2.39.5"})
     assert (response.status_code, response.headers["content-type"]) == (503, "text/plain; charset=utf-8")
-    assert "nothing was changed. If that zone is lost, run `sixfold zones promote`" in response.text
+    assert "nothing was changed. That zone is away, or has lost the bus" in response.text

@@ -394,7 +394,7 @@ def _parse_target(path: str, headers: Mapping[str, str], body: bytes) -> tuple[C
 
 
 async def _read_body(request: Request, bytes_max: int) -> bytes:
-    signed_body: bytes | None = request.scope.get("aws_body")  # the signature's check has read it
+    signed_body: bytes | None = request.scope.get("read_body")  # the signature's check has read it
     if signed_body is not None and len(signed_body) <= bytes_max:
         return signed_body
     body = bytearray()
@@ -408,7 +408,7 @@ async def _read_body(request: Request, bytes_max: int) -> bytes:
         raise AwsError(
             "RequestTimeout", f"The request's body did not come within {BODY_TIMEOUT_S:g} s", status=408
         ) from error
-    content = request.scope["aws_body"] = bytes(body)  # the call may be forwarded
+    content = request.scope["read_body"] = bytes(body)  # the call may be forwarded
     return content
 
 
