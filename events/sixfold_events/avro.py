@@ -31,7 +31,7 @@ import msgspec
 
 from sixfold_events import connect, conversion, flat_avro, models
 from sixfold_events.canonical import ENCRYPTED, SYMBOLS, UNKNOWN, qualify
-from sixfold_events.errors import DecodeError, to_data_error
+from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, DecodeError, to_data_error
 from sixfold_events.event import (
     EncryptedValue,
     Event,
@@ -797,6 +797,8 @@ def _parse_identifier(data: bytes, location: str) -> tuple[Identifier, int]:
         return int(_PREFIX.unpack_from(data)[1]), PREFIX_BYTES
     if len(data) >= GUID_BYTES and data[0] == GUID_MAGIC:
         return uuid.UUID(bytes=bytes(data[1:GUID_BYTES])), GUID_BYTES
+    if data.startswith(GLUE_PREFIXES):
+        raise DecodeError(GLUE_REASON)
     start = data[:5].hex() or "nothing"
     raise DecodeError(
         f"expected a Confluent-framed Avro value (0x00 and a 4-byte schema id, or 0x01 and a 16-byte GUID) in {location}, "

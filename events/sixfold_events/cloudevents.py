@@ -13,7 +13,7 @@ import datetime
 import functools
 import hashlib
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -36,6 +36,8 @@ CONTENT_TYPES: dict[Format, bytes] = {
 TYPE_HEADERS = frozenset({"ce_specversion", "ce_type", "content-type"})
 """The headers that make a record a CloudEvent. A plain record has only the others: its id, time and causes."""
 _STRUCTURED = b"application/cloudevents"
+STRUCTURED_MARK = b'"specversion"'
+"""A value without it is no whole CloudEvent in JSON."""
 _MILLISECOND_CHARS = len("2014-11-12T17:00:00.000")
 _SUBMILLISECONDS = re.compile(rb"(\d{1,6})(?:Z|\+00:00)")
 _TIME_MS_END = 253_402_300_800_000
@@ -100,6 +102,7 @@ class StructuredEvent(msgspec.Struct, kw_only=True, omit_defaults=True):
     causationid: str | None = ""
     traceparent: str | None = ""
     data: msgspec.Raw = msgspec.Raw(b"")
+    data_base64: bytes | None = None
 
 
 class Encoder:
@@ -205,14 +208,41 @@ def _encode_structured(attributes: Attributes, data: bytes) -> bytes:
 def parse_structured(value: bytes, headers: Iterable[Header]) -> StructuredEvent | None:
     """Parses a record whose value is a whole CloudEvent in JSON (`application/cloudevents+json`).
 
-    Returns None for records with another content type. Raises DecodeError if the value is invalid.
+    Without that content type, it is one if it has the required attributes and no header `ce_type`. Returns None for
+    other records. Raises DecodeError if the value is invalid.
     """
-    if not get_content_type(headers).startswith(_STRUCTURED):
+    is_declared = get_content_type(headers).startswith(_STRUCTURED)
+    if not is_declared and (value.find(STRUCTURED_MARK) < 0 or "ce_type" in dict(headers)):
         return None
     try:
         return msgspec.json.decode(value, type=StructuredEvent)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise DecodeError(f"not a CloudEvent in JSON format: {error}") from error
+        if is_declared:
+            raise DecodeError(f"not a CloudEvent in JSON format: {error}") from error
+        return None
+
+
+@functools.cache
+def is_envelope(cls: Any) -> bool:
+    """Whether the class describes a whole CloudEvent, and not its data."""
+    is_data = hasattr(cls, "__event__") and cls.__event__.format == "cloudevents"
+    try:
+        return not is_data and any(field.encode_name == "specversion" for field in models.list_declared_fields(cls))
+    except EventDefinitionError:  # a model that only pydantic can read
+        return "specversion" in models.list_field_names(cls)
+
+
+def unwrap(cls: Any, value: bytes, headers: Iterable[Header]) -> tuple[bytes, Sequence[Header]]:
+    """Returns the data of a structured CloudEvent with its content type, and other records unchanged."""
+    headers = tuple(headers)
+    event = parse_structured(value, headers)
+    if event is None:
+        return value, headers
+    data = value if is_envelope(cls) else event.data_base64 or bytes(event.data)
+    if not data and event.data_base64 is None:
+        raise EventDataError("expected a CloudEvent with data or data_base64, found neither")
+    is_json = event.data_base64 is None or data.startswith(b"{")
+    return data, [("content-type", CONTENT_TYPES["json"])] if is_json else []
 
 
 def get_content_type(headers: Iterable[Header]) -> bytes:
@@ -281,7 +311,7 @@ def is_structured(value: bytes | None, headers: Iterable[Header]) -> bool:
 
 def _try_parse_structured(value: bytes, headers: Iterable[Header]) -> StructuredEvent | None:
     try:
-        return parse_structured(value, headers)
+        return parse_structured(value, headers) if value.find(STRUCTURED_MARK) >= 0 else None
     except DecodeError:
         return None
 

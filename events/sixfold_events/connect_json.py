@@ -10,7 +10,7 @@ import msgspec
 
 from sixfold_events import connect
 from sixfold_events.conversion import NO_SCHEMA, Converter
-from sixfold_events.errors import EventDataError
+from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, EventDataError
 from sixfold_events.event import EventDefinitionError
 
 PLAIN = Converter(is_json=True)
@@ -27,7 +27,7 @@ def parse(text: bytes) -> tuple[Any, Converter]:
             return _decode_exactly(text), PLAIN
         return _decode_exactly(members["payload"]), _get_converter(bytes(members["schema"]))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, ArithmeticError) as error:
-        raise EventDataError(f"not valid JSON: {error}") from None
+        raise EventDataError(GLUE_REASON if text.startswith(GLUE_PREFIXES) else f"not valid JSON: {error}") from None
     except (LookupError, TypeError, ValueError, AttributeError):
         raise EventDataError("expected a schema of Kafka Connect", field="schema") from None
 

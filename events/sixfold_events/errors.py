@@ -9,6 +9,14 @@ import msgspec
 _PATH = re.compile(r" - at `\$(.*?)`(?= - at `\$|$)")
 _MISSING = re.compile(r"missing required field `(.*?)`")
 _SYMBOL = re.compile(r"^(Invalid enum value) .*?(?= - at `\$|$)", re.DOTALL)
+_CURES = {
+    "expected array, got null": '; give the field a default, or add "| None" to its type',
+    "expected object, got null": '; give a dict a default, or add "| None" to the type',
+    "expected int, got float": "; if it can have a fraction, declare it as float or Decimal",
+}
+GLUE_PREFIXES = (b"\3\0", b"\3\5")
+"""The version of AWS Glue's header, and no compression or zlib."""
+GLUE_REASON = "found the format of AWS Glue Schema Registry, which is not supported; use Confluent's serializers"
 
 
 class DecodeError(ValueError):
@@ -42,4 +50,5 @@ def parse_validation_error(message: str) -> EventDataError:
     missing = _MISSING.search(message)
     if missing:
         return EventDataError("is required but missing", field=f"{field}.{missing[1]}" if field else missing[1])
-    return EventDataError(text[:1].lower() + text[1:], field=field)
+    text = text[:1].lower() + text[1:]
+    return EventDataError(text + _CURES.get(text, ""), field=field)

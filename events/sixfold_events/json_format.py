@@ -11,15 +11,14 @@ import functools
 import math
 import re
 import typing
-from collections.abc import Callable, Mapping
-from types import NoneType, UnionType
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
-from sixfold_events import connect_json, models, round_trip
-from sixfold_events.avro import build_schema, get_aliases
-from sixfold_events.errors import EventDataError, parse_validation_error, to_data_error
+from sixfold_events import connect_json, json_dialects, models, round_trip
+from sixfold_events.avro import build_schema
+from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, EventDataError, parse_validation_error, to_data_error
 from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fields
 
 _TOO_DEEP = "nested too deeply; expected an event's fields, a few levels deep"
@@ -35,25 +34,27 @@ class JsonError(EventDataError):
     """The text is not valid JSON, or is nested too deeply."""
 
 
-def parse(data: bytes | str) -> Any:
-    """Parses JSON text. Raises JsonError."""
+def parse(data: bytes | str, *, is_exact: bool = False) -> Any:
+    """Parses JSON text. With `is_exact`, numbers keep their digits for `convert`. Raises JsonError."""
     try:
-        return msgspec.json.decode(data)
+        return json_dialects.parse_exactly(data) if is_exact else msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _syntax_error(error, data) from error
     except RecursionError as error:
         raise JsonError(_TOO_DEEP) from error
 
 
-def to_decode_error(error: Exception, data: bytes | msgspec.Raw) -> EventDataError:
+def to_decode_error(error: Exception, data: bytes) -> EventDataError:
     """Converts the error with which a decoder has rejected the JSON text `data`."""
     if isinstance(error, msgspec.ValidationError):
         return to_data_error(error)
     return JsonError(_TOO_DEEP) if isinstance(error, RecursionError) else _syntax_error(error, data)
 
 
-def _syntax_error(error: Exception, data: bytes | str | msgspec.Raw) -> JsonError:
-    text = data.encode(errors="replace") if isinstance(data, str) else bytes(data)
+def _syntax_error(error: Exception, data: bytes | str) -> JsonError:
+    text = data.encode(errors="replace") if isinstance(data, str) else data
+    if text.startswith(GLUE_PREFIXES):
+        return JsonError(GLUE_REASON)
     position = _ERROR_POSITION.search(str(error))
     if position and (number := _NON_FINITE.match(text, int(position[1]))):
         sign = "-" if text.endswith(b"-", 0, number.start()) else ""
@@ -66,7 +67,7 @@ def _syntax_error(error: Exception, data: bytes | str | msgspec.Raw) -> JsonErro
 
 def decode(cls: type[Event], data: bytes | str) -> Event:
     """Decodes an event of type `cls`. Raises EventDataError for a missing, unknown or invalid field."""
-    return convert(cls, parse(data))
+    return convert(cls, parse(data, is_exact=True))
 
 
 def convert(cls: type[Event], raw: Any) -> Event:
@@ -95,16 +96,24 @@ def convert(cls: type[Event], raw: Any) -> Event:
 def convert_older(cls: type[Event], raw: Any) -> Event:
     """As `convert`, for JSON of an older version of `cls`, whose fields may have been renamed or removed since."""
     try:
-        return _from_json_data(_resolve_aliases(raw, cls), cls)
+        return _from_json_data(raw, cls)
     except msgspec.ValidationError as error:
         raise to_data_error(error) from None
 
 
 def _from_json_data(raw: Any, cls: type[Event]) -> Event:
+    kind = json_dialects.get_reader(cls).kind
     try:
-        return models.from_json_data(raw, cls)
+        return _convert_data(json_dialects.adapt(raw, kind), cls)
+    except (msgspec.ValidationError, EventDataError):
+        return _convert_data(json_dialects.adapt(raw, kind, is_lenient=True), cls)
+
+
+def _convert_data(data: Any, cls: type[Event]) -> Event:
+    try:
+        return models.from_json_data(data, cls)
     except TypeError:  # a union that Avro has, and msgspec does not
-        return typing.cast("Event", connect_json.PLAIN.read(raw, cls))
+        return typing.cast("Event", connect_json.PLAIN.read(data, cls))
 
 
 def _find_unknown_field(raw: Any, decoded: Any, path: str) -> tuple[str, list[str]] | None:
@@ -202,25 +211,23 @@ class JsonCodec:
         self._is_connect = cls.__event__.format == "connect-json"
         if self._is_connect:
             self.encode = connect_json.Encoder(build_schema(cls)).encode
-        self._has_aliases = _has_aliases(cls, set())
-        self._has_payload_field = "payload" in _get_field_names(cls).types
+        self._reader = json_dialects.get_reader(cls)
+        self._has_payload_field = any(field.encode_name == "payload" for field in models.list_fields(cls))
         self._encrypted = next(iter(get_encrypted_fields(cls)), None)
         if self._encrypted is None and (name := models.find_encrypted_field(cls)):
             raise EventDefinitionError(f"{cls.__name__}: {models.describe_plaintext(name)}")
 
-    def decode_current(self, data: bytes | msgspec.Raw) -> Event:
+    def decode_current(self, data: bytes) -> Event:
         """Decodes an event. Raises EventDataError for a missing or invalid field, and JsonError for invalid JSON."""
         if self._encrypted is not None:
             raise EventDataError("an encrypted field, which exists only in Avro, found JSON", field=self._encrypted)
-        has_schema = type(data) is bytes and data.startswith(ENVELOPE_PREFIX) and not self._has_payload_field
+        has_schema = data.startswith(ENVELOPE_PREFIX) and not self._has_payload_field
         if has_schema or self._is_connect:
-            datum, converter = connect_json.parse(bytes(data))
+            datum, converter = connect_json.parse(data)
             if converter is not connect_json.PLAIN or self._is_connect:
                 return typing.cast("Event", converter.read(datum, self.cls))
         try:
-            if self._has_aliases:
-                return models.from_json_data(_resolve_aliases(parse(bytes(data)), self.cls), self.cls)
-            return self._decode(data)
+            return self._reader.decode(self._decode, data)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise to_decode_error(error, data) from None
 
@@ -229,49 +236,3 @@ class JsonCodec:
 def codec(cls: type[Event]) -> JsonCodec:
     """The JSON codec of an event class, created at first use."""
     return JsonCodec(cls)
-
-
-class _FieldNames(NamedTuple):
-    """The former names and the types of a struct's fields, for reading JSON that has old field names."""
-
-    former: Mapping[str, str]
-    """The present name for each alias."""
-    types: Mapping[str, Any]
-    """The type of each field, by its present name."""
-
-
-@functools.cache
-def _get_field_names(cls: type[Any]) -> _FieldNames:
-    fields = models.list_fields(cls)
-    former = {alias: field.encode_name for field in fields for alias in get_aliases(field.type)}
-    return _FieldNames(former, {field.encode_name: field.type for field in fields})
-
-
-def _has_aliases(hint: Any, visited: set[Any]) -> bool:
-    """Whether a field of the type `hint`, or of a type within it, was renamed."""
-    if models.has_fields(hint):
-        if hint in visited:
-            return False
-        visited.add(hint)
-        names = _get_field_names(hint)
-        return bool(names.former) or any(_has_aliases(inner_hint, visited) for inner_hint in names.types.values())
-    return any(_has_aliases(inner_hint, visited) for inner_hint in typing.get_args(hint))
-
-
-def _resolve_aliases(value: Any, hint: Any) -> Any:
-    """Returns the JSON `value` of type `hint` with former field names replaced by the current ones."""
-    origin = typing.get_origin(hint)
-    inner = [inner_hint for inner_hint in typing.get_args(hint) if inner_hint is not NoneType]
-    if origin is typing.Annotated or (origin in (typing.Union, UnionType) and len(inner) == 1):
-        return _resolve_aliases(value, inner[0])
-    if origin in (list, tuple) and isinstance(value, list):
-        return [_resolve_aliases(element, inner[0]) for element in value]
-    if not isinstance(value, dict):
-        return value
-    if origin is dict:
-        return {name: _resolve_aliases(field_value, inner[1]) for name, field_value in value.items()}
-    if not models.has_fields(hint):
-        return value
-    names = _get_field_names(hint)
-    present = {names.former[name]: field_value for name, field_value in value.items() if name in names.former} | value
-    return {name: _resolve_aliases(field_value, names.types.get(name)) for name, field_value in present.items()}

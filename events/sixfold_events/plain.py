@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from sixfold_events import avro, cloudevents, connect_json, discriminator, json_format, models
+from sixfold_events import avro, cloudevents, connect_json, discriminator, json_dialects, json_format, models
 from sixfold_events.conversion import Converter
 from sixfold_events.errors import DecodeError, EventDataError
 from sixfold_events.event import Declaration, EventDefinitionError
@@ -102,6 +102,8 @@ class Reader:
         self._hint = None if self._is_union else _join_hints(cls.hints)
         self._has_models = any(map(models.has_fields, cls.hints))
         self._decoders = {hint: build_decoder(hint) for hint in (cls.hints if self._is_union else [self._hint])}
+        self._reads_data = self._has_models or any(hasattr(hint, "__total__") for hint in cls.hints)
+        """A class describes the `data` of a CloudEvent. A dict has all of it."""
         self._unwraps_envelopes = self._has_models and not any(map(_has_payload_field, cls.hints))
 
     def read(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> PlainEvent | None:
@@ -110,10 +112,12 @@ class Reader:
             return self.cls(value)  # type: ignore[no-any-return]
         if self._hint is str:
             return self.cls(_decode_text(value))  # type: ignore[no-any-return]
+        if self._reads_data and (headers or value.find(cloudevents.STRUCTURED_MARK) >= 0):
+            value, headers = cloudevents.unwrap(self.cls.hints[0], value, headers)
         if headers or not value.startswith(b"{"):
             if _is_avro(value, headers):
                 return self._convert(*_parse_avro(self.cls, value, headers, registry))
-            value = _extract_json(value, headers, is_model=self._has_models)
+            value = value[avro.count_schema_id_bytes(value) :]
         if self._unwraps_envelopes and value.startswith(json_format.ENVELOPE_PREFIX):
             datum, converter = connect_json.parse(value)
             if converter is not connect_json.PLAIN:
@@ -126,7 +130,8 @@ class Reader:
             datum, converter = _parse_avro(self.cls, value, headers, registry)
             return converter.read(datum, Any)
         try:
-            text = _extract_json(value, headers, is_model=self._has_models)
+            text = cloudevents.unwrap(self.cls.hints[0], value, headers)[0] if self._reads_data else value
+            text = text[avro.count_schema_id_bytes(text) :]
             if not (self._unwraps_envelopes and text.startswith(json_format.ENVELOPE_PREFIX)):
                 return json_format.parse(text)
             datum, converter = connect_json.parse(text)
@@ -191,6 +196,14 @@ def _join_hints(hints: tuple[Any, ...]) -> Any:
 @functools.cache
 def build_decoder(hint: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON of the type `hint`. Raises EventDefinitionError."""
+    decode = _build_strict_decoder(hint)
+    try:
+        return functools.partial(json_dialects.get_reader(hint).decode, decode)
+    except EventDefinitionError:  # a model that only pydantic can read
+        return decode
+
+
+def _build_strict_decoder(hint: Any) -> Callable[[bytes], Any]:
     try:
         if models.is_pydantic(hint):
             return models.build_json_decoder(hint)
@@ -246,12 +259,6 @@ def _parse_avro(
     identifier, start = avro.read_schema_id(value, headers)
     converter = registry.get_converter(cls, identifier)
     return converter.parse_avro(value[start:]), converter
-
-
-def _extract_json(value: bytes, headers: Iterable[cloudevents.Header], *, is_model: bool) -> bytes:
-    """A model describes the `data` of a CloudEvent, as an event class does. A dict has all of it."""
-    event = cloudevents.parse_structured(value, headers) if is_model else None
-    return value[avro.count_schema_id_bytes(value) :] if event is None else bytes(event.data)
 
 
 def _explain(error: EventDataError, hint: Any, text: bytes) -> EventDataError:

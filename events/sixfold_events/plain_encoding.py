@@ -5,7 +5,8 @@ A model has only some fields of the record from which it was read. So the handle
 ======================================================  =================================================
 the model                                               its JSON
 ======================================================  =================================================
-is as it was read                                       that of the record
+is as it was read                                       that of the record, with defaults that may have
+                                                        been assigned (`models.list_untracked_fields`)
 the same, but its class has validators or serializers   its own, with the other fields of the record
 was changed, or is another                              its own, by its aliases
 ======================================================  =================================================
@@ -20,11 +21,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events import json_format, models, numpy_scalars, plain
+from sixfold_events import conversion, json_format, models, numpy_scalars, plain
 from sixfold_events.errors import DecodeError, EventDataError, to_data_error
 
 _SCALARS = frozenset({type(None), bool, int, str})
 _encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
+_parse = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+"""Keeps all digits of a number."""
 
 
 class Encoded(NamedTuple):
@@ -72,10 +75,27 @@ def _encode_forwarded(model: Any, handled: plain.PlainEvent, source: bytes) -> E
     cls: Any = type(model)
     is_unchanged = _is_unchanged(model, handled, source)
     if is_unchanged and not models.may_change_values(cls):
-        return Encoded(source)
+        is_incomplete = models.has_untracked_fields(cls) and _add_defaults(record := _parse(source), model)
+        return Encoded(_encode(record) if is_incomplete else source)
     data = _to_data(model)
-    dropped = _merge_unknown_fields(data, json_format.parse(source), model, "", adds=is_unchanged)
+    dropped = _merge_unknown_fields(data, _parse(source), model, "", adds=is_unchanged)
     return Encoded(_encode(data), tuple(dict.fromkeys(dropped)))
+
+
+def _add_defaults(data: Any, value: Any) -> bool:
+    """Adds the untracked fields of `value` that its JSON `data` lacks, at any depth. Returns whether there were any."""
+    if isinstance(data, list) and isinstance(value, list | tuple):
+        return sum(map(_add_defaults, data, value)) > 0
+    cls: Any = type(value)
+    if not isinstance(data, dict) or not (models.has_fields(cls) or isinstance(value, Mapping)):
+        return False
+    values = value if isinstance(value, Mapping) else models.get_values(value)
+    count = sum(_add_defaults(item, values.get(name)) for name, item in data.items() if type(item) not in _SCALARS)
+    for field in models.list_untracked_fields(cls):
+        if data.keys().isdisjoint(conversion.list_names(field)) and values[field.encode_name] is not msgspec.UNSET:
+            data[field.encode_name] = _to_data(values[field.encode_name])
+            count += 1
+    return count > 0
 
 
 def _to_data(value: Any) -> Any:

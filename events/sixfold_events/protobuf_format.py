@@ -10,19 +10,23 @@ The package `protobuf` is imported only when an event type needs it.
 
 from __future__ import annotations
 
+import datetime
+import decimal
 import functools
 import operator
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
+from msgspec import inspect
 
-from sixfold_events import avro, models
-from sixfold_events.errors import EventDataError, to_data_error
+from sixfold_events import avro, json_dialects, models
+from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, EventDataError, to_data_error
 from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fields
 
 Converter = Callable[[Any], Any]
 """Converts a value of a message to what msgspec accepts for an event's field."""
+_INEXACT_KINDS = (*json_dialects.TIME_KINDS, inspect.FloatType)
 
 
 class ProtobufCodec:
@@ -35,7 +39,6 @@ class ProtobufCodec:
         """
         from google.protobuf.message import DecodeError
         from google.protobuf.unknown_fields import UnknownFieldSet
-        from msgspec import inspect
 
         get_encrypted_fields(cls)
         if models.has_pydantic(cls):
@@ -50,6 +53,7 @@ class ProtobufCodec:
         """Name of the message with its package."""
         self.position = _encode_position(descriptor)
         """Position of the message in its file, as records contain it after the schema id."""
+        self._has_durations = models.contains(cls, datetime.timedelta)
         self._read = _build_struct_converter(inspect.type_info(cls), descriptor, {})
 
     def add_message_index(self, schema_prefix: avro.SchemaIdPrefix) -> avro.SchemaIdPrefix:
@@ -83,13 +87,13 @@ class ProtobufCodec:
         """Decodes an event. Raises EventDataError."""
         body = self.body(value, headers)
         if body is None:
-            raise EventDataError(f"expected the message {self.name}, found another message of its .proto file, or none")
+            body = self._get_unindexed_body(value)
         try:
             message = self._message.FromString(body)
         except self._error as error:
-            raise EventDataError(f"not a valid Protobuf message {self.name}") from error
-        # Without a schema id, a value does not say which message it is.
-        if body is value and not message.ListFields() and len(self._list_unknown_fields(message)):
+            reason = GLUE_REASON if value.startswith(GLUE_PREFIXES) else f"not a valid Protobuf message {self.name}"
+            raise EventDataError(reason) from error
+        if not message.ListFields() and len(self._list_unknown_fields(message)):
             raise EventDataError(
                 f"expected the message {self.name}, found only unknown fields; it is another message, or a newer version"
             )
@@ -98,12 +102,25 @@ class ProtobufCodec:
         except msgspec.ValidationError as error:
             raise to_data_error(error) from None
 
+    def _get_unindexed_body(self, value: bytes) -> bytes:
+        """kafkajs writes no message indexes. A message starts with a byte from 8, and indexes only at a depth of 4."""
+        start = avro.count_schema_id_bytes(value)
+        body = value[start:]
+        if not 0 < start <= len(value) or b"" < body < b"\x08":
+            raise EventDataError(f"expected the message {self.name}, found another message of its .proto file")
+        if self.position != b"\0":
+            raise EventDataError(
+                f"expected the message {self.name}, found no message indexes, which means the first message of its "
+                ".proto file; move it there, or write it with Confluent's serializer"
+            )
+        return body
+
     def encode(self, event: Event) -> bytes:
         """Encodes an event, without a schema id. Raises EventDataError, which names the field."""
         from google.protobuf import json_format
 
         models.check_no_plaintext(event)
-        fields = models.to_json_data(event)
+        fields = models.to_json_data(models.replace_leaves(event, _format_duration) if self._has_durations else event)
         message = self._message()
         try:
             json_format.ParseDict(fields, message)
@@ -134,6 +151,12 @@ def find_class(classes: Iterable[type[Event]], value: bytes, headers: Iterable[t
         cls for cls in classes if cls.__event__.format == "protobuf" and codec(cls).body(value, headers) is not None
     ]
     return matches[0] if len(matches) == 1 else None
+
+
+def _format_duration(value: Any) -> Any:
+    if not isinstance(value, datetime.timedelta):
+        return value
+    return f"{decimal.Decimal(value // value.resolution).scaleb(-6):f}s"
 
 
 def _encode_position(descriptor: Any) -> bytes:
@@ -178,7 +201,7 @@ def _build_struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Co
                 try:
                     values[name] = convert(getattr(message, name))
                 except EventDataError as error:
-                    raise EventDataError(error.reason, field=f"{name}.{error.field}") from None
+                    raise EventDataError(error.reason, field=f"{name}.{error.field}".removesuffix(".")) from None
                 except Exception:  # protobuf raises several unrelated types, and its message contains the value
                     raise EventDataError("is not a valid value of its type", field=name) from None
             elif nullable:
@@ -198,8 +221,14 @@ def _build_struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Co
         # In a oneof, a default would hide which of the fields is set.
         has_default = field.has_default_value and field.containing_oneof is None
         can_be_absent = field.has_presence and not has_default
-        fields.append((field.name, can_be_absent, nullable, _build_field_converter(info.type, field, converters)))
+        convert = _build_field_converter(info.type, field, converters)
+        is_inexact = field.cpp_type != field.CPPTYPE_DOUBLE and _find_kind(info.type, _INEXACT_KINDS) is not None
+        fields.append((field.name, can_be_absent, nullable, _adapt(convert, info.type) if is_inexact else convert))
     return read
+
+
+def _adapt(convert: Converter, kind: Any) -> Converter:
+    return lambda value: json_dialects.adapt(convert(value), kind, is_lenient=True)
 
 
 def _build_field_converter(kind: Any, field: Any, converters: dict[Any, Converter]) -> Converter:
@@ -217,7 +246,7 @@ def _build_value_converter(kind: Any, field: Any, converters: dict[Any, Converte
         return lambda number: names.get(number, str(number))
     if field.message_type is None:
         return lambda value: value
-    struct = _find_struct(kind)
+    struct = _find_kind(kind, (inspect.StructType, inspect.DataclassType, inspect.TypedDictType))
     if struct is not None:
         return _build_struct_converter(struct, field.message_type, converters)
     if field.message_type.file.name == "google/protobuf/wrappers.proto":
@@ -228,11 +257,9 @@ def _build_value_converter(kind: Any, field: Any, converters: dict[Any, Converte
     return functools.partial(json_format.MessageToDict, preserving_proto_field_name=True)
 
 
-def _find_struct(kind: Any) -> Any:
-    """Returns the struct type that `kind` is or contains, for example as list items; None if there is none."""
-    from msgspec import inspect
-
-    if isinstance(kind, inspect.StructType):
+def _find_kind(kind: Any, classes: tuple[type, ...]) -> Any:
+    """Returns the type of `classes` that `kind` is or contains, for example as list items; None if there is none."""
+    if isinstance(kind, classes):
         return kind
-    inner = (*getattr(kind, "types", ()), getattr(kind, "item_type", None), getattr(kind, "value_type", None))
-    return next(filter(None, (_find_struct(inner_type) for inner_type in inner if inner_type is not None)), None)
+    inner = (*getattr(kind, "types", ()), *(getattr(kind, name, None) for name in ("item_type", "value_type", "type")))
+    return next(filter(None, (_find_kind(inner_type, classes) for inner_type in inner if inner_type is not None)), None)

@@ -10,7 +10,7 @@ A record is decoded by its own form, whatever format its event class writes:
 =====================================================  ===============================================================
 record                                                 its event
 =====================================================  ===============================================================
-`content-type: application/cloudevents+json`           JSON in `data` (CloudEvents' structured mode)
+a whole CloudEvent in JSON (structured mode)           its `data` or `data_base64`, by the following rules
 `content-type` of JSON, or a value that starts with    JSON with the event's fields
 `{` and has no schema id
 for a class with a JSON format: a schema id and `{`    JSON with the event's fields (Confluent's JSON Schema format)
@@ -30,8 +30,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from sixfold_events import (
     avro,
     canonical,
@@ -46,7 +44,7 @@ from sixfold_events import (
     protobuf_format,
 )
 from sixfold_events.avro import Schema
-from sixfold_events.errors import DecodeError
+from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, DecodeError
 from sixfold_events.event import Event, derive_type_name
 
 
@@ -214,6 +212,7 @@ class TypeRegistry:
                 raise DecodeError(f"{cls.__event__.type}: expected a row, found its deletion")
             return row
         if cls.__event__.format != "avro" or value[:1] > b"\x01":  # Avro starts with 0 or 1, if its id is in the value
+            value, headers = cloudevents.unwrap(cls, value, headers)
             text = _extract_json(cls, value, headers)
             if text is not None:
                 return json_format.codec(cls).decode_current(text)
@@ -247,10 +246,10 @@ class TypeRegistry:
         self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]
     ) -> tuple[Any, conversion.Converter]:
         """Returns the datum in a value of JSON or Avro, and the converter of its schema. Raises as `decode_row` does."""
-        headers = tuple(headers)
+        value, headers = cloudevents.unwrap(cls, value, headers)
         text = value if value == b"null" else _extract_json(cls, value, headers)
         if text is not None:
-            return connect_json.parse(bytes(text))
+            return connect_json.parse(text)
         identifier, start = avro.read_schema_id(value, headers)
         converter = self.get_converter(cls, identifier)
         return converter.parse_avro(value[start:]), converter
@@ -269,6 +268,7 @@ class TypeRegistry:
         A record with another name is that, unless Connect has written it, or it is the one schema of its topic. Raises
         DecodeError, and UnknownSchemaError.
         """
+        value, headers = cloudevents.unwrap(cls, value, headers)
         if cls.__event__.format == "protobuf" or _extract_json(cls, value, headers) is not None:
             return False
         identifier, _ = avro.read_schema_id(value, headers)
@@ -292,7 +292,9 @@ class TypeRegistry:
         if cls is not None and not cls.__event__.rows:
             return self.decode_as(cls, value, headers)
         if (event := cloudevents.parse_structured(value, headers)) is not None:
-            return json_format.parse(bytes(event.data)) if event.data else None
+            if event.data_base64 is None:
+                return json_format.parse(bytes(event.data)) if event.data else None
+            value = event.data_base64
         if value[:1] in (b"\0", b"\1") or any(name == avro.HEADER for name, _ in headers):
             identifier, start = avro.read_schema_id(value, headers)
             source = self._resolve_id(identifier)
@@ -310,7 +312,9 @@ class TypeRegistry:
         except json_format.JsonError:
             text = value.decode(errors="replace")
             if not text or "\ufffd" in text:
-                raise DecodeError("neither Avro, JSON nor text") from None
+                raise DecodeError(
+                    GLUE_REASON if value.startswith(GLUE_PREFIXES) else "neither Avro, JSON nor text"
+                ) from None
             return text
 
     def get_record_schema(self, value: bytes, headers: Iterable[cloudevents.Header]) -> Schema | None:
@@ -407,11 +411,8 @@ def has_record_name(cls: type[Event], name: str) -> bool:
     return cls.__name__ == name or cls.__event__.type == derive_type_name(name)
 
 
-def _extract_json(cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> bytes | msgspec.Raw | None:
+def _extract_json(cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> bytes | None:
     """Returns the JSON object with the event's fields from a record value; None if the value is Avro or Protobuf."""
-    headers = tuple(headers)
-    if (event := cloudevents.parse_structured(value, headers)) is not None:
-        return event.data
     content_type = cloudevents.get_content_type(headers)
     if content_type.endswith(b"json"):
         return value[avro.count_schema_id_bytes(value) :]

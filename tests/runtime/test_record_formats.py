@@ -111,7 +111,7 @@ async def test_a_function_reads_what_other_programs_write(
 async def test_a_field_of_a_newer_producer_is_ignored_and_a_wrong_one_is_named() -> None:
     """One bad record becomes a dead letter with the reason; the next one is handled."""
     good = {**PAID, "currency": "EUR"}
-    bad = {**PAID, "cents": "250"}
+    bad = {**PAID, "cents": "2.50"}
     short = {"cents": 1}
     values = [json.dumps(fields).encode() for fields in (bad, short, good)]
     events, _, errors = await handle_records(*(([], value) for value in (*values, b"{")), on=[Paid])

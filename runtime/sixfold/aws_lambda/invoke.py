@@ -394,7 +394,7 @@ def parse_json(payload: bytes) -> Any:
 
 def _to_cloudevent(payload: bytes, request_id: str) -> Any:
     """Returns the payload as a CloudEvent. Plain data becomes its `data`, with the request id as the event id."""
-    document = json_format.parse(payload)
+    document = json_format.parse(payload, is_exact=True)
     if isinstance(document, dict) and "specversion" in document:
         return document
     return {"specversion": "1.0", "id": request_id, "source": "/lambda", "data": document}

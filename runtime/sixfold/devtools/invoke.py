@@ -263,7 +263,7 @@ def read_event(
     if isinstance(event, Mapping):
         raw: Any = event
     else:
-        raw = json_format.parse(cast("bytes | str", event))
+        raw = json_format.parse(cast("bytes | str", event), is_exact=True)
     envelope = raw if isinstance(raw, Mapping) and "specversion" in raw else {}
     cls = _select_class(function, str(envelope["type"]) if "type" in envelope else event_type)
     attributes = cloudevents.Attributes(

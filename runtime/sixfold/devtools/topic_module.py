@@ -19,7 +19,7 @@ from sixfold.devtools import event_class, inferred_schema
 from sixfold.errors import UsageError
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError, avro, canonical, cloudevents, connect, debezium
+from sixfold_events import DecodeError, avro, canonical, cloudevents, connect, conversion, debezium
 from sixfold_events.avro import Schema
 from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 
@@ -31,6 +31,7 @@ _NO_SCHEMA_WARNING = (
     "connector. Or set decimal.handling.mode=string and time.precision.mode=isostring, and declare such columns as "
     "Decimal, date or datetime."
 )
+_INTEGER_NOTE = "Go and JavaScript write 5.0 as 5. If an int can have a fraction, declare it as float."
 
 
 class Module(NamedTuple):
@@ -123,6 +124,8 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
 
     warnings = _list_column_warnings(samples) if schema is None and (has_rows or is_envelope) else []
     warnings += _list_type_warnings(samples) if schema is None else []
+    has_guessed_integers = schema is None and "long" in conversion.iter_types(row_schema)
+    notes = [_INTEGER_NOTE] if has_guessed_integers else []
     if has_rows:
         schema = _adjust_columns(row_schema, key, samples)
     elif schema is None:
@@ -130,7 +133,7 @@ def generate(topic: str, records: Sequence[Record], registry: TypeRegistry, regi
     event_type = samples[-1].type if samples else ""
     is_plain = newest.format == "json" and not (event_type or has_rows or is_envelope)
     options = event_class.Options(topic, newest.format, key, has_rows, event_type, is_plain)
-    comments = [f"# {line}\n" for warning in warnings for line in textwrap.wrap(warning, 86)]
+    comments = [f"# {line}\n" for note in warnings + notes for line in textwrap.wrap(note, 86)]
     source = "".join(comments) + event_class.write_module(schema, options)
 
     tried = records if has_rows or not samples else [sample.record for sample in samples]

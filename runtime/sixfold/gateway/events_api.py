@@ -232,7 +232,7 @@ def _parse_binary_mode(request: Request, media: str, body: bytes) -> dict[str, A
 
 def _parse_json(body: bytes) -> Any:
     try:
-        return json_format.parse(body)
+        return json_format.parse(body, is_exact=True)
     except json_format.JsonError as error:
         raise Problem(400, f"the body is {error.reason}") from error
 

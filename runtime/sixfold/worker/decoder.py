@@ -63,8 +63,6 @@ _TYPE_INDEX = 2
 """Position of `ce_type` in headers written by Sixfold (cloudevents.to_headers). Others' headers are searched."""
 _JSON_NULL = b"null"
 """A deletion behind Debezium's `ExtractNewRecordState`."""
-_STRUCTURED_MARK = b'"specversion"'
-"""A value without it is no whole CloudEvent in JSON, so its content type need not be read."""
 
 
 class Decoder(Protocol):
@@ -104,6 +102,7 @@ class EventDecoder:
         self._filtered_classes = function.filtered_classes
         self._deletable_classes = set(function.filtered_classes if function.tombstones else function.row_classes)
         self._envelopes = {cls for cls in function.on if debezium.is_envelope(models.list_field_names(cls))}
+        self._reads_whole_cloudevents = any(map(cloudevents.is_envelope, function.on))
         special_classes = {ScheduleFired, *self._deletable_classes, *self._envelopes}
         self._codecs: dict[type[Event], avro.Codec | json_format.JsonCodec] = {
             cls: avro.codec(cls) if cls.__event__.format == "avro" else json_format.codec(cls)
@@ -117,7 +116,8 @@ class EventDecoder:
         value = record.value
         if value is None and not self._deletable_classes:
             return SkipReason.TOMBSTONE
-        if record.headers or value is None:
+        may_be_structured = value is not None and value.find(cloudevents.STRUCTURED_MARK) >= 0
+        if record.headers or value is None or may_be_structured:
             name = get_event_type(record)
             cls = self._consumed.get(record.topic, self._classes).get(name) or self._select_class(record, name)
         else:
@@ -131,7 +131,7 @@ class EventDecoder:
             return SkipReason.TOMBSTONE
         codec = self._codecs.get(cls)
         try:
-            if codec is not None and value.startswith(codec.prefix) and value.find(_STRUCTURED_MARK) < 0:
+            if codec is not None and value.startswith(codec.prefix) and not may_be_structured:
                 return codec.decode_current(value)  # same result as `decode_as`, but faster
             return self._decode_or_skip(cls, record, value)
         except EventDataError:
@@ -159,7 +159,7 @@ class EventDecoder:
 
     def _select_class(self, record: Record, name: bytes) -> type[Event] | SkipReason:
         """Selects the class of a record whose header `ce_type`, `name`, names no consumed class of its topic."""
-        if record.headers and record.value and not name:
+        if record.value and not name and not self._reads_whole_cloudevents:
             event = cloudevents.parse_structured(record.value, record.headers)
             name = b"" if event is None else event.type.encode()
         candidates = self._candidates.get(record.topic, {})

@@ -99,6 +99,11 @@ def test_the_class_of_json_samples_reads_all_of_them() -> None:
         assert event.at.year == 2014
 
 
+def test_the_class_says_that_its_integers_may_be_floats() -> None:
+    assert "# Go and JavaScript write 5.0 as 5" in from_json([{"lines": [{"price": 5}]}], "orders")
+    assert "#" not in from_json([{"price": 5.5}], "orders")
+
+
 def test_unusual_names_give_a_valid_class_and_never_become_code() -> None:
     sample = {"名": 1, "姓": 2, 'a "quoted" key': 3}
     cls = load_event_class(from_json([sample], "2024.orders"), "Record2024Orders")
