@@ -208,11 +208,11 @@ def _encode_structured(attributes: Attributes, data: bytes) -> bytes:
 def parse_structured(value: bytes, headers: Iterable[Header]) -> StructuredEvent | None:
     """Parses a record whose value is a whole CloudEvent in JSON (`application/cloudevents+json`).
 
-    Without that content type, it is one if it has the required attributes and no header `ce_type`. Returns None for
+    Without that content type, it is one if it has the required attributes and is not in binary mode. Returns None for
     other records. Raises DecodeError if the value is invalid.
     """
     is_declared = get_content_type(headers).startswith(_STRUCTURED)
-    if not is_declared and (value.find(STRUCTURED_MARK) < 0 or "ce_type" in dict(headers)):
+    if not is_declared and (value.find(STRUCTURED_MARK) < 0 or "ce_specversion" in dict(headers)):
         return None
     try:
         return msgspec.json.decode(value, type=StructuredEvent)

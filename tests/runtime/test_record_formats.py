@@ -121,6 +121,19 @@ async def test_a_field_of_a_newer_producer_is_ignored_and_a_wrong_one_is_named()
     assert "not valid JSON" in errors[2]
 
 
+async def test_a_cloudevent_without_headers_is_read_after_key_by() -> None:
+    events = []
+
+    @function(key_by={Paid: "cents"})
+    async def read(event: Paid) -> None:
+        events.append(event)
+
+    async with Harness(read) as harness:
+        await harness.publish_records(NewRecord("payments", json.dumps({**ATTRIBUTES, "data": PAID}).encode()))
+        await harness.until_idle()
+    assert events == [GOOD]
+
+
 async def test_json_is_written_and_read_with_the_names_of_its_fields() -> None:
     """`rename=` and `aliases=` decide about names, and JSON with a schema id is read, too."""
     value = b'{"orderId":"o-1","parcels":[{"number":1}],"byDay":{"mon":{"number":2}},"proof":"AQI=","weightKg":1.5}'
