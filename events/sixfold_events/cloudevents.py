@@ -164,7 +164,8 @@ def encode(
     have its declared type.
     """
     declaration = event.__event__
-    headers = to_headers(attributes, declaration.format)
+    needs_binary_mode = declaration.format == "cloudevents" and isinstance(event, Tombstone)
+    headers = to_headers(attributes, "json" if needs_binary_mode else declaration.format)
     if declaration.is_plain:
         headers = [header for header in headers if header[0] not in TYPE_HEADERS]
     if isinstance(event, Tombstone):

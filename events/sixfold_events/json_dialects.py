@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 TIME_KINDS = (inspect.DateTimeType, inspect.TimeType, inspect.TimeDeltaType)
 _COLLECTION_KINDS = (inspect.CollectionType, inspect.DictType, inspect.BytesType)
+_EXACT_KINDS = (inspect.StrType, inspect.IntType, inspect.BoolType)
+_QUIET = decimal.Context(traps=[])
 _ANY = inspect.AnyType()
 _NAMES_LISTED_MAX = 20
 _NANOSECONDS = re.compile(r"(\.\d{6})\d+(?=[Ss]?$|[Zz+-])")
@@ -39,7 +41,7 @@ class Number(decimal.Decimal):
 
 def _parse_number(text: str) -> Number:
     msgspec.json.decode(text)  # rejects a number that is out of range
-    return Number(text, decimal.Context(traps=[]))
+    return Number(text, _QUIET)
 
 
 parse_exactly = msgspec.json.Decoder(float_hook=_parse_number).decode
@@ -52,10 +54,10 @@ class Reader:
 
     def __init__(self, hint: Any) -> None:
         self.kind = _describe(hint)
-        fields = _index_fields(self.kind)
-        self._names = [] if models.reads_any_field(hint) else list(fields)
-        self._starts = tuple(b"{" + _encode(name) for name in self._names)
-        self._has_only_defaults = bool(self._names) and not any(field.is_required for field in fields.values())
+        self._fields = {} if models.reads_any_field(hint) else _index_fields(self.kind)
+        self._starts = tuple(b"{" + _encode(name) for name in self._fields)
+        self._has_only_defaults = self._fields and not any(field.is_required for field in self._fields.values())
+        self._inexact_names = {name for name, field in self._fields.items() if not isinstance(field.kind, _EXACT_KINDS)}
         self._has_aliases = models.has_aliases(hint)
         self._marks = _list_marks(hint)
 
@@ -64,7 +66,7 @@ class Reader:
         if self._has_only_defaults and not text.startswith(self._starts) and text.lstrip().startswith(b"{"):
             self._check_names(_parse_members(text))
         if self._has_aliases or (self._marks and self._may_be_rounded(text)):
-            text = _encode(adapt(parse_exactly(text), self.kind))
+            text = self._adapt_text(text)
         try:
             return decode(text)
         except msgspec.ValidationError:
@@ -72,18 +74,27 @@ class Reader:
             self._check_names(data)
             return decode(_encode(adapt(data, self.kind, is_lenient=True)))
 
+    def _adapt_text(self, text: bytes) -> bytes:
+        """Go writes nanoseconds in most records, so this parses only the members that can need it."""
+        if self._has_aliases or not self._fields or not text.startswith(b"{"):
+            return _encode(adapt(parse_exactly(text), self.kind))
+        members: dict[str, Any] = _parse_members(text)
+        for name in self._inexact_names.intersection(members):
+            members[name] = adapt(parse_exactly(members[name]), self._fields[name].kind, path=name)
+        return _encode(members)
+
     def _check_names(self, data: Any) -> None:
         """Raises EventDataError if `data` is an object that has members, but none that the class knows."""
-        if self._names and isinstance(data, dict) and data and data.keys().isdisjoint(self._names):
+        if self._fields and isinstance(data, dict) and data and data.keys().isdisjoint(self._fields):
             found = ", ".join(ascii(name[:100]) for name in list(data)[:_NAMES_LISTED_MAX])
             raise EventDataError(
-                f"expected one of the fields {', '.join(self._names)}, found only unknown fields: {found}; use these "
+                f"expected one of the fields {', '.join(self._fields)}, found only unknown fields: {found}; use these "
                 "names in the class, or skip such records with filter="
             )
 
     def _may_be_rounded(self, text: bytes) -> bool:
-        masked = b":" + text.translate(_MASK)
-        return max(map(masked.find, self._marks)) >= 0
+        masked = text.translate(_MASK)
+        return masked.find(b"0000000") >= 0 and any(map((b":" + masked).count, self._marks))
 
 
 get_reader: Callable[[Any], Reader] = functools.cache(Reader)

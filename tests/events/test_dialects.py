@@ -185,6 +185,12 @@ def test_times_are_truncated_in_unions_and_generic_classes() -> None:
     assert decode(Page[Started | Noted], text.encode()).items == [Noted(NANOSECONDS.strip('"')), Started(END_OF_MARCH)]
 
 
+def test_a_text_beside_a_time_keeps_its_digits() -> None:
+    cls = msgspec.defstruct("Sample", [("at", datetime.datetime), ("text", str), ("rate", Decimal)])
+    event = decode(cls, f'{{"at":{NANOSECONDS},"text":{NANOSECONDS},"rate":1.10}}'.encode())
+    assert (event.at, event.text, str(event.rate)) == (END_OF_MARCH, NANOSECONDS.strip('"'), "1.10")
+
+
 def test_the_rules_of_a_pydantic_model_come_first() -> None:
     class Strict(pydantic.BaseModel):
         count: pydantic.StrictInt | None = None

@@ -61,8 +61,17 @@ CLASSES = {
     "-1.5 s with mixed signs": define(WAIT, wait=datetime.timedelta),
     "arrays in blocks with sizes": define("avro", x=list[int], n=list[int], order_id=str),
     "Go's zero time": define("avro", order_id=str, d=datetime.datetime),
+    "Java's binary mode": JSON_ORDER,
+    "Java's binary mode with Protobuf": PROTOBUF_ORDER,
+    "Java's structured mode without datacontenttype": JSON_ORDER,
+    "Java's structured mode with Protobuf": PROTOBUF_ORDER,
+    "Java's structured mode without data": JSON_ORDER,
+    "Rust's nanoseconds before 1970": define(WAIT, wait=datetime.timedelta, at=datetime.datetime),
+    "Rust's -0.5 s": define(WAIT, wait=datetime.timedelta),
+    "the lowest int64, and a newer enum value": PROTOBUF_ORDER,
 }
 REASONS = {
+    "Java's structured mode without data": "expected a CloudEvent with data or data_base64",
     "AWS Glue's format": "AWS Glue Schema Registry, which is not supported",
     "-1.5 s with mixed signs": "field wait: is not a valid value of its type",
 }
@@ -110,4 +119,6 @@ async def test_a_record_of_another_library_is_read_or_refused_with_its_reason(
             await decode(case, tmp_path)
         return
     event = await decode(case, tmp_path)
-    assert {name: msgspec.to_builtins(getattr(event, name)) for name in case["right"]} == case["right"]
+    for name, expected in case["right"].items():
+        value = getattr(event, name)
+        assert value == msgspec.convert(expected, type(value)), name

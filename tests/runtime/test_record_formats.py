@@ -165,6 +165,23 @@ async def test_a_structured_event_is_written_with_its_attributes() -> None:
         assert await harness.emitted(Noted) == [Noted(text="hello")]
 
 
+async def test_a_tombstone_is_never_in_structured_mode() -> None:
+    """Java's deserializer raises an exception for that content type without a value."""
+
+    class Noted(Event, format="cloudevents", key="text"):
+        text: str
+
+    @function(emits=Noted)
+    async def delete(event: Paid, ctx: Context) -> None:
+        ctx.emit(Tombstone(Noted, event.order))
+
+    async with Harness(delete) as harness:
+        await harness.publish(GOOD)
+        await harness.until_idle()
+        (record,) = await harness.records("noted")
+    assert (record.value, dict(record.headers)["content-type"]) == (None, b"application/json")
+
+
 async def test_several_types_share_a_topic_without_cloudevents() -> None:
     """Avro records name their type. JSON does not, so it needs the header."""
     refund = avro.codec(Refunded).encode(Refunded(order="o-2"))
