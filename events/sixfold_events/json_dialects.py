@@ -86,9 +86,9 @@ class Reader:
     def _check_names(self, data: Any) -> None:
         """Raises EventDataError if `data` is an object that has members, but none that the class knows."""
         if self._fields and isinstance(data, dict) and data and data.keys().isdisjoint(self._fields):
-            found = ", ".join(ascii(name[:100]) for name in list(data)[:_NAMES_LISTED_MAX])
+            names = ", ".join(ascii(name[:100]) for name in list(data)[:_NAMES_LISTED_MAX])
             raise EventDataError(
-                f"expected one of the fields {', '.join(self._fields)}, found only unknown fields: {found}; use these "
+                f"expected one of the fields {', '.join(self._fields)}, found only unknown fields: {names}; use these "
                 "names in the class, or skip such records with filter="
             )
 

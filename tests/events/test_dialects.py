@@ -36,7 +36,7 @@ PROCESS = Process(name="invoke", data_dir=Path(), registry=TypeRegistry())
 GLUE = b"\3\0" + bytes(range(128, 144))
 
 
-class Refused(NamedTuple):
+class Rejected(NamedTuple):
     reason: str
 
 
@@ -130,17 +130,17 @@ VALUES: list[tuple[Any, str, Any]] = [
     (float, "5", 5.0),
     (float, "0.30000000000000004", 0.1 + 0.2),
     (float, "12345678901234567000", 1.2345678901234567e19),
-    (float, "9007199254740993", Refused("value: a float would round this integer; declare the field as int")),
+    (float, "9007199254740993", Rejected("value: a float would round this integer; declare the field as int")),
     (int, "18446744073709551615", 2**64 - 1),
     (int, '"-9223372036854775808"', -(2**63)),
-    (int, "5.5", Refused("value: expected int, got float; if it can have a fraction, declare it as float")),
+    (int, "5.5", Rejected("value: expected int, got float; if it can have a fraction, declare it as float")),
     (int | str, '"250"', "250"),
     (list[str], "null", []),
     (list[str] | None, "null", None),
     (
         list[list[str]],
         "[null]",
-        Refused('value[0]: expected array, got null; give the field a default, or add "| None"'),
+        Rejected('value[0]: expected array, got null; give the field a default, or add "| None"'),
     ),
     (dict[str, Any], '{"a":1.5,"b":null}', {"a": 1.5, "b": None}),
 ]
@@ -148,16 +148,16 @@ VALUES: list[tuple[Any, str, Any]] = [
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("hint", "text", "expected"), VALUES, ids=[text for _, text, _ in VALUES])
-def test_a_value_is_unchanged_or_refused(kind: str, hint: Any, text: str, expected: Any) -> None:
+def test_a_value_is_unchanged_or_rejected(kind: str, hint: Any, text: str, expected: Any) -> None:
     for path, result in read_everywhere(kind, hint, f'{{"value":{text}}}').items():
-        if isinstance(expected, Refused):
+        if isinstance(expected, Rejected):
             assert expected.reason in str(result), path
         else:
             assert (result, type(result)) == (expected, type(expected)), path
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_object_without_a_known_field_is_refused_with_its_names(kind: str) -> None:
+def test_an_object_without_a_known_field_is_rejected_with_its_names(kind: str) -> None:
     for path, result in read_everywhere(
         kind, list[int], '{"values":1,"after":{"value":[1]}}', has_inputs=False
     ).items():
@@ -256,14 +256,14 @@ def define_message(name: str, **fields: Any) -> Any:
         ("string", NANOSECONDS.strip('"'), datetime.datetime, END_OF_MARCH),
         ("float", 0.1, float, 0.10000000149011612),
         ("uint64", 2**64 - 1, int, 2**64 - 1),
-        ("int64", 2**53 + 1, float, Refused("field value: a float would round this integer")),
+        ("int64", 2**53 + 1, float, Rejected("field value: a float would round this integer")),
     ],
 )
-def test_a_protobuf_value_is_unchanged_or_refused(kind: Any, value: Any, hint: Any, expected: Any) -> None:
+def test_a_protobuf_value_is_unchanged_or_rejected(kind: Any, value: Any, hint: Any, expected: Any) -> None:
     message = define_message("Sample", value=kind)
     cls = define("Struct", hint, list, format=message)
     data = message(value=value).SerializeToString()
-    if isinstance(expected, Refused):
+    if isinstance(expected, Rejected):
         with pytest.raises(DecodeError, match=expected.reason):
             decode(cls, data)
         return
@@ -284,7 +284,7 @@ def test_a_dataclass_in_a_protobuf_event_gets_the_values_of_its_message() -> Non
     assert decode(cls, message(value={"seconds": 2}).SerializeToString()).value == Span(2, 0)
 
 
-def test_a_message_of_another_file_is_refused_also_with_a_schema_id() -> None:
+def test_a_message_of_another_file_is_rejected_also_with_a_schema_id() -> None:
     cls = define("Struct", str, str, format=define_message("Sample", value="string"))
     with pytest.raises(DecodeError, match="found only unknown fields"):
         decode(cls, b"\0\0\0\0\7\0\x10\1")

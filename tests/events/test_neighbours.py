@@ -111,7 +111,7 @@ async def decode(case: dict[str, Any], data_dir: Path) -> Any:
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case["name"] for case in CASES])
-async def test_a_record_of_another_library_is_read_or_refused_with_its_reason(
+async def test_a_record_of_another_library_is_read_or_rejected_with_its_reason(
     case: dict[str, Any], tmp_path: Path
 ) -> None:
     if reason := REASONS.get(case["name"]):
