@@ -9,10 +9,12 @@ import msgspec
 _PATH = re.compile(r" - at `\$(.*?)`(?= - at `\$|$)")
 _MISSING = re.compile(r"missing required field `(.*?)`")
 _SYMBOL = re.compile(r"^(Invalid enum value) .*?(?= - at `\$|$)", re.DOTALL)
+_FRACTION_CURE = "; if it can have a fraction, declare it as float or Decimal"
 _CURES = {
     "expected array, got null": '; give the field a default, or add "| None" to its type',
     "expected object, got null": '; give a dict a default, or add "| None" to the type',
-    "expected int, got float": "; if it can have a fraction, declare it as float or Decimal",
+    "expected int, got float": _FRACTION_CURE,
+    "input should be a valid integer, got a number with a fractional part": _FRACTION_CURE,
 }
 GLUE_PREFIXES = (b"\3\0", b"\3\5")
 """The version of AWS Glue's header, and no compression or zlib."""

@@ -133,7 +133,7 @@ VALUES: list[tuple[Any, str, Any]] = [
     (float, "9007199254740993", Rejected("value: a float would round this integer; declare the field as int")),
     (int, "18446744073709551615", 2**64 - 1),
     (int, '"-9223372036854775808"', -(2**63)),
-    (int, "5.5", Rejected("value: expected int, got float; if it can have a fraction, declare it as float")),
+    (int, "5.5", Rejected("; if it can have a fraction, declare it as float")),
     (int | str, '"250"', "250"),
     (list[str], "null", []),
     (list[str] | None, "null", None),
