@@ -320,6 +320,20 @@ class Converter:
         return default.encode("latin-1") if schema["type"] in ("bytes", "fixed") else default
 
 
+def check_writer_schema(schema: Any) -> None:
+    """Raises InvalidSchemaError unless the records of a writer with this schema can be read.
+
+    Only the encoding counts. So an invalid default, which no reader uses, is no error.
+    """
+    import fastavro
+
+    try:
+        fastavro.parse_schema(_to_datum_schema(canonical.expand_names(schema), "branch"))
+        canonical.to_text(schema).encode()
+    except Exception as error:  # fastavro raises several unrelated types for invalid schemas
+        raise canonical.InvalidSchemaError(f"not a valid Avro schema: {str(error) or type(error).__name__}") from error
+
+
 def find_missing_fields(cls: type, record: Any) -> str:
     """Describes the fields that only `cls` has, or that the Avro `record` requires and `cls` lacks; else empty."""
     names = {field.encode_name for field in models.list_fields(cls)}

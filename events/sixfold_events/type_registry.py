@@ -137,12 +137,10 @@ class TypeRegistry:
 
     def _add(self, identifier: avro.Identifier, schema: Schema, origin: str) -> None:
         if identifier not in self._schemas:
-            import fastavro
-
             try:
-                fastavro.parse_schema(schema)
-            except Exception as error:  # fastavro raises several unrelated types on a malformed schema
-                raise SchemaConflictError(f"{origin}: not a valid Avro schema: {error}") from error
+                conversion.check_writer_schema(schema)
+            except canonical.InvalidSchemaError as error:
+                raise SchemaConflictError(f"{origin}: {error}") from error
         self._store(identifier, schema, origin)
 
     def _store(self, identifier: avro.Identifier, schema: Schema, origin: str) -> None:
