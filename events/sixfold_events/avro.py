@@ -17,6 +17,7 @@ import enum
 import functools
 import hashlib
 import io
+import itertools
 import json
 import math
 import re
@@ -24,14 +25,14 @@ import struct
 import types
 import typing
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, cast
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple, NoReturn, cast
 
 import msgspec
 
-from sixfold_events import connect, conversion, flat_avro, models
+from sixfold_events import canonical, connect, conversion, flat_avro, models
 from sixfold_events.canonical import ENCRYPTED, SYMBOLS, UNKNOWN, qualify
-from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, DecodeError, to_data_error
+from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, DecodeError, describe_read_error, to_data_error
 from sixfold_events.event import (
     EncryptedValue,
     Event,
@@ -87,8 +88,7 @@ def build_key_schema(key: type[msgspec.Struct], topic: str) -> Schema:
 
 def get_namespace(cls: type[Event]) -> str:
     """The Avro namespace of an event class: its type without the last word."""
-    namespace = cls.__event__.type.rpartition(".")[0] or "events"
-    return to_namespace(namespace) if cls.__event__.has_connect_types else namespace
+    return to_namespace(cls.__event__.type.rpartition(".")[0] or "events")
 
 
 def to_namespace(name: str) -> str:
@@ -124,12 +124,49 @@ def _build_event_record(cls: type[Event], named_types: _NamedTypes) -> Schema:
         models.check(cls)
     named_types.has_connect_types = cls.__event__.has_connect_types
     try:
-        return _build_record(cls, get_namespace(cls), named_types)
+        schema = _build_record(cls, get_namespace(cls), named_types)
     except EventDefinitionError as error:
         models.check(cls)  # names pydantic 1, whose classes are no models
         if cls.__event__.format != "avro" or not models.has_models(cls):
             raise
         raise EventDefinitionError(f'{error}; or declare {cls.__name__} with format="json"') from None
+    if cls.__event__.format == "avro":
+        _make_portable(schema, cls.__name__)
+    return schema
+
+
+def _make_portable(schema: Schema, class_name: str) -> None:
+    """Raises EventDefinitionError for names and defaults that fastavro accepts, but other languages do not.
+
+    Removes a default with a value in an optional part, which is valid only since Avro 1.12. The class still applies it.
+    """
+
+    def reject(problem: str) -> NoReturn:
+        raise EventDefinitionError(
+            f'{class_name}: its Avro schema is invalid: {problem}, or declare {class_name} with format="json"'
+        )
+
+    converter = conversion.Converter(schema)
+    for part, expanded in zip(conversion.iter_types(schema), conversion.iter_types(converter.schema), strict=True):
+        if not get_record_name(part):
+            continue
+        fields = expanded.get("fields", ())
+        names = [*expanded["name"].split("."), *part.get("symbols", ())]
+        names += [name for field in fields for name in (field["name"], *field.get("aliases", ()))]
+        for name in itertools.filterfalse(canonical.is_valid_name, names):
+            reject(
+                f"expected a name of ASCII letters, digits and _ that starts with no digit, found {name!r}; rename it"
+            )
+        if get_record_name(part) in canonical.PRIMITIVES:
+            reject(f"{part['name']} is the name of a primitive type; rename it")
+
+        is_valid = functools.partial(canonical.is_valid_default, named_types=converter.named_types)
+        for index, field in enumerate(fields):
+            if "default" not in field or is_valid(field["default"], field["type"]):
+                continue
+            if not is_valid(field["default"], field["type"], any_branch=True):
+                reject(f"{field['name']} cannot be {field['default']!r}; give each default the type of its field")
+            del part["fields"][index]["default"]
 
 
 def _build_record(cls: type[Any], namespace: str, named_types: _NamedTypes) -> Schema:
@@ -393,13 +430,6 @@ def _get_part_hint(hint: Any, name: str = "") -> Any:
 _MICROSECOND = datetime.timedelta(microseconds=1)
 
 
-class ForeignSchema(NamedTuple):
-    """The writer's and the reader's Avro schema, for decoding events that were written with another schema."""
-
-    writer: Any
-    reader: Any
-
-
 class Codec:
     """Encodes and decodes the events of one class. Get it with `codec`, which creates it once per class."""
 
@@ -421,6 +451,9 @@ class Codec:
                 "give each Struct and each named type its own name, and use only letters, digits and _ in the symbols of a named Enum"
             ) from error
         self._read: Any = fastavro.schemaless_reader
+        self._parsed_for_reading = fastavro.parse_schema(
+            json.loads(json.dumps(self.schema), object_hook=_widen_decimal)
+        )
         self._write: Any = fastavro.schemaless_writer
         infos = models.list_fields(cls)
         self._has_models = models.has_models(cls)
@@ -432,12 +465,14 @@ class Codec:
         )
         self._unencrypted_struct: Any = _define_struct(cls.__name__, unencrypted) if self._encrypted else cls
         """A struct with only the fields that are not encrypted."""
+        self._stored_struct: Any = cls
+        """A struct in which the encrypted fields are bytes."""
+        if self._encrypted:
+            ciphertexts = [_to_ciphertext_field(info) for info in infos if info.name in self._encrypted]
+            self._stored_struct = _define_struct(cls.__name__, unencrypted + ciphertexts)
         self._fitted_fields = {name: self._find_fitted_fields(record) for record, name in self._classes.items()}
         """By the name of a record: the Avro types of its fields that need `_fit`."""
         self._omits_defaults = models.omits_defaults(cls)
-        self._has_own_defaults = any(
-            _has_own_default(record, info) for record in self._classes for info in models.list_fields(record)
-        )
         self._converter = None
         """For a schema whose values fastavro does not convert itself."""
         if named_types.has_connect_types or any(map(conversion.is_union, conversion.iter_types(self.schema))):
@@ -546,53 +581,39 @@ class Codec:
         buffer.seek(5)
         try:
             # The value was written with the class's own schema, so all fields exist and have the right types.
-            return self.cls(**self._read(buffer, self._parsed, None))
+            return self.cls(**self._read(buffer, self._parsed_for_reading, None))
         except Exception as error:
             raise self._decode_error(data, error) from error
 
-    def decode(self, data: bytes, foreign: ForeignSchema | conversion.Converter | None = None, start: int = 5) -> Event:
+    def decode(self, data: bytes, writer: conversion.Converter | None = None, start: int = 5) -> Event:
         """Decodes the event whose Avro body starts at position `start` of `data`. Raises DecodeError.
 
-        If the event was written with another schema than that of its class, `foreign` must describe that schema.
+        If the event was written with another schema than that of its class, `writer` must have that schema.
         """
-        foreign = foreign or self._converter
-        if isinstance(foreign, conversion.Converter):
-            return cast("Event", foreign.read(foreign.parse_avro(data[start:]), self.cls))
+        writer = writer or self._converter
+        if writer is None:
+            decoded = self._decode_own(data, start)
+        else:
+            decoded = writer.read(writer.parse_avro(data[start:]), self._stored_struct)
+        if not self._encrypted:
+            return decoded
+        values = msgspec.structs.asdict(decoded)
+        try:
+            return self.cls(**values | {name: EncryptedValue(values[name]) for name in self._encrypted})
+        except Exception as error:  # the class can have a __post_init__
+            raise self._decode_error(data, error) from error
+
+    def _decode_own(self, data: bytes, start: int) -> Event:
+        """The class's own schema needs no conversions except those of fastavro."""
         buffer = io.BytesIO(data)
         buffer.seek(start)
         try:
-            datum = self._read(buffer, *(foreign or (self._parsed, None)))
-            encrypted_values = {
-                name: EncryptedValue(cast("Any", datum).pop(encoded)) for name, encoded in self._encrypted.items()
-            }
-            if self._has_own_defaults and foreign is not None:
-                datum = _without_unset(datum)
+            datum = self._read(buffer, self._parsed_for_reading, None)
             if self._has_models:
-                decoded = models.from_typed_data(datum, self._unencrypted_struct, _BUILTIN)
-            else:
-                decoded = msgspec.convert(datum, self._unencrypted_struct, builtin_types=_BUILTIN)
-            return self.cls(**_items(decoded), **encrypted_values) if encrypted_values else cast("Event", decoded)
+                return cast("Event", models.from_typed_data(datum, self._stored_struct, _BUILTIN))
+            return cast("Event", msgspec.convert(datum, self._stored_struct, builtin_types=_BUILTIN))
         except Exception as error:  # fastavro raises many types for invalid data, from EOFError to IndexError
             raise self._decode_error(data, error) from error
-
-    def resolve_schemas(self, writer: Schema | None) -> ForeignSchema | conversion.Converter | None:
-        """Parses the schemas that the method `decode` needs for events that were written with the schema `writer`.
-
-        A `writer` of None means the current schema of this event class. The result is None in that case.
-        """
-        if writer is None:
-            return None
-        if self._converter is not None or not (self._encrypted or _is_resolvable(self.schema, writer)):
-            return conversion.Converter(writer)
-        import fastavro
-
-        from sixfold_events import logical_types
-
-        reader = logical_types.as_written_by(self.schema, writer)
-        return ForeignSchema(
-            fastavro.parse_schema(logical_types.as_read_by(self.schema, writer)),
-            _parse_reader_schema(reader, self._classes),
-        )
 
     def _decode_error(self, data: bytes, error: Exception) -> DecodeError:
         if self._has_models and isinstance(error, msgspec.ValidationError):
@@ -602,31 +623,14 @@ class Codec:
         )
 
 
-def _is_resolvable(reader: Schema, writer: Any) -> bool:
-    """Whether Avro's own rules apply: `writer` has no types of Connect, and no record has another name."""
-    if any(isinstance(part, dict) and connect.NAME in part for part in conversion.iter_types(writer)):
-        return False
-    reader_names = _list_record_names(reader)
-    writer_names = _list_record_names(writer)
-    return reader_names <= writer_names or writer_names <= reader_names
-
-
-def _list_record_names(schema: Any) -> set[str]:
-    return {
-        get_record_name(part) for part in conversion.iter_types(schema) if isinstance(part, dict) and "fields" in part
-    }
+def _widen_decimal(node: Schema) -> Schema:
+    """fastavro rounds a decimal to its precision, which other writers may exceed."""
+    return node | {"precision": decimal.MAX_PREC} if node.get("logicalType") == "decimal" else node
 
 
 def get_record_name(schema: Any) -> str:
     """The name of an Avro type without its namespace; empty if it has none."""
     return str(schema.get("name", "")).rpartition(".")[2] if isinstance(schema, dict) else ""
-
-
-def describe_read_error(error: Exception) -> str:
-    """Says why fastavro could not read a value. Its own text for truncated data may contain a memory address."""
-    if isinstance(error, EOFError):
-        return "expected more bytes, found the end of the data"
-    return str(error) or type(error).__name__
 
 
 def _check_time_zone(value: datetime.datetime | datetime.time, path: str) -> None:
@@ -666,43 +670,10 @@ def _define_struct(name: str, infos: Sequence[models.FieldInfo]) -> type[msgspec
     return msgspec.defstruct(name, fields, kw_only=True)
 
 
-def _has_own_default(cls: type, info: models.FieldInfo) -> bool:
-    """Whether the class must apply the field's default itself, to each event."""
-    return info.factory is not None or (info.get_default is not None and models.is_model(cls))
-
-
-def _parse_reader_schema(schema: Schema, classes: Mapping[type, str]) -> Any:
-    """Parses `schema` for fastavro, and replaces its defaults by the Python values that the classes declare.
-
-    fastavro returns a default as it is in the schema, so a datetime would be a number. `classes` has the record name of
-    each class. A default that the class applies itself becomes `UNSET`.
-    """
-    import fastavro
-
-    named_schemas: dict[str, Any] = {}
-    parsed = fastavro.parse_schema(schema, named_schemas)
-    for cls, name in classes.items():
-        for info, field in zip(models.list_fields(cls), named_schemas[name]["fields"], strict=True):
-            if isinstance(field["type"], dict) and ENCRYPTED in field["type"]:
-                if info.get_default is not None:
-                    field["default"] = b""
-            elif _has_own_default(cls, info):
-                # fastavro converts a default to the first type of a union, and leaves it unchanged for null.
-                field["type"] = field["type"] if isinstance(field["type"], list) else ["null", field["type"]]
-                field["default"] = msgspec.UNSET
-            elif info.get_default is not None:
-                field["default"] = _to_datum(info.get_default())
-    return parsed
-
-
-def _without_unset(datum: Any) -> Any:
-    if isinstance(datum, dict):
-        return {name: _without_unset(value) for name, value in datum.items() if value is not msgspec.UNSET}
-    return [_without_unset(value) for value in datum] if isinstance(datum, list) else datum
-
-
-def _items(struct: Any) -> dict[str, Any]:
-    return {name: getattr(struct, name) for name in struct.__struct_fields__}
+def _to_ciphertext_field(info: models.FieldInfo) -> models.FieldInfo:
+    """Empty bytes are decrypted as the default of the field."""
+    hint = typing.Annotated[bytes, Field(aliases=get_aliases(info.type))]
+    return models.FieldInfo(info.name, info.encode_name, hint, None if info.get_default is None else bytes)
 
 
 def _is_flat(hint: Any) -> bool:
@@ -718,6 +689,17 @@ def _is_flat(hint: Any) -> bool:
 def codec(cls: type[Event]) -> Codec:
     """The codec of an event class, created at first use."""
     return Codec(cls)
+
+
+@functools.cache
+def find_codec(cls: type[Event]) -> Codec | None:
+    """As `codec`. Returns None for a class of another format whose types Avro lacks."""
+    try:
+        return codec(cls)
+    except EventDefinitionError:
+        if cls.__event__.format == "avro":
+            raise
+        return None
 
 
 # Schema ids in records: an id before the Avro body, or a GUID in a header.

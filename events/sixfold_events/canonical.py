@@ -6,6 +6,7 @@ it changes, `{"type": "string"}` as `"string"`. Source: Apache Avro 1.12 specifi
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import re
@@ -41,6 +42,15 @@ _TYPE_ATTRIBUTES = (
     "default",
     "aliases",
 )
+_DEFAULT_TYPES: dict[str, tuple[type, ...]] = {
+    **dict.fromkeys(("string", "bytes", "enum", "fixed"), (str,)),
+    **dict.fromkeys(("record", "error", "map"), (dict,)),
+    **dict.fromkeys(("int", "long"), (int,)),
+    **dict.fromkeys(("float", "double"), (float, int)),
+    "array": (list,),
+    "boolean": (bool,),
+    "null": (type(None),),
+}
 _FIELD_ATTRIBUTES = ("name", "type", "doc", "default", "order", "aliases")
 
 
@@ -160,6 +170,36 @@ def _allows_bool(schema: Any) -> bool:
     """
     kinds = schema if isinstance(schema, list) else [schema]
     return not all(_get_branch_name(kind) in ("int", "long", "float", "double", "null") for kind in kinds)
+
+
+def is_valid_name(name: str) -> bool:
+    """Whether all libraries accept `name` for a field or a symbol, or as a part of a type's name."""
+    return _NAME.fullmatch(name) is not None
+
+
+def is_valid_default(default: Any, schema: Any, named_types: Mapping[str, Any], *, any_branch: bool = False) -> bool:
+    """Whether `default` is a value of `schema`, which has full names. Before Avro 1.12, only a union's first type counts."""
+    is_valid = functools.partial(is_valid_default, named_types=named_types, any_branch=any_branch)
+    if isinstance(schema, list):
+        return any(is_valid(default, branch) for branch in (schema if any_branch else schema[:1]))
+    if isinstance(schema, str):
+        schema = named_types.get(schema, {"type": schema})
+    kind = schema["type"]
+    if type(default) not in _DEFAULT_TYPES[kind]:
+        return False
+    if "fields" in schema:
+        return all(
+            is_valid(default.get(field["name"], field.get("default")), field["type"]) for field in schema["fields"]
+        )
+    if kind == "array":
+        return all(is_valid(item, schema["items"]) for item in default)
+    if kind == "map":
+        return all(is_valid(item, schema["values"]) for item in default.values())
+    if kind == "enum":
+        return default in schema["symbols"]
+    if kind == "fixed":
+        return bool(len(default) == schema["size"])
+    return kind != "long" or -(2**63) <= default < 2**63
 
 
 def to_text(schema: Any) -> str:

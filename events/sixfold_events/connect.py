@@ -8,7 +8,9 @@ from __future__ import annotations
 import base64
 import datetime
 import decimal
+import io
 import json
+import re
 import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -27,8 +29,17 @@ DECIMAL_MAX = 1_000
 """Maximum bytes and scale of a decimal, because the cost of its conversion grows with the square of its length."""
 _UTC_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _LOCAL_EPOCH = _UTC_EPOCH.replace(tzinfo=None)
+_MICROSECOND = datetime.timedelta(microseconds=1)
 _MILLISECOND_NS = 1_000_000
 _MICROSECOND_NS = 1_000
+_BELOW_MICROSECONDS = re.compile(r"(?<=\.\d{6})\d+")
+_YEAR_ERROR = "expected a year from 1 to 9999, found another or infinity; declare it as int"
+_BIG_DECIMAL = {
+    "type": "record",
+    "name": "BigDecimal",
+    "fields": [{"name": "value", "type": "bytes"}, {"name": "scale", "type": "int"}],
+}
+"""The content of the bytes of a `big-decimal`."""
 
 
 class LogicalType(NamedTuple):
@@ -39,8 +50,13 @@ class LogicalType(NamedTuple):
     encode: Callable[[Any, Any], Any]
 
 
+def cut_to_microseconds(text: str) -> str:
+    """Removes further digits from the text of a time. msgspec would round, which can give the next day."""
+    return _BELOW_MICROSECONDS.sub("", text)
+
+
 def _count_units(duration: datetime.timedelta, unit_ns: int) -> int:
-    count, remainder = divmod(duration // datetime.timedelta(microseconds=1) * _MICROSECOND_NS, unit_ns)
+    count, remainder = divmod(duration // _MICROSECOND * _MICROSECOND_NS, unit_ns)
     if remainder:
         raise ValueError("expected whole milliseconds, found microseconds; round the value")
     return count
@@ -56,9 +72,9 @@ def _define_timestamp(epoch: datetime.datetime, unit_ns: int) -> LogicalType:
 
     def decode(count: int, _schema: Any) -> datetime.datetime:
         try:
-            return epoch + datetime.timedelta(microseconds=count * unit_ns // _MICROSECOND_NS)
+            return epoch + _MICROSECOND * (count * unit_ns // _MICROSECOND_NS)
         except OverflowError:
-            raise ValueError("expected a year from 1 to 9999, found another or infinity; declare it as int") from None
+            raise ValueError(_YEAR_ERROR) from None
 
     return LogicalType(datetime.datetime, decode, encode)
 
@@ -87,7 +103,18 @@ def _define_text(python_type: type, suffix: str = "") -> LogicalType:
             )
         return f"{msgspec.to_builtins(value)}{suffix}"
 
-    return LogicalType(python_type, lambda text, _: msgspec.convert(text.removesuffix(suffix), python_type), encode)
+    def decode(text: str, _schema: Any) -> Any:
+        return msgspec.convert(cut_to_microseconds(text.removesuffix(suffix)), python_type)
+
+    return LogicalType(python_type, decode, encode)
+
+
+def _decode_uuid(stored: str | bytes, _schema: Any) -> uuid.UUID:
+    return msgspec.convert(stored, uuid.UUID)
+
+
+def _encode_uuid(value: uuid.UUID, schema: Mapping[str, Any]) -> str | bytes:
+    return str(value) if schema["type"] == "string" else value.bytes
 
 
 def _decode_decimal(stored: Any, schema: Mapping[str, Any]) -> decimal.Decimal:
@@ -97,8 +124,7 @@ def _decode_decimal(stored: Any, schema: Mapping[str, Any]) -> decimal.Decimal:
     scale = schema.get("scale", 0)
     if max(len(data), abs(scale)) > DECIMAL_MAX:
         raise ValueError(f"expected a decimal whose size and scale are at most {DECIMAL_MAX:,}; declare it as bytes")
-    sign, digits, _ = decimal.Decimal(int.from_bytes(data, signed=True)).as_tuple()
-    return decimal.Decimal((sign, digits, -scale))
+    return decimal.Decimal(f"{int.from_bytes(data, signed=True)}E{-scale}")
 
 
 def _encode_decimal(value: decimal.Decimal, schema: Mapping[str, Any]) -> bytes:
@@ -120,16 +146,35 @@ def _encode_variable_decimal(value: decimal.Decimal, _schema: Any) -> dict[str, 
     return {"scale": scale, "value": _encode_decimal(value, {"scale": scale})}
 
 
-_DATE = LogicalType(
-    datetime.date,
-    lambda days, _: _LOCAL_EPOCH.date() + datetime.timedelta(days=days),
-    lambda value, _: (value - _LOCAL_EPOCH.date()).days,
-)
+def _decode_big_decimal(data: bytes, _schema: Any) -> decimal.Decimal:
+    import fastavro
+
+    stored: Any = fastavro.schemaless_reader(io.BytesIO(data), _BIG_DECIMAL, None)
+    return _decode_decimal(stored["value"], stored)
+
+
+def _encode_big_decimal(value: decimal.Decimal, schema: Any) -> bytes:
+    import fastavro
+
+    buffer = io.BytesIO()
+    fastavro.schemaless_writer(buffer, _BIG_DECIMAL, _encode_variable_decimal(value, schema))
+    return buffer.getvalue()
+
+
+def _decode_date(days: int, _schema: Any) -> datetime.date:
+    try:
+        return _LOCAL_EPOCH.date() + datetime.timedelta(days)
+    except OverflowError:
+        raise ValueError(_YEAR_ERROR) from None
+
+
+_DATE = LogicalType(datetime.date, _decode_date, lambda value, _: (value - _LOCAL_EPOCH.date()).days)
 _NAMES_BY_TYPE = {
     LogicalType(decimal.Decimal, _decode_decimal, _encode_decimal): ("decimal", DECIMAL),
     LogicalType(
         decimal.Decimal, lambda stored, _: _decode_decimal(stored["value"], stored), _encode_variable_decimal
     ): (VARIABLE_DECIMAL,),
+    LogicalType(decimal.Decimal, _decode_big_decimal, _encode_big_decimal): ("big-decimal",),
     _DATE: ("date", DATE, "io.debezium.time.Date"),
     _define_timestamp(_UTC_EPOCH, _MILLISECOND_NS): ("timestamp-millis", "org.apache.kafka.connect.data.Timestamp"),
     _define_timestamp(_UTC_EPOCH, _MICROSECOND_NS): ("timestamp-micros",),
@@ -143,7 +188,7 @@ _NAMES_BY_TYPE = {
     _define_text(datetime.datetime): ("io.debezium.time.ZonedTimestamp", "io.debezium.time.IsoTimestamp"),
     _define_text(datetime.time): ("io.debezium.time.ZonedTime", "io.debezium.time.IsoTime"),
     _define_text(datetime.date, "Z"): ("io.debezium.time.IsoDate",),
-    _define_text(uuid.UUID): ("uuid", "io.debezium.data.Uuid"),
+    LogicalType(uuid.UUID, _decode_uuid, _encode_uuid): ("uuid", "io.debezium.data.Uuid"),
     LogicalType(
         dict,
         lambda text, _: msgspec.json.decode(text),

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import decimal
 import functools
 from typing import Any
 
 import msgspec
 
-from sixfold_events import connect
+from sixfold_events import connect, scalars
 from sixfold_events.conversion import NO_SCHEMA, Converter
 from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, EventDataError
 from sixfold_events.event import EventDefinitionError
 
 PLAIN = Converter(is_json=True)
 """For JSON without a schema."""
-_decode_exactly = msgspec.json.Decoder(float_hook=decimal.Decimal).decode
 _decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -24,8 +22,8 @@ def parse(text: bytes) -> tuple[Any, Converter]:
     try:
         members = _decode_members(text) if text.startswith(b"{") else {}
         if members.keys() != {"schema", "payload"}:
-            return _decode_exactly(text), PLAIN
-        return _decode_exactly(members["payload"]), _get_converter(bytes(members["schema"]))
+            return scalars.decode_json(text), PLAIN
+        return scalars.decode_json(members["payload"]), _get_converter(bytes(members["schema"]))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, ArithmeticError) as error:
         raise EventDataError(GLUE_REASON if text.startswith(GLUE_PREFIXES) else f"not valid JSON: {error}") from None
     except (LookupError, TypeError, ValueError, AttributeError):

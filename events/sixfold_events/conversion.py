@@ -3,11 +3,13 @@
 A *datum* is a value as it is stored: numbers, text, bytes, lists and dicts. The schema says what a datum means, and the
 class says which Python type it gets. Fields are matched by name; the names of records count only in a union. A union
 of several types has the datum `{INDEX: value}`. Plain JSON has no schema, so there only text has a meaning.
+
+This is the only reader of another program's Avro, and of other versions of a class. It makes one `_Plan` for each pair
+of an Avro type and a Python type. `scalars.py` has the conversions of single values.
 """
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import datetime
 import decimal
@@ -19,16 +21,16 @@ import struct
 import types
 import typing
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events import canonical, connect, models
-from sixfold_events.errors import DecodeError, EventDataError, to_data_error
+from sixfold_events import canonical, connect, models, scalars
+from sixfold_events.errors import DecodeError, EventDataError, describe_read_error, to_data_error
 from sixfold_events.event import Field
 
 NO_SCHEMA: dict[str, Any] = {"type": "unknown"}
-_TIMES = (datetime.datetime, datetime.date, datetime.time)
+_PRIMITIVES = {name: {"type": name} for name in canonical.PRIMITIVES}
 _STORED_TYPES: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("string", "enum"), (str,)),
     **dict.fromkeys(("bytes", "fixed"), (bytes,)),
@@ -95,11 +97,8 @@ def _has_union(hint: Any, enclosing: tuple[Any, ...] = ()) -> bool:
     return typing.get_origin(member) in (dict, *_SEQUENCES) and _has_union(_get_item_hint(member), enclosing)
 
 
-_class_has_union = functools.cache(_has_union)
-
-
 def _join(path: str, name: str) -> str:
-    return ".".join(filter(None, (path, name)))
+    return path + name if name.startswith("[") else ".".join(filter(None, (path, name)))
 
 
 def _field_error(error: Exception, path: str) -> EventDataError:
@@ -109,12 +108,19 @@ def _field_error(error: Exception, path: str) -> EventDataError:
     return error if isinstance(error, EventDataError) else EventDataError(str(error), field=path)
 
 
+def _outer_error(error: Exception, name: str) -> EventDataError:
+    """Returns the error of a value whose part `name` has raised `error`."""
+    inner = _field_error(error, "")
+    return EventDataError(inner.reason, field=_join(name, inner.field))
+
+
 class Converter:
     """Converts the values of one Avro schema. Its methods raise DecodeError, mostly an EventDataError with the field."""
 
     def __init__(self, schema: Any = NO_SCHEMA, *, is_json: bool = False) -> None:
         self.schema = canonical.expand_names(schema)
         self._is_json = is_json
+        self._plans: dict[tuple[int, int, bool], _Plan] = {}
         self.named_types = {
             part["name"]: part
             for part in iter_types(self.schema)
@@ -133,9 +139,15 @@ class Converter:
         import fastavro
 
         try:
-            return fastavro.schemaless_reader(io.BytesIO(data), self._datum_schema, None)
+            try:
+                return fastavro.schemaless_reader(io.BytesIO(data), self._datum_schema, None)
+            except UnicodeDecodeError:  # a string of Go can have any bytes, and the class may not need it
+                datum = fastavro.schemaless_reader(
+                    io.BytesIO(data), self._datum_schema, None, handle_unicode_errors="surrogateescape"
+                )
+                return models.replace_leaves(datum, _restore_bytes)
         except Exception as error:  # fastavro raises many types for invalid data
-            raise DecodeError(f"{len(data)} bytes do not fit their Avro schema ({type(error).__name__})") from error
+            raise DecodeError(f"{len(data)} bytes do not fit their schema: {describe_read_error(error)}") from error
 
     def encode_avro(self, value: Any) -> bytes:
         """Encodes a Struct or a model, without a schema id."""
@@ -146,8 +158,10 @@ class Converter:
         return buffer.getvalue()
 
     def resolve(self, datum: Any, schema: Any) -> tuple[Any, dict[str, Any]]:
-        """Returns a datum that is not None with its own type, in place of a union or a name."""
-        if is_union(schema):
+        """Returns a datum with its own type, in place of a union or a name."""
+        if datum is None:
+            schema = "null"
+        elif is_union(schema):
             [(index, datum)] = datum.items()
             schema = schema[int(index)]
         elif isinstance(schema, list):
@@ -156,83 +170,23 @@ class Converter:
 
     def get_definition(self, avro_type: Any) -> Any:
         """Returns the definition of a primitive or named type, and other types unchanged."""
-        return self.named_types.get(avro_type, {"type": avro_type}) if isinstance(avro_type, str) else avro_type
+        if not isinstance(avro_type, str):
+            return avro_type
+        return self.named_types.get(avro_type) or _PRIMITIVES.get(avro_type, NO_SCHEMA)
 
-    def read(self, datum: Any, hint: Any, schema: Any = None, path: str = "") -> Any:
+    def read(self, datum: Any, hint: Any, schema: Any = None) -> Any:
         """Returns `datum` as a validated value of `hint`. `schema` is its type, if it is only a part of the whole."""
-        value = self._adapt(datum, hint, self.schema if schema is None else schema, path)
-        has_union = _class_has_union(hint) if isinstance(hint, type) else _has_union(hint)
-        if has_union and value is None and not models.allows_none(hint):
-            raise EventDataError("expected a value, found null", field=path)
         try:
-            return value if has_union else models.from_typed_data(value, hint, ())
-        except msgspec.DecodeError as error:
-            raise _field_error(error, path) from None
-
-    def _adapt(self, datum: Any, hint: Any, schema: Any, path: str) -> Any:
-        """Returns `datum` in a form that the validation of `hint` accepts. Only parts with unions are complete."""
-        if datum is None:
-            return None
-        members = list_members(hint) or [Any]
-        try:
-            datum, schema = self.resolve(datum, schema)
-            if len(members) > 1:
-                return self._read_union(datum, members, schema, path)
-            (target,) = members
-            value, schema = _decode(datum, target, schema)
-            if isinstance(value, dict):
-                return self._adapt_dict(value, target, schema, path)
-            if not isinstance(value, list):
-                return value
-            item_hint = _get_item_hint(target)
-            items = [self._adapt(item, item_hint, schema.get("items", NO_SCHEMA), f"{path}[]") for item in value]
-            return tuple(items) if typing.get_origin(target) is tuple else items
+            return self.get_plan(self.schema if schema is None else schema, hint, is_outermost=True).read(datum)
         except Exception as error:  # JSON need not fit its schema, and the class can have a __post_init__
-            raise _field_error(error, path) from None
+            raise _field_error(error, "") from None
 
-    def _adapt_dict(self, datum: dict[str, Any], target: Any, schema: Any, path: str) -> Any:
-        field_types = {field["name"]: field["type"] for field in schema.get("fields", ())}
-        other_type = schema.get("values", NO_SCHEMA)
-        if not models.has_fields(target) or models.is_root_model(target):
-            hint = _get_item_hint(target)
-            return {
-                name: self._adapt(item, hint, field_types.get(name, other_type), path) for name, item in datum.items()
-            }
-
-        is_built_here = _class_has_union(target) and not models.is_pydantic(target)
-        convert = self.read if is_built_here else self._adapt
-        values = {}
-        for field in models.list_fields(target):
-            names = [field.encode_name] if field.encode_name in datum else list_names(field)
-            if name := next((name for name in names if name in datum), None):
-                value = convert(datum[name], field.type, field_types.get(name, other_type), _join(path, name))
-                values[field.name if is_built_here else field.encode_name] = value
-        if models.get_config(target).get("extra") == "allow":
-            values = self._adapt_dict(datum, Any, schema, path) | values
-        if is_built_here:
-            return target(**values)
-        return models.from_typed_data(values, target, ()) if _class_has_union(target) else values
-
-    def _read_union(self, datum: Any, members: list[Any], schema: Any, path: str) -> Any:
-        """Takes the member that has the name of the record or the type of the value, or else the only one that fits."""
-        stored_type = type(_decode(datum, Any, schema)[0])
-        if schema["type"] == "record" and stored_type is dict:
-            exact = [member for member in members if _has_name(schema, member)]
-        else:
-            exact = [member for member in members if (typing.get_origin(member) or member) is stored_type]
-        if len(exact) == 1:
-            return self.read(datum, exact[0], schema, path)
-        values = []
-        for member in members:
-            with contextlib.suppress(EventDataError):
-                values.append(self.read(datum, member, schema, path))
-        has_classes = sum(map(models.has_fields, members)) > 1
-        if len(values) != 1 or (has_classes and schema["type"] == "record"):
-            raise ValueError(
-                f"expected one member of the union for {schema.get('name', schema['type'])}; add that type, and name "
-                "each class after its record"
-            )
-        return values[0]
+    def get_plan(self, schema: Any, hint: Any, *, is_outermost: bool = False) -> _Plan:
+        """Returns the plan for a part of the schema, which is created at first use."""
+        key = (id(schema), id(hint), is_outermost)  # neither need be hashable; the plan keeps both alive
+        if key not in self._plans:
+            self._plans[key] = _Plan(self, schema, hint, is_outermost=is_outermost)
+        return self._plans[key]
 
     def to_datum(self, value: Any) -> Any:
         """Converts a Struct or a model. Only a 32-bit float is rounded; any other loss is an error."""
@@ -295,8 +249,12 @@ class Converter:
             name = stored["name"]
             if field := fields.get(name):
                 datum[name] = self._write(getattr(value, field.name), field.type, stored["type"], _join(path, name))
-            else:
+            elif canonical.is_valid_default(stored["default"], stored["type"], self.named_types, any_branch=True):
                 datum[name] = self._read_default(stored["default"], stored["type"])
+            else:
+                raise ValueError(
+                    f"the schema has an invalid default for {name}; add the field to {type(value).__name__}"
+                )
         return datum
 
     def _read_default(self, default: Any, schema: Any) -> Any:
@@ -318,6 +276,202 @@ class Converter:
         if schema["type"] == "map":
             return {name: self._read_default(item, schema["values"]) for name, item in default.items()}
         return default.encode("latin-1") if schema["type"] in ("bytes", "fixed") else default
+
+
+class _FieldPlan(NamedTuple):
+    stored_name: str
+    name: str
+    """The name under which the class takes the value."""
+    convert: scalars.Conversion
+    skips_null: bool
+
+
+class _Plan:
+    """Reads the datums of one Avro type as one Python type.
+
+    It selects a conversion when it first sees a class of datum. So it also serves recursive types, and JSON, whose
+    values need not fit a schema.
+    """
+
+    def __init__(self, converter: Converter, schema: Any, hint: Any, *, is_outermost: bool) -> None:
+        self._converter = converter
+        self._schema = schema
+        self._hint = hint
+        self._is_outermost = is_outermost
+        self._members = list_members(hint) or [Any]
+        self._has_union = _has_union(hint)
+        self._conversions: dict[type, scalars.Conversion] = {types.NoneType: scalars.keep}
+
+    def read(self, datum: Any) -> Any:
+        """Returns the validated value."""
+        value = self.adapt(datum)
+        if not self._has_union:
+            return models.from_typed_data(value, self._hint, ())
+        if value is None and not models.allows_none(self._hint):
+            raise ValueError("expected a value, found null")
+        return value
+
+    def adapt(self, datum: Any) -> Any:
+        """Returns `datum` in a form that the validation accepts. Only parts with unions are complete."""
+        convert = self._conversions.get(type(datum))
+        if convert is None:
+            convert = self._conversions[type(datum)] = self._select_conversion(datum)
+        return convert(datum)
+
+    def _select_conversion(self, datum: Any) -> scalars.Conversion:
+        if is_union(self._schema):
+            return self._plan_branches()
+        _, schema = self._converter.resolve(datum, self._schema)
+        if len(self._members) > 1:
+            return functools.partial(self._read_member, schema)
+        (target,) = self._members
+        convert = scalars.find_conversion(type(datum), schema, target)
+        if convert is scalars.parse_json:
+            return self._adapt_json
+        if convert is not scalars.keep or not isinstance(datum, dict | list):
+            return convert
+        if isinstance(datum, list):
+            return self._plan_list(schema, target)
+        if models.has_fields(target) and not models.is_root_model(target):
+            return self._plan_record(schema, target)
+        return self._plan_dict(schema, target)
+
+    def _adapt_json(self, text: str) -> Any:
+        datum = scalars.parse_json(text)
+        return datum if isinstance(datum, str) else self._converter.get_plan(NO_SCHEMA, self._hint).adapt(datum)
+
+    def _plan_branches(self) -> scalars.Conversion:
+        """If a branch has the name of the only class, that class reads no other record."""
+        branches = [self._converter.get_definition(branch) for branch in self._schema]
+        plans = [self._converter.get_plan(branch, self._hint) for branch in branches]
+        target, *others = self._members
+        other_records = {}
+        if not others and any(_has_name(branch, target) for branch in branches):
+            other_records = {
+                str(index): branch["name"]
+                for index, branch in enumerate(branches)
+                if "fields" in branch and not _has_name(branch, target)
+            }
+
+        def adapt_branch(datum: dict[str, Any]) -> Any:
+            [(index, value)] = datum.items()
+            if index in other_records:
+                raise ValueError(
+                    f"expected {target.__name__}, found {other_records[index]}; add a class with that name"
+                )
+            return plans[int(index)].adapt(value)
+
+        return adapt_branch
+
+    def _read_member(self, schema: Any, datum: Any) -> Any:
+        """Takes the member that has the name of the record or the type of the value, or else the only one that fits."""
+        get_plan = functools.partial(self._converter.get_plan, schema)
+        stored_type = type(scalars.find_conversion(type(datum), schema, Any)(datum))
+        if schema["type"] == "record" and stored_type is dict:
+            exact = [member for member in self._members if _has_name(schema, member)]
+        else:
+            exact = [member for member in self._members if (typing.get_origin(member) or member) is stored_type]
+        if len(exact) == 1:
+            return get_plan(exact[0]).read(datum)
+        values = []
+        for member in self._members:
+            with contextlib.suppress(Exception):
+                values.append(get_plan(member).read(datum))
+        has_classes = sum(map(models.has_fields, self._members)) > 1
+        if len(values) != 1 or (has_classes and schema["type"] == "record"):
+            raise ValueError(
+                f"expected one member of the union for {schema.get('name', schema['type'])}; add that type, and name "
+                "each class after its record"
+            )
+        return values[0]
+
+    def _plan_list(self, schema: Any, target: Any) -> scalars.Conversion:
+        adapt_item = self._converter.get_plan(schema.get("items", NO_SCHEMA), _get_item_hint(target)).adapt
+        collect = tuple if typing.get_origin(target) is tuple else list
+
+        def adapt_list(datum: list[Any]) -> Any:
+            try:
+                return collect(map(adapt_item, datum))
+            except Exception as error:
+                raise _outer_error(error, "[]") from None
+
+        return adapt_list
+
+    def _plan_dict(self, schema: Any, target: Any) -> scalars.Conversion:
+        hint = _get_item_hint(target)
+        plans = {field["name"]: self._converter.get_plan(field["type"], hint) for field in schema.get("fields", ())}
+        other_plan = self._converter.get_plan(schema.get("values", NO_SCHEMA), hint)
+        return lambda datum: {name: plans.get(name, other_plan).adapt(item) for name, item in datum.items()}
+
+    def _plan_record(self, schema: Any, cls: Any) -> scalars.Conversion:
+        is_built_here = self._has_union and not models.is_pydantic(cls)
+        fields = self._plan_fields(schema, cls, is_built_here=is_built_here)
+        adapt_extra = self._plan_dict(schema, Any) if models.get_config(cls).get("extra") == "allow" else None
+        checks_shape = (self._is_outermost or "fields" in schema) and adapt_extra is None
+
+        def adapt_record(datum: dict[str, Any]) -> Any:
+            values = {}
+            for stored_name, name, convert, skips_null in fields:
+                if stored_name in datum and name not in values and not (skips_null and datum[stored_name] is None):
+                    try:
+                        values[name] = convert(datum[stored_name])
+                    except Exception as error:
+                        raise _outer_error(error, stored_name) from None
+            if not values and checks_shape:
+                _check_shape(datum, cls)
+            if adapt_extra is not None:
+                values = adapt_extra(datum) | values
+            if is_built_here:
+                return cls(**values)
+            return models.from_typed_data(values, cls, ()) if self._has_union else values
+
+        return adapt_record
+
+    def _plan_fields(self, schema: Any, cls: Any, *, is_built_here: bool) -> list[_FieldPlan]:
+        """Returns a plan for each name of each field, the current name first."""
+        field_types = {field["name"]: field["type"] for field in schema.get("fields", ())}
+        fields = []
+        for field in models.list_fields(cls):
+            name = field.name if is_built_here else field.encode_name
+            for stored_name in list_names(field):
+                plan = self._converter.get_plan(
+                    field_types.get(stored_name, schema.get("values", NO_SCHEMA)), field.type
+                )
+                convert = plan.read if is_built_here else plan.adapt
+                fields.append(_FieldPlan(stored_name, name, convert, _takes_default_for_null(field)))
+        return fields
+
+
+def _takes_default_for_null(field: models.FieldInfo) -> bool:
+    """Go writes an empty slice or map as null."""
+    members = [typing.get_origin(member) or member for member in list_members(field.type)]
+    is_collection = len(members) == 1 and members[0] in (dict, bytes, *_SEQUENCES)
+    return is_collection and field.get_default is not None and not is_nullable(field.type)
+
+
+def is_nullable(hint: Any) -> bool:
+    """Whether None is a member of the type `hint` itself, and not only of its items."""
+    if typing.get_origin(hint) in (typing.Annotated, typing.Union, types.UnionType):
+        return any(map(is_nullable, typing.get_args(hint)))
+    return is_nullable(hint.__value__) if hasattr(hint, "__value__") else hint is types.NoneType
+
+
+def _check_shape(datum: dict[str, Any], cls: Any) -> None:
+    """Raises ValueError if `datum` has fields, but would give only the defaults of `cls`."""
+    fields = models.list_fields(cls)
+    has_only_defaults = fields and all(field.get_default or field.factory for field in fields)
+    if datum and has_only_defaults and not any(name in datum for field in fields for name in list_names(field)):
+        raise ValueError(
+            f"expected a field of {cls.__name__}, found only unknown fields: {', '.join(list(datum)[:10])}; give the "
+            "class the names that the producer uses"
+        )
+
+
+def _restore_bytes(value: Any) -> Any:
+    """Returns the bytes of a string that is not UTF-8, and other values unchanged."""
+    if isinstance(value, str) and any("\udc80" <= character <= "\udcff" for character in value):
+        return value.encode(errors="surrogateescape")
+    return value
 
 
 def check_writer_schema(schema: Any) -> None:
@@ -367,56 +521,6 @@ def _to_datum_schema(schema: Any, path: str) -> Any:
             for index, field in enumerate(schema["fields"])
         ]
     return plain
-
-
-def _decode(datum: Any, target: Any, schema: Any) -> tuple[Any, Any]:
-    """Returns the meaning of `datum` for a field of the type `target`, and the schema of its parts."""
-    if isinstance(datum, str) and (schema["type"] == "bytes" or (target is bytes and schema["type"] == "unknown")):
-        datum = base64.b64decode(datum, validate=True)
-    if target is type(datum) or (isinstance(datum, dict) and models.has_fields(target)):
-        return datum, schema
-    logical_type = connect.find_logical_type(schema)
-    if logical_type is None:
-        return _decode_plain(datum, target), schema
-    value = logical_type.decode(datum, schema)
-    if target is str and isinstance(value, decimal.Decimal):
-        value = f"{value:f}"
-    elif target is datetime.datetime and type(value) is datetime.date:
-        value = datetime.datetime.combine(value, datetime.time(), datetime.UTC)
-    return value, NO_SCHEMA
-
-
-def _decode_plain(datum: Any, target: Any) -> Any:
-    """Does the work of `_decode` if no logical type is known."""
-    if target in _TIMES and not isinstance(datum, str):
-        raise ValueError(
-            f"expected a {target.__name__}, found a number whose unit is unknown; declare the field as int. Or set "
-            "value.converter.schemas.enable=true or time.precision.mode=isostring in the connector"
-        )
-    if target is decimal.Decimal:
-        return _parse_decimal(datum)
-    if isinstance(datum, decimal.Decimal):  # a number in JSON
-        return float(datum)
-    if not isinstance(datum, str):
-        return datum.decode() if target is str and isinstance(datum, bytes) else datum
-    if models.has_fields(target) or (typing.get_origin(target) or target) in (dict, list):
-        with contextlib.suppress(msgspec.DecodeError):
-            return msgspec.json.decode(datum)
-    if target is bytes:
-        return datum.encode()
-    return datum.removesuffix("Z") if target is datetime.date else datum
-
-
-def _parse_decimal(datum: Any) -> Any:
-    if isinstance(datum, dict) and datum.keys() == {"scale", "value"}:
-        return connect.LOGICAL_TYPES[connect.VARIABLE_DECIMAL].decode(datum, None)
-    try:
-        return decimal.Decimal(datum) if isinstance(datum, str) else datum
-    except decimal.InvalidOperation:
-        raise ValueError(
-            "expected a decimal number, found other text. Connect writes base64, whose scale is only in the schema; set "
-            "value.converter.schemas.enable=true or decimal.handling.mode=string in the connector"
-        ) from None
 
 
 def _encode_logical(value: Any, logical_type: connect.LogicalType, schema: Any) -> Any:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import functools
-import io
 import json
 import zlib
 from collections.abc import Iterable
@@ -45,30 +44,21 @@ def decode(cls: type[Event], value: bytes, headers: Iterable[tuple[str, bytes | 
     header = dict(headers).get(HEADER)
     if header is None or not header.startswith(_PREFIX):
         return None
-    import fastavro
-
     identifier, start = avro.read_schema_id(value, headers)
     try:
-        foreign = _resolve(cls, identifier, bytes(header))
-        if isinstance(foreign, avro.ForeignSchema):  # which would skip the unknown fields without a check
-            fastavro.schemaless_reader(io.BytesIO(value[start:]), foreign.writer, None)
-    except Exception as error:  # fastavro raises many types for an invalid schema or value
-        reason = avro.describe_read_error(error)
-        raise DecodeError(f"{cls.__event__.type}: cannot read the record with its {HEADER}: {reason}") from error
-    return avro.codec(cls).decode(value, foreign, start)
+        writer = _parse_header(identifier, bytes(header))
+    except Exception as error:  # an invalid header raises many types
+        raise DecodeError(f"{cls.__event__.type}: cannot read the record with its {HEADER}: {error}") from error
+    return avro.codec(cls).decode(value, writer, start)
 
 
 @functools.lru_cache(maxsize=64)
-def _resolve(cls: type[Event], identifier: avro.Identifier, header: bytes) -> avro.ForeignSchema | Converter:
-    import fastavro
-
+def _parse_header(identifier: avro.Identifier, header: bytes) -> Converter:
     schema = json.loads(zlib.decompressobj().decompress(base64.b64decode(header[len(_PREFIX) :]), SCHEMA_BYTES_MAX))
     if (fingerprint := avro.fingerprint(schema)) != identifier:
         raise ValueError(f"expected the schema {identifier}, found {fingerprint}")
     _check_type(schema, set())
-    foreign = avro.codec(cls).resolve_schemas(fastavro.parse_schema(schema))  # type: ignore[arg-type]
-    assert foreign is not None
-    return foreign
+    return Converter(schema)
 
 
 def _check_type(node: Any, complete_records: set[str]) -> None:

@@ -37,6 +37,13 @@ class EventDataError(DecodeError):
         self.field = field
 
 
+def describe_read_error(error: Exception) -> str:
+    """Says why fastavro could not read a value. Its own text for truncated data may contain a memory address."""
+    if isinstance(error, EOFError):
+        return "expected more bytes, found the end of the data"
+    return str(error) or type(error).__name__
+
+
 def to_data_error(error: msgspec.ValidationError) -> EventDataError:
     """Converts a msgspec validation error to an EventDataError that names the field.
 

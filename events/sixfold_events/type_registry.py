@@ -22,13 +22,12 @@ all others                                             Avro with a schema id
 
 from __future__ import annotations
 
-import io
 import json
 import sys
 import uuid
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from sixfold_events import (
     avro,
@@ -82,7 +81,7 @@ class TypeRegistry:
         self._origins: dict[avro.Identifier, str] = {}
         """Where each schema comes from, for error messages: a class, a file or an id."""
         self._guids: dict[uuid.UUID, avro.Identifier] | None = None
-        self._writers: dict[tuple[type[Event], avro.Identifier], Any] = {}
+        self._writers: dict[tuple[type[Event], avro.Identifier], conversion.Converter | None] = {}
         self._schema_prefixes: dict[type[Event], avro.SchemaIdPrefix] = {}
         self._classes: dict[str, type[Event]] = {}
         self._classes_by_topic: dict[str, dict[str, type[Event]]] = {}
@@ -216,22 +215,25 @@ class TypeRegistry:
                 return json_format.codec(cls).decode_current(text)
             if cls.__event__.format == "protobuf" and not cloudevents.get_content_type(headers).endswith(b"avro"):
                 return protobuf_format.codec(cls).decode(value, headers)
-        codec = avro.codec(cls)
+        codec = avro.find_codec(cls)
+        if codec is None:
+            datum, converter = self.parse(cls, value, headers)
+            return cast("Event", converter.read(datum, cls))
         # The hot path ignores headers. The probability that a value with a GUID header starts with this prefix is 1 in
         # 2^40.
         if value.startswith(codec.prefix):
             return codec.decode_current(value)
         identifier, start = avro.read_schema_id(value, headers)
-        foreign = self._writers.get((cls, identifier), _UNKNOWN)
-        if foreign is _UNKNOWN:
+        if (cls, identifier) not in self._writers:
             try:
-                writer = self._load_writer_schema(cls, identifier)
+                schema = self._require_schema(cls, identifier)
             except UnknownSchemaError:
                 if (event := embedded_schema.decode(cls, value, headers)) is None:
                     raise
                 return event
-            foreign = self._writers[cls, identifier] = codec.resolve_schemas(writer)
-        return codec.decode(value, foreign, start)
+            is_current = canonical.to_text(schema) == canonical.to_text(codec.schema)
+            self._writers[cls, identifier] = None if is_current else self.get_converter(cls, identifier)
+        return codec.decode(value, self._writers[cls, identifier], start)
 
     def decode_row(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header] = ()) -> Event | None:
         """Decodes a change of a row, with or without Debezium's envelope. Returns None for a deletion.
@@ -298,13 +300,10 @@ class TypeRegistry:
             source = self._resolve_id(identifier)
             if source is None:
                 raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
-            import fastavro
-
-            try:
-                return fastavro.schemaless_reader(io.BytesIO(value[start:]), self._schemas[source], None)
-            except Exception as error:  # fastavro raises many types for invalid data
-                reason = avro.describe_read_error(error)
-                raise DecodeError(f"the value does not fit its schema {identifier}: {reason}") from error
+            if identifier not in self._converters:
+                self._converters[identifier] = conversion.Converter(self._schemas[source])
+            converter = self._converters[identifier]
+            return converter.read(converter.parse_avro(value[start:]), Any)
         try:
             return json_format.parse(value)
         except json_format.JsonError:
@@ -332,18 +331,6 @@ class TypeRegistry:
         if schema is None:
             raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
         return avro.get_record_name(schema)
-
-    def _load_writer_schema(self, cls: type[Event], identifier: avro.Identifier) -> Any:
-        """Returns the parsed Avro schema with the id `identifier`, which a producer used to write a record.
-
-        Returns None if that is the current schema of the event class `cls`. Raises UnknownSchemaError.
-        """
-        schema = self._require_schema(cls, identifier)
-        if canonical.to_text(schema) == canonical.to_text(avro.codec(cls).schema):
-            return None
-        import fastavro
-
-        return fastavro.parse_schema(schema)
 
     def _require_schema(self, cls: type[Event], identifier: avro.Identifier) -> Schema:
         source = self._resolve_id(identifier)
@@ -435,6 +422,3 @@ def list_frozen_directories(cls: type[Event]) -> list[Path]:
         return []
     depth = cls.__module__.count(".") + 1 + hasattr(module, "__path__")
     return [directory / "schemas" for directory in list(Path(file).absolute().parents)[:depth]]
-
-
-_UNKNOWN = object()

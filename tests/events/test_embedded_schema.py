@@ -53,7 +53,7 @@ def test_the_embedded_schema_of_every_event_type_is_accepted_and_small() -> None
         newer = type(releases.to_next_version(json_format.convert(cls, build_sample(cls))))
         for _, header in embedded_schema.build_headers(newer):
             assert len(header) < 1200, cls
-            embedded_schema._resolve(cls, avro.codec(newer).id, header)
+            embedded_schema._parse_header(avro.codec(newer).id, header)
 
 
 def test_a_schema_with_a_type_that_no_event_has_is_rejected() -> None:

@@ -64,7 +64,9 @@ def make_event_class(hint: Any, *default: Any, **options: Any) -> Any:
 
 def test_a_decimal_inside_a_default_is_written_with_its_scale() -> None:
     cls = make_event_class(
-        dict[str, tuple[Price, ...]], msgspec.field(default_factory=lambda: {"a": (Price(Decimal("0.65")),)})
+        dict[str, tuple[Price, ...]],
+        msgspec.field(default_factory=lambda: {"a": (Price(Decimal("0.65")),)}),
+        format="json",
     )
     assert json.loads(json.dumps(avro.codec(cls).schema))["fields"][0]["default"] == {"a": [{"NET": "A"}]}
 

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tests.support.examples import examples
 
 from sixfold_events import Event, EventDefinitionError, Field, avro, canonical, cloudevents, compatibility, json_format
-from sixfold_events.errors import DecodeError, EventDataError
+from sixfold_events.errors import EventDataError
 from sixfold_events.type_registry import TypeRegistry
 
 ATTRIBUTES = cloudevents.Attributes(id="1", type="odd", source="/tests", time_ms=0)
@@ -183,7 +183,7 @@ def test_an_event_of_any_class_is_read_as_it_was_written_or_rejected_with_a_reas
 
 
 class Written(NamedTuple):
-    """A type of another writer, a class's type for it (see logical_types.py), and pairs of written and read values."""
+    """A type of another writer, a class's type for it (see scalars.py), and pairs of written and read values."""
 
     schema: Any
     hint: Any
@@ -392,5 +392,5 @@ def test_a_symbol_is_not_replaced_by_the_default_of_another_enum_with_the_same_n
     payment = build_record_schema("payments.State", status=payment_status)
     shipment = build_record_schema("shipments.State", status=shipment_status)
     schema = build_record_schema("Order", payment=payment, shipment=shipment)
-    with pytest.raises(DecodeError, match="SENT"):
-        write_and_read(schema, {"payment": {"status": "PAID"}, "shipment": {"status": "SENT"}}, Order)
+    order = write_and_read(schema, {"payment": {"status": "PAID"}, "shipment": {"status": "SENT"}}, Order)
+    assert order == Order(payment=State("PAID"), shipment=State("SENT"))

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from sixfold_events import Event, avro
+from sixfold_events import Event, avro, conversion
 
 
 class Address(msgspec.Struct):
@@ -24,4 +24,4 @@ def test_old_events_are_read_after_a_new_field_has_reused_a_struct() -> None:
     writer = avro.codec(Old.Shipped)
     reader = avro.codec(New.Shipped)
     value = writer.encode(Old.Shipped(recipient=Address("Oslo")))
-    assert reader.decode(value, reader.resolve_schemas(writer.schema)) == New.Shipped(recipient=Address("Oslo"))
+    assert reader.decode(value, conversion.Converter(writer.schema)) == New.Shipped(recipient=Address("Oslo"))

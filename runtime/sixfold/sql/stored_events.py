@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from sixfold import errors
 from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, json_format, keys, models
+from sixfold_events.conversion import Converter
 from sixfold_events.errors import DecodeError, EventDataError
 from sixfold_events.event import get_encrypted_fields, require_event
 
@@ -197,9 +198,7 @@ def _get_usable_record(
 def _convert(stored: StoredEvent, cls: type[Event]) -> Event:
     if stored.avro is not None:
         codec = avro.codec(cls)
-        return codec.decode(
-            stored.avro, codec.resolve_schemas(None if stored.schema == codec.schema else stored.schema)
-        )
+        return codec.decode(stored.avro, None if stored.schema == codec.schema else Converter(stored.schema))
     if stored.version < cls.__event__.version:
         try:
             return json_format.convert(cls, stored.data)

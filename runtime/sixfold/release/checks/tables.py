@@ -27,7 +27,8 @@ def describe(functions: Sequence[AnyFunction]) -> dict[str, Any]:
     schemas = {}
     for function, table, row_type in _iter_typed_tables(functions):
         with contextlib.suppress(EventDefinitionError):  # Avro has fewer types than tables
-            wrapper = EventMeta("Row", (Event,), {"__module__": __name__, "__annotations__": {"row": row_type}})
+            body = {"__module__": __name__, "__annotations__": {"row": row_type}}
+            wrapper = EventMeta("Row", (Event,), body, format="json")  # a row can have names that Avro rejects
             schemas[f"{function.name}/{table}"] = avro.build_schema(cast("type[Event]", wrapper))
     return schemas
 
