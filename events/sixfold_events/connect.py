@@ -123,7 +123,10 @@ def _decode_decimal(stored: Any, schema: Mapping[str, Any]) -> decimal.Decimal:
     data = base64.b64decode(stored, validate=True) if isinstance(stored, str) else stored
     scale = schema.get("scale", 0)
     if max(len(data), abs(scale)) > DECIMAL_MAX:
-        raise ValueError(f"expected a decimal whose size and scale are at most {DECIMAL_MAX:,}; declare it as bytes")
+        raise ValueError(
+            f"expected a size and scale of at most {DECIMAL_MAX:,}, found a decimal with {len(data):,} bytes and scale "
+            f"{scale:,}; declare it as bytes"
+        )
     return decimal.Decimal(f"{int.from_bytes(data, signed=True)}E{-scale}")
 
 

@@ -12,6 +12,7 @@ int, long, decimal                        `float`              the number; an er
 decimal                                   `int`                the number; an error if it has a fraction
 decimal, uuid                             `str`                its text, such as `12.50`
 date                                      `datetime`           midnight UTC
+timestamp                                 `date`               the day; an error unless it is midnight
 duration, Debezium's MicroDuration        `timedelta`          the duration; an error if it has months
 a number without a logical type           a time               an error, because its unit is unknown
 string                                    a time, `Decimal`    the value that the text describes
@@ -72,6 +73,12 @@ def _to_int(number: decimal.Decimal) -> int:
     return int(number)
 
 
+def _to_date(moment: datetime.datetime) -> datetime.date:
+    if moment.time() != datetime.time():
+        raise ValueError("expected a date, found one with a time of day; declare the field as datetime")
+    return moment.date()
+
+
 def _decode_text(data: bytes) -> str:
     try:
         return data.decode()
@@ -116,6 +123,7 @@ _LOGICAL: dict[tuple[type, Any], Conversion] = {
     (decimal.Decimal, int): _to_int,
     (decimal.Decimal, str): "{:f}".format,
     (uuid.UUID, str): str,
+    (datetime.datetime, datetime.date): _to_date,
     (datetime.date, datetime.datetime): lambda day: datetime.datetime.combine(day, datetime.time(), datetime.UTC),
 }
 """By the Python type of a logical type, and that of the field."""
@@ -147,7 +155,13 @@ def find_conversion(stored: type, schema: Any, target: Any) -> Conversion:
     if logical_type.python_type is dict:
         return parse_json
     decode = logical_type.decode
-    convert = _LOGICAL.get((logical_type.python_type, target), keep)
+    python_type = logical_type.python_type
+    convert = _LOGICAL.get((python_type, target), keep)
+    if convert is keep and target in _TIMES and target is not python_type:
+        raise ValueError(
+            f"expected a {target.__name__}, found {schema.get('logicalType') or schema[connect.NAME]}; declare the "
+            f"field as {stored.__name__} or {python_type.__name__}"
+        )
     return lambda datum: convert(decode(datum, schema))
 
 

@@ -87,6 +87,7 @@ def test_a_renamed_class_reads_the_same_records() -> None:
     [
         (float, DECIMAL, Decimal("12.50"), 12.5),
         (float, MILLIS, 1_700_000_000_123, 1_700_000_000_123.0),
+        (date, MILLIS, 86_400_000, date(1970, 1, 2)),
         (MONEY, "double", 12.5, Decimal("12.5")),
         (datetime, {"type": "int", "logicalType": "date"}, 1, datetime(1970, 1, 2, tzinfo=UTC)),
         (str, {"type": "fixed", "name": "Id", "size": 16, "logicalType": "uuid"}, bytes(16), str(UUID(int=0))),
@@ -106,6 +107,7 @@ def test_a_field_gets_each_value_that_it_can_hold(hint: Any, avro_type: Any, dat
         (datetime, "long", 1, "unit is unknown; declare the field as int. Or add a logicalType"),
         (date, {"type": "int", "logicalType": "date"}, 2**31 - 1, "year from 1 to 9999.*declare it as int"),
         (timedelta, DURATION, b"\1" + bytes(11), "without months.*declare the field as bytes"),
+        (date, MILLIS, 1, "a time of day; declare the field as datetime"),
         (str, "bytes", b"\xff", "UTF-8.*declare the field as bytes"),
     ],
 )

@@ -402,13 +402,13 @@ async def test_a_value_with_a_logical_type_fits_a_plain_field(kind: Any, value: 
 
 @pytest.mark.parametrize(
     ("kind", "value", "message"),
-    [("long", 5, "found none, so its unit is unknown"), (logical("long", "time-micros"), TIME, "found time-micros")],
+    [("long", 5, "whose unit is unknown"), (logical("long", "time-micros"), TIME, "found time-micros")],
 )
 async def test_a_number_without_a_unit_is_rejected_for_a_datetime(kind: Any, value: Any, message: str) -> None:
     values, errors = await deliver_value(datetime.datetime, kind, value)
     assert not values
     assert len(errors) == 1
-    assert "value is a long, but a datetime needs the logicalType timestamp-millis" in errors[0]
+    assert "field value: expected a datetime" in errors[0]
     assert message in errors[0]
     assert "declare the field as int" in errors[0]
 
