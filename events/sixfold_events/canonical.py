@@ -199,7 +199,7 @@ def is_valid_default(default: Any, schema: Any, named_types: Mapping[str, Any], 
         return default in schema["symbols"]
     if kind == "fixed":
         return bool(len(default) == schema["size"])
-    return kind != "long" or -(2**63) <= default < 2**63
+    return bool(kind != "long" or -(2**63) <= default < 2**63)
 
 
 def to_text(schema: Any) -> str:

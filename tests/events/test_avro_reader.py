@@ -17,7 +17,7 @@ import msgspec
 import pydantic
 import pytest
 
-from sixfold_events import DecodeError, Event, Field, avro, event_type
+from sixfold_events import DecodeError, Event, Field, avro, conversion, event_type
 from sixfold_events.event import EventDefinitionError
 from sixfold_events.type_registry import TypeRegistry
 
@@ -133,9 +133,76 @@ def test_a_decimal_is_not_rounded_to_the_precision_of_the_writer_or_the_class() 
     assert registry.decode_any(value, ()) == {"d": Decimal("12345.67")}
 
 
+BIG_DECIMAL = {"type": "bytes", "logicalType": "big-decimal"}
+ID = UUID("9f3c1f6e-6f0b-4c57-8a8e-0d2f7a1b2c3d")
+
+
+@pytest.mark.parametrize(
+    ("avro_type", "body", "expected"),
+    [
+        (BIG_DECIMAL, "1814fd62bd49b1898ebdbb3506", Decimal("-12345678901234567890.123")),
+        (BIG_DECIMAL, "06020c05", Decimal(12_000)),
+        (DECIMAL | {"type": "fixed", "name": "Money", "size": 8, "precision": 6}, "fffffffffffffb1e", Decimal("-12.5")),
+        ({"type": "bytes", "logicalType": "uuid"}, "209f3c1f6e6f0b4c578a8e0d2f7a1b2c3d", ID),
+        ({"type": "fixed", "name": "Id", "size": 16, "logicalType": "uuid"}, "9f3c1f6e6f0b4c578a8e0d2f7a1b2c3d", ID),
+        (DURATION, "000000000200000005000000", timedelta(days=2, milliseconds=5)),
+        (
+            {"type": "long", "logicalType": "timestamp-nanos"},
+            "feffffbba0a389a231",
+            datetime(2026, 3, 31, 23, 59, 59, 999_999, UTC),
+        ),
+    ],
+)
+def test_the_logical_types_of_rust_are_read(avro_type: Any, body: str, expected: Any) -> None:
+    """The bytes are from apache-avro 0.23.0."""
+    cls = declare(type(expected), format="json")
+    schema = build_record(price=avro_type)
+    assert decode(cls, schema, PREFIX + bytes.fromhex(body)).price == expected
+    if not isinstance(expected, timedelta):  # as for a topic that has this schema
+        written = conversion.Converter(schema).encode_avro(cls(price=expected))
+        assert decode(cls, schema, PREFIX + written).price == expected
+
+
+def test_the_records_of_gogen_avro_are_read() -> None:
+    """The bytes are from version 10.2.1. The first `note` ends within a character; the second record is Go's zero value."""
+
+    class Purchase(Event):
+        at: datetime
+        price: MONEY
+        previous: str | None
+        counts: dict[str, int]
+        choice: int | str | None
+
+    schema = build_record(
+        "shop.Order",
+        order_id="string",
+        at=MILLIS,
+        price=DECIMAL | {"precision": 6},
+        status={"type": "enum", "name": "Status", "symbols": ["NEW", "PAID"]},
+        previous=["null", "shop.Status"],
+        tags={"type": "array", "items": "string"},
+        counts={"type": "map", "values": "long"},
+        choice=["null", "long", "string"],
+        ratio="float",
+        note="string",
+    )
+    body = bytes.fromhex("066f2d31feffb7e5a8670612d6870202000002026102000402780000003f02c3")
+    at = datetime(2026, 3, 31, 23, 59, 59, 999_000, UTC)
+    expected = Purchase(at=at, price=Decimal("12345.67"), previous="NEW", counts={"a": 1}, choice="x")
+    assert decode(Purchase, schema, PREFIX + body) == expected
+    zero = Purchase(at=datetime(1970, 1, 1, tzinfo=UTC), price=Decimal(0), previous=None, counts={}, choice=None)
+    assert decode(Purchase, schema, PREFIX + bytes(13)) == zero
+
+
 def test_an_invalid_default_of_the_writer_does_not_matter() -> None:
     case = CASES["a date's default as text"]
     assert decode(declare(date, field="d"), case["schema"], bytes.fromhex(case["hex"])).d == date(1970, 1, 2)
+
+
+def test_an_invalid_default_of_the_topic_is_not_written() -> None:
+    converter = conversion.Converter(CASES["a date's default as text"]["schema"])
+    with pytest.raises(DecodeError, match="invalid default for d; add the field to Order"):
+        converter.encode_avro(declare(str, field="order_id")(order_id="o-1"))
 
 
 def test_a_string_that_is_not_text_fails_only_in_a_field_for_text() -> None:
