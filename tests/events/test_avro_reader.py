@@ -274,7 +274,7 @@ INVALID: dict[str, tuple[tuple[Any, ...], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("name", INVALID)
-def test_a_class_whose_schema_other_languages_reject_is_refused(name: str) -> None:
+def test_a_class_with_a_schema_that_other_languages_cannot_read_is_rejected(name: str) -> None:
     arguments, options = INVALID[name]
     with pytest.raises(EventDefinitionError, match='format="json"'):
         TypeRegistry([declare(*arguments, **options)])
