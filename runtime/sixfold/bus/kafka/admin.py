@@ -536,11 +536,13 @@ async def fetch_committed_offsets(client: Any, group: str, node: int) -> dict[To
     If the coordinator has moved or is still loading, aiokafka's own method wrongly reports a group without offsets.
     """
     response = await aiokafka_internals.send_request(client, OffsetFetchRequest(group, None), node)
-    rows = [(topic, *entry) for topic, entries in response.topics for entry in entries]
+    rows = [(topic, *entry) for topic, entries in response.topics or () for entry in entries]
     for code in filter(None, [response.error_code, *(entry[-1] for entry in rows)]):
         if code == aiokafka_internals.GROUP_ID_NOT_FOUND:  # some brokers report this for a new group
             return {}
         raise error_codes.get_class(code)(group)
+    if response.topics is None:
+        raise kafka.IncompatibleBrokerVersion("expected all offsets of a group, found no list")
     return {
         TopicPartition(topic, partition): CommittedOffset(offset, metadata or "")
         for topic, partition, offset, metadata, _ in rows

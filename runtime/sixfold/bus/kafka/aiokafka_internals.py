@@ -39,7 +39,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 
-from sixfold.bus.base import Header
+from sixfold.bus.base import BusRejectedError, Header
 from sixfold.bus.kafka import error_codes
 from sixfold.concurrency.backoff import Backoff
 
@@ -66,9 +66,17 @@ async def send_request(admin: AIOKafkaAdminClient, request: Request, node_id: in
 def disable_controller_retries(admin: AIOKafkaAdminClient) -> None:
     """Makes a request for the controller fail if that broker is down, so that the caller's retry can choose another.
 
-    aiokafka tries the same broker for the whole request timeout.
+    aiokafka tries the same broker for the whole request timeout, and raises AttributeError if there is no controller.
     """
-    admin._send_request_to_node = lambda node_id, request: admin._client.send(node_id, request)
+
+    async def send(request: Request) -> Response:
+        if admin._client.cluster.controller is None:
+            await admin._client.force_metadata_update()
+        if (controller := admin._client.cluster.controller) is None:
+            raise BusRejectedError("this broker cannot create topics or change them: its metadata name no controller")
+        return await admin._client.send(controller.nodeId, request)
+
+    admin._send_to_controller = send
 
 
 def get_replica_count(network: AIOKafkaClient, topic: str, partition: int) -> int | None:

@@ -67,7 +67,7 @@ async def test_every_private_member_that_the_adapter_uses_exists(
     records = PartitionRecords(partition, MemoryRecords(b""), [], 0, None, None, True, READ_COMMITTED)
     result = FetchResult(partition, assignment=None, partition_records=records, backoff=0)
     members_by_owner = [
-        (AIOKafkaAdminClient(), "_client _send_request _send_request_to_node"),
+        (AIOKafkaAdminClient(), "_client _send_request _send_to_controller"),
         (producer.client, "_conns _get_conn _metadata_update _sync_task _topics"),
         (producer.client, "_md_synchronizer"),
         (producer.client.cluster, "_brokers _partitions"),
