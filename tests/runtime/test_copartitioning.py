@@ -19,7 +19,7 @@ from tests.support.waiting import deliver, eventually
 from sixfold import Context, Event, Retry, event_type, function, topics, user_code
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Cleanup
-from sixfold.bus.partitioner import PARTITIONERS, select_partition
+from sixfold.bus.partitioner import PARTITIONERS, murmur2, select_partition
 from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.window_specs import Tumbling
@@ -156,6 +156,17 @@ async def test_a_record_in_the_wrong_partition_for_its_key_stops_the_function(
         assert advice in str(caught.value)
         assert '. Declare key_by={Order: "number"}' in str(caught.value)
         assert not await harness.dead_letters(consumer)
+
+
+async def test_the_stop_for_the_partitioner_of_platformatic_names_key_by_and_then_its_setting() -> None:
+    def select_by_unsigned_hash(key: bytes) -> int:
+        return murmur2(key) % 6
+
+    assert select_by_unsigned_hash(b"c12") == 0  # recorded from @platformatic/kafka 2.15.0
+    records = [create_record(order, partition=select_by_unsigned_hash(b"%d" % order.number)) for order in orders(20)]
+    async with Harness(KEYED["join"](name="stray", on=Order), topics=topic_pair(6, 6)) as harness:
+        with pytest.raises(DeclarationError, match=r"Declare key_by=.*partitioner: compatibilityPartitioner"):
+            await deliver(harness, *records)
 
 
 async def test_the_documented_solution_for_co_partitioning_works(tmp_path: Path) -> None:

@@ -149,9 +149,11 @@ class Copartitioning:
                 f"{partitioner.describe(fitting)}, but other keys fit {partitioner.describe(self.partitioners.names)}"
             )
         problem = f"{_format_position(record)} has the key {key!r}, whose partition fits {description}"
-        raise self._error(
-            problem, self._advise_key_by(record.topic) or f"Give all producers one partitioner, and {_REBUILD}"
-        )
+        fix = self._advise_key_by(record.topic) or f"Give all producers one partitioner, and {_REBUILD}"
+        fits_unsigned_hash = partitioner.murmur2(record.key or b"") % partitions == record.partition
+        if fits_unsigned_hash and partitioner.MURMUR2 not in fitting:
+            fix += ". A producer with @platformatic/kafka needs `partitioner: compatibilityPartitioner` to match Java's"
+        raise self._error(problem, fix)
 
     async def place_copy(self, copy: NewRecord, partitions: int) -> NewRecord:
         """Returns a record for `NAME.by-key` with the partition of its state. Raises the errors of `_admit`."""
