@@ -60,6 +60,13 @@ class InvalidSchemaError(ValueError):
 
 def parse(text: str) -> Any:
     """Parses and checks a schema. Raises InvalidSchemaError."""
+    schema = load(text)
+    check(schema)
+    return schema
+
+
+def load(text: str) -> Any:
+    """As `parse`, but checks neither defaults nor that each named type is defined."""
     try:
         schema = json.loads(text, parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:
@@ -67,7 +74,7 @@ def parse(text: str) -> Any:
         if text in PRIMITIVES:
             return text
         raise InvalidSchemaError(f"the schema is not JSON: {error}") from error
-    check(schema)
+    _check_shape(schema, 0)
     return schema
 
 
@@ -81,7 +88,7 @@ def check(schema: Any) -> None:
 
     _check_shape(schema, 0)
     try:
-        fastavro.parse_schema(json.loads(json.dumps(schema, allow_nan=False)))
+        fastavro.parse_schema(json.loads(json.dumps(schema, allow_nan=False), object_hook=_check_bool_default))
         to_text(schema).encode()  # fails for half a surrogate pair, and for misplaced attributes that fastavro ignores
     except Exception as error:  # fastavro raises several unrelated types for invalid schemas
         raise InvalidSchemaError(f"not an Avro schema: {str(error) or type(error).__name__}") from error
@@ -142,8 +149,12 @@ def _check_fields(record: Mapping[str, Any], depth: int) -> None:
             raise InvalidSchemaError(f"field {field['name']!r}: expected letters, digits and _, not a digit first")
         _check_aliases(field)
         _check_shape(field["type"], depth + 1)
-        if isinstance(field.get("default"), bool) and not _allows_bool(field["type"]):
-            raise InvalidSchemaError(f"field {field['name']}: the default {json.dumps(field['default'])} is no number")
+
+
+def _check_bool_default(field: dict[str, Any]) -> dict[str, Any]:
+    if isinstance(field.get("default"), bool) and "type" in field and not _allows_bool(field["type"]):
+        raise InvalidSchemaError(f"field {field.get('name')}: the default {json.dumps(field['default'])} is no number")
+    return field
 
 
 def _check_aliases(definition: Mapping[str, Any]) -> None:

@@ -22,6 +22,7 @@ all others                                             Avro with a schema id
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 import uuid
@@ -43,7 +44,7 @@ from sixfold_events import (
     protobuf_format,
 )
 from sixfold_events.avro import Schema
-from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, DecodeError
+from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, DecodeError, EventDataError
 from sixfold_events.event import Event, derive_type_name
 
 
@@ -60,9 +61,10 @@ class UnknownSchemaError(DecodeError):
     A registry server or the bus may know it.
     """
 
-    def __init__(self, message: str, identifier: avro.Identifier) -> None:
+    def __init__(self, message: str, identifier: avro.Identifier, *, is_protobuf: bool = False) -> None:
         super().__init__(message)
         self.identifier = identifier
+        self.is_protobuf = is_protobuf
 
 
 class UnknownSubjectError(UnknownSchemaError):
@@ -87,6 +89,8 @@ class TypeRegistry:
         self._classes_by_topic: dict[str, dict[str, type[Event]]] = {}
         self._converters: dict[avro.Identifier, conversion.Converter] = {}
         self._record_names: dict[str, frozenset[str]] = {}
+        self.protobuf_ids: set[avro.Identifier] = set()
+        """The schema ids for which no registry has another type than Protobuf."""
         self._frozen: set[Path] = set()
         """Frozen files that were already read."""
         for cls in classes:
@@ -163,6 +167,12 @@ class TypeRegistry:
         """
         self._add(identifier, schema, f"schema {identifier}")
 
+    def has_union(self, value: bytes) -> bool:
+        """Whether `value` starts with the id of a union of event types, so that the id does not tell its type."""
+        return value[:1] == b"\0" and _is_union_of_events(
+            self._schemas.get(int.from_bytes(value[1 : avro.PREFIX_BYTES]))
+        )
+
     def find_schema(self, identifier: avro.Identifier) -> Schema | None:
         """The schema for `identifier`; None if this process does not know it."""
         source = self._resolve_id(identifier)
@@ -214,7 +224,7 @@ class TypeRegistry:
             if text is not None:
                 return json_format.codec(cls).decode_current(text)
             if cls.__event__.format == "protobuf" and not cloudevents.get_content_type(headers).endswith(b"avro"):
-                return protobuf_format.codec(cls).decode(value, headers)
+                return self._decode_protobuf(cls, value, headers)
         codec = avro.find_codec(cls)
         if codec is None:
             datum, converter = self.parse(cls, value, headers)
@@ -234,6 +244,17 @@ class TypeRegistry:
             is_current = canonical.to_text(schema) == canonical.to_text(codec.schema)
             self._writers[cls, identifier] = None if is_current else self.get_converter(cls, identifier)
         return codec.decode(value, self._writers[cls, identifier], start)
+
+    def _decode_protobuf(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> Event:
+        try:
+            return protobuf_format.codec(cls).decode(value, headers)
+        except EventDataError as error:
+            if error.field or not 0 < avro.count_schema_id_bytes(value) <= len(value):
+                raise
+            identifier, _ = avro.read_schema_id(value, ())
+            if identifier in self.protobuf_ids:
+                raise
+            raise UnknownSchemaError(str(error), identifier, is_protobuf=True) from error
 
     def decode_row(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header] = ()) -> Event | None:
         """Decodes a change of a row, with or without Debezium's envelope. Returns None for a deletion.
@@ -256,8 +277,13 @@ class TypeRegistry:
 
     def get_converter(self, cls: type[Event], identifier: avro.Identifier) -> conversion.Converter:
         """Returns the converter for a schema of the values or keys of `cls`. Raises UnknownSchemaError."""
+        return self._converters.get(identifier) or self._get_converter(
+            identifier, self._require_schema(cls, identifier)
+        )
+
+    def _get_converter(self, identifier: avro.Identifier, schema: Schema) -> conversion.Converter:
         if identifier not in self._converters:
-            self._converters[identifier] = conversion.Converter(self._require_schema(cls, identifier))
+            self._converters[identifier] = conversion.Converter(schema)
         return self._converters[identifier]
 
     def is_other_record(
@@ -273,6 +299,8 @@ class TypeRegistry:
             return False
         identifier, _ = avro.read_schema_id(value, headers)
         schema = self._require_schema(cls, identifier)
+        if _is_union_of_events(schema):
+            return not has_record_name(cls, self.record_name(value, headers))
         name = avro.get_record_name(schema)
         if not name or has_record_name(cls, name) or connect.NAME in schema:
             return False
@@ -299,10 +327,11 @@ class TypeRegistry:
             identifier, start = avro.read_schema_id(value, headers)
             source = self._resolve_id(identifier)
             if source is None:
+                if value.startswith(b"{", start):  # Confluent's JSON Schema format
+                    with contextlib.suppress(json_format.JsonError):
+                        return json_format.parse(value[start:])
                 raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
-            if identifier not in self._converters:
-                self._converters[identifier] = conversion.Converter(self._schemas[source])
-            converter = self._converters[identifier]
+            converter = self._get_converter(identifier, self._schemas[source])
             return converter.read(converter.parse_avro(value[start:]), Any)
         try:
             return json_format.parse(value)
@@ -326,10 +355,14 @@ class TypeRegistry:
 
         Raises DecodeError if it is not Avro, and UnknownSchemaError if this process does not know its schema.
         """
-        identifier, _ = avro.read_schema_id(value, headers)
+        identifier, start = avro.read_schema_id(value, headers)
         schema = self.find_schema(identifier)
         if schema is None:
             raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
+        if _is_union_of_events(schema):
+            converter = self._get_converter(identifier, schema)
+            datum = converter.parse_avro(value[start:])
+            return "" if datum is None else avro.get_record_name(converter.resolve(datum, converter.schema)[1])
         return avro.get_record_name(schema)
 
     def _require_schema(self, cls: type[Event], identifier: avro.Identifier) -> Schema:
@@ -389,6 +422,11 @@ class TypeRegistry:
                 for identifier, schema in self._schemas.items()
             }
         return self._guids
+
+
+def _is_union_of_events(schema: Any) -> bool:
+    """Confluent's way to have several types in one topic. Connect's optional record is no such union."""
+    return isinstance(schema, list) and ("null" not in schema or conversion.is_union(schema))
 
 
 def has_record_name(cls: type[Event], name: str) -> bool:

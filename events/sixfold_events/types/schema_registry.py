@@ -7,6 +7,14 @@ import msgspec
 from sixfold_events.event import Event
 
 
+class SchemaReference(msgspec.Struct, frozen=True):
+    """The version of a subject that defines a name which another schema uses."""
+
+    name: str
+    subject: str
+    version: int
+
+
 class SchemaRegistered(Event, topic="registry.state", key="entry"):
     """The current state of a schema. An id is never reused for another schema."""
 
@@ -16,8 +24,10 @@ class SchemaRegistered(Event, topic="registry.state", key="entry"):
     guid: str
     """Digest of the schema's text, which is the same in every registry."""
     schema: str
-    """Avro schema as canonical JSON; empty after it was deleted permanently."""
+    """The schema's text, for Avro as canonical JSON; empty after it was deleted permanently."""
     stored_at_ms: int
+    schema_type: str = "AVRO"
+    references: list[SchemaReference] = msgspec.field(default_factory=list)
 
 
 class SubjectVersion(msgspec.Struct, frozen=True):

@@ -85,6 +85,12 @@ def not_permitted_error(reason: str) -> RejectedError:
     return RejectedError(42205, reason)
 
 
+def referenced_error(subject: str, version: int, schema_ids: list[int]) -> RejectedError:
+    return RejectedError(
+        42206, f"One or more references exist to version {version} of '{subject}', in the schemas {schema_ids}"
+    )
+
+
 def invalid_subject_error(subject: str) -> RejectedError:
     return RejectedError(42208, f"The specified subject '{subject}' is not a valid subject")
 

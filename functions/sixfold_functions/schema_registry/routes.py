@@ -66,10 +66,7 @@ def format_version(state: RegistryState, subject: str, subject_version: SubjectV
     return {
         "subject": subject,
         "version": subject_version.version,
-        "id": subject_version.schema_id,
-        "guid": schema.guid,
-        "schemaType": "AVRO",
-        "schema": schema.schema,
+        **format_schema(schema),
         **({"deleted": True} if subject_version.deleted else {}),
     }
 
@@ -108,7 +105,13 @@ def get_by_guid(state: RegistryState, guid: str) -> SchemaRegistered:
 
 def format_schema(registered: SchemaRegistered) -> dict[str, Any]:
     """Returns the API's JSON response for the schema `registered`. The response does not list the schema's subjects."""
-    return {"schema": registered.schema, "schemaType": "AVRO", "id": registered.schema_id, "guid": registered.guid}
+    return {
+        "id": registered.schema_id,
+        "guid": registered.guid,
+        "schemaType": registered.schema_type,
+        "schema": registered.schema,
+        **({"references": registered.references} if registered.references else {}),
+    }
 
 
 def list_all_versions(state: RegistryState, prefix: str, *, deleted: bool, latest: bool) -> list[dict[str, Any]]:
@@ -138,7 +141,7 @@ def check_compatibility(
     violations = subject_rules.find_violations(state, subject, candidate, against)
     return {
         "is_compatible": not violations,
-        **({"messages": [str(violation) for violation in violations]} if verbose else {}),
+        **({"messages": violations} if verbose else {}),
     }
 
 
@@ -299,7 +302,7 @@ class _Api:
         return {}
 
     async def types(self, _request: ApiRequest) -> Any:
-        return ["AVRO"]
+        return subject_rules.SCHEMA_TYPES
 
     async def list_contexts(self, _request: ApiRequest) -> Any:
         return ["."]
@@ -341,20 +344,21 @@ class _Api:
         return Response(body["schema"], media_type=CONTENT_TYPE)
 
     async def list_referenced_by(self, request: ApiRequest) -> Any:
-        await self.version(request)
-        return []
+        body = await self.version(request)
+        return (await self.store.read()).list_referrers(body["subject"], body["version"])
 
     async def register(self, request: ApiRequest) -> Any:
-        candidate = subject_rules.parse_schema(request.body)
+        subject = request.get_path_param("subject")
         return await self.store.write(
-            lambda state, now: subject_rules.register(state, request.get_path_param("subject"), candidate, now)
+            lambda state, now: subject_rules.register(
+                state, subject, subject_rules.parse_schema(state, request.body), now
+            )
         )
 
     async def lookup(self, request: ApiRequest) -> Any:
-        candidate = subject_rules.parse_schema(request.body)
-        return look_up_version(
-            await self.store.read(), request.get_path_param("subject"), candidate, deleted=request.get_flag("deleted")
-        )
+        state = await self.store.read()
+        candidate = subject_rules.parse_schema(state, request.body)
+        return look_up_version(state, request.get_path_param("subject"), candidate, deleted=request.get_flag("deleted"))
 
     async def delete_subject(self, request: ApiRequest) -> Any:
         subject = request.get_path_param("subject")
@@ -404,15 +408,15 @@ class _Api:
         return [{"context": ".", "id": registered.schema_id}]
 
     async def check_against_version(self, request: ApiRequest) -> Any:
-        candidate = subject_rules.parse_schema(request.body)
         state = await self.store.read()
+        candidate = subject_rules.parse_schema(state, request.body)
         subject = request.get_path_param("subject")
         against = [subject_rules.get_version(state, subject, request.get_path_param("version"))]
         return check_compatibility(state, subject, candidate, against, verbose=request.get_flag("verbose"))
 
     async def check_against_subject(self, request: ApiRequest) -> Any:
-        candidate = subject_rules.parse_schema(request.body)
         state = await self.store.read()
+        candidate = subject_rules.parse_schema(state, request.body)
         return check_compatibility(
             state, request.get_path_param("subject"), candidate, None, verbose=request.get_flag("verbose")
         )

@@ -9,15 +9,14 @@ fingerprint; the second one gets the next free id.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events import Event, avro, canonical, compatibility
+from sixfold_events import Event, avro, canonical, compatibility, references
 from sixfold_events.compatibility import Level
-from sixfold_events.types.schema_registry import SchemaRegistered, SubjectChanged, SubjectVersion
+from sixfold_events.types.schema_registry import SchemaReference, SchemaRegistered, SubjectChanged, SubjectVersion
 from sixfold_functions.schema_registry import errors
 
 # State of the registry, built from the events in `registry.state`.
@@ -133,13 +132,22 @@ class RegistryState:
             if subject_version.schema_id == schema_id
         ]
 
+    def list_referrers(self, subject: str, version: int, *, deleted: bool = False) -> list[int]:
+        """Returns the ids of the schemas that refer to a version. `deleted` includes those of deleted versions."""
+        return [
+            schema.schema_id
+            for schema in self.schemas.values()
+            if any((reference.subject, reference.version) == (subject, version) for reference in schema.references)
+            and self.uses(schema.schema_id, deleted=deleted)
+        ]
 
+
+SCHEMA_TYPES = ("AVRO", "JSON", "PROTOBUF")
 MODES = ("READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT")
 VERSION_MAX = 2**31 - 1
 SUBJECT_CHARS_MAX = 1_000
 """Enough for a topic name (at most 249 characters in Kafka) and the full name of a record."""
 _UNSUPPORTED = {
-    "references": "schema references are not supported; include the referenced types in the schema",
     "metadata": "metadata is not supported",
     "ruleSet": "rule sets are not supported",
 }
@@ -149,8 +157,11 @@ class RegisterRequest(NamedTuple):
     """A schema that a client has sent, to register it or to compare it."""
 
     schema: Any
+    """An Avro schema with its references inlined; the text of another one."""
     text: str
     """The schema in canonical form."""
+    schema_type: str
+    references: list[SchemaReference]
     guid: str
     wire_id: int
     """The id that publishers write into records if there is no registry."""
@@ -166,22 +177,33 @@ class Decision(NamedTuple):
     response: Any
 
 
-def parse_schema(body: Mapping[str, Any]) -> RegisterRequest:
+def parse_schema(state: RegistryState, body: Mapping[str, Any]) -> RegisterRequest:
     """Parses the schema in a request body. Raises RejectedError if it is invalid or not supported."""
     kind = body.get("schemaType") or "AVRO"
-    if kind != "AVRO":
-        raise errors.invalid_schema_error(f"schema type {kind} is not supported; expected AVRO")
+    if kind not in SCHEMA_TYPES:
+        raise errors.invalid_schema_error(f"schema type {kind} is not supported; expected {', '.join(SCHEMA_TYPES)}")
     for name, reason in _UNSUPPORTED.items():
         if body.get(name):
             raise errors.invalid_schema_error(reason)
     text = body.get("schema")
     if not isinstance(text, str) or not text:
-        raise errors.invalid_schema_error("expected `schema` with an Avro schema as a string")
+        raise errors.invalid_schema_error("expected `schema` with a schema as a string")
+    schema: Any = text
     try:
-        schema = canonical.parse(text)
-    except canonical.InvalidSchemaError as error:
+        listed = msgspec.convert(body.get("references") or [], list[SchemaReference])
+        pinned = [_pin_reference(state, reference) for reference in listed]
+        referenced = _collect_referenced(state, pinned)
+        if kind == "AVRO":
+            schema = references.inline(text, [other.schema for other in referenced])
+            canonical.check(schema)
+            text = canonical.to_text(canonical.load(text))
+        elif kind == "JSON":
+            text = msgspec.json.encode(msgspec.json.decode(text, type=dict | bool)).decode()
+    except (canonical.InvalidSchemaError, errors.RejectedError, msgspec.DecodeError, RecursionError) as error:
         raise errors.invalid_schema_error(str(error)) from error
-    canonical_text = canonical.to_text(schema)
+    identity = text
+    if pinned or kind != "AVRO":  # with the GUIDs, because a subject that was deleted permanently reuses its numbers
+        identity = msgspec.json.encode([kind, text, pinned, [other.guid for other in referenced]]).decode()
     requested = [body.get(name) for name in ("id", "version")]
     for number in requested:
         if number is not None and (not isinstance(number, int) or isinstance(number, bool) or number > VERSION_MAX):
@@ -190,14 +212,28 @@ def parse_schema(body: Mapping[str, Any]) -> RegisterRequest:
             )
     # Confluent's clients send -1 and 0 for "none".
     schema_id, version = (number if number is not None and number > 0 else None for number in requested)
-    return RegisterRequest(
-        schema,
-        canonical_text,
-        str(canonical.compute_guid(canonical_text)),
-        avro.fingerprint(schema),
-        schema_id,
-        version,
-    )
+    guid = str(canonical.compute_guid(identity))
+    return RegisterRequest(schema, text, kind, pinned, guid, avro.fingerprint(schema), schema_id, version)
+
+
+def _pin_reference(state: RegistryState, reference: SchemaReference) -> SchemaReference:
+    """Checks a new reference, and replaces the version -1 with the number of the latest one."""
+    target = get_version(state, reference.subject, str(reference.version))
+    return msgspec.structs.replace(reference, version=target.version)
+
+
+def _collect_referenced(state: RegistryState, direct: Sequence[SchemaReference]) -> list[SchemaRegistered]:
+    """Returns the schemas of these references, and those to which they refer."""
+    schemas: dict[tuple[str, int], SchemaRegistered] = {}
+    pending = list(direct)
+    while pending:
+        reference = pending.pop()
+        if (reference.subject, reference.version) not in schemas:
+            target = get_version(state, reference.subject, str(reference.version), deleted=True)
+            schemas[reference.subject, reference.version] = state.schemas[target.schema_id]
+            pending += state.schemas[target.schema_id].references
+    references.check_limits([schema.schema for schema in schemas.values()])
+    return list(schemas.values())
 
 
 def register(state: RegistryState, subject: str, candidate: RegisterRequest, now_ms: int) -> Decision:
@@ -251,6 +287,8 @@ def _add(
         guid=candidate.guid,
         schema=candidate.text,
         stored_at_ms=now_ms,
+        schema_type=candidate.schema_type,
+        references=candidate.references,
     )
     events = (text, change) if existing is None else (change, text)
     return Decision(events, {"id": schema_id, "version": version, "guid": candidate.guid})
@@ -290,17 +328,27 @@ def format_existing_response(state: RegistryState, version: SubjectVersion) -> d
 
 def find_violations(
     state: RegistryState, subject: str, candidate: RegisterRequest, against: Sequence[SubjectVersion] | None = None
-) -> tuple[compatibility.Violation, ...]:
+) -> list[str]:
     """Returns why a schema is not compatible as the next version of a subject; empty if it is.
 
     `against` are the versions to compare with; by default, the compatibility level determines them.
     """
-    older = [
-        (subject_version.version, json.loads(state.schemas[subject_version.schema_id].schema))
-        for subject_version in (state.versions(subject) if against is None else against)
-    ]
+    level = state.resolve_level(subject)
+    versions = state.versions(subject) if against is None else against
+    older = []
+    for subject_version in versions if level.transitive else versions[-1:]:
+        stored = state.schemas[subject_version.schema_id]
+        if stored.schema_type == candidate.schema_type == "AVRO":
+            referenced = [other.schema for other in _collect_referenced(state, stored.references)]
+            older.append((subject_version.version, references.inline(stored.schema, referenced)))
+        elif level is not Level.NONE and stored.guid != candidate.guid:
+            reason = (
+                f"the level {level.value} cannot be checked against version {subject_version.version}, because this "
+                "registry compares only Avro schemas. Check the change yourself, and set the subject's level to NONE"
+            )
+            return [reason]
     # Logical types are ignored, as in all registries with this API. `sixfold schemas check` is stricter.
-    return compatibility.find_violations(state.resolve_level(subject), candidate.schema, older, logical=False)
+    return list(map(str, compatibility.find_violations(level, candidate.schema, older, logical=False)))
 
 
 def delete_subject(state: RegistryState, subject: str, now_ms: int, *, permanent: bool) -> Decision:
@@ -309,6 +357,8 @@ def delete_subject(state: RegistryState, subject: str, now_ms: int, *, permanent
     all_versions = state.versions(subject, deleted=True)
     if not all_versions:
         raise errors.subject_not_found_error(subject)
+    for subject_version in all_versions:
+        _check_unreferenced(state, subject, subject_version.version, permanent=permanent)
     active = [subject_version for subject_version in all_versions if not subject_version.deleted]
     if permanent:
         if active:
@@ -332,6 +382,7 @@ def delete_version(state: RegistryState, subject: str, version: str, now_ms: int
     """Soft-deletes a version of a subject. With `permanent`, removes a version that is already soft-deleted."""
     _check_writable(state, subject)
     target = get_version(state, subject, version, deleted=True)
+    _check_unreferenced(state, subject, target.version, permanent=permanent)
     if permanent and not target.deleted:
         raise errors.version_not_deleted_error(subject, target.version)
     if not permanent and target.deleted:
@@ -448,6 +499,12 @@ def build_change(state: RegistryState, subject: str, now_ms: int, **changes: Any
     if current is None:
         return SubjectChanged(entry=f"subject/{subject}", subject=subject, revision=1, changed_at_ms=now_ms, **changes)
     return msgspec.structs.replace(current, revision=current.revision + 1, changed_at_ms=now_ms, **changes)
+
+
+def _check_unreferenced(state: RegistryState, subject: str, version: int, *, permanent: bool) -> None:
+    """A soft-deleted schema is still served by its id, so its references must not be deleted permanently."""
+    if schema_ids := state.list_referrers(subject, version, deleted=permanent):
+        raise errors.referenced_error(subject, version, schema_ids)
 
 
 def _check_writable(state: RegistryState, subject: str) -> None:

@@ -16,6 +16,7 @@ from typing import TypeVar
 import structlog
 
 from sixfold import clock as clocks
+from sixfold import errors
 from sixfold.bus import binding, own_events, validation
 from sixfold.bus.base import (
     EARLIEST,
@@ -290,6 +291,8 @@ class _Applier:
         try:
             if record.value is not None:
                 self._apply(await _decode(self._registry, record, self._look_up))
+        except errors.DeclarationError:  # an unusable schema is no fault of its records
+            raise
         except (DecodeError, ValueError) as error:
             await self._on_invalid(record, error)
         else:

@@ -30,7 +30,7 @@ from sixfold.devtools import keda, release_controller, topic_module
 from sixfold.devtools.kafka_acls import PRINCIPAL, Grant, list_required_grants, to_commands, to_strimzi
 from sixfold.errors import UsageError
 from sixfold.process import Process
-from sixfold.schema_registry import NotRegisteredError
+from sixfold.schema_registry import NotRegisteredError, SchemaUnavailableError, UnusableSchemaError
 from sixfold.schema_registry.resolver import SchemaResolver
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.search.scan import Budget
@@ -235,17 +235,20 @@ async def _generate_module(ctx: typer.Context, topic: str, settings: RegistrySet
         resolver = SchemaResolver(process, settings)
         stack.push_async_callback(resolver.close)
         for record, read in itertools.product(records, (topic_module.read_key, topic_module.read_value)):
-            with contextlib.suppress(DecodeError):  # `generate` reports it
+            try:
                 await resolver.decode_with_lookup(functools.partial(read, record, process.registry))
+            except (DecodeError, SchemaUnavailableError) as error:  # `generate` reports the others
+                if isinstance(error, UnusableSchemaError) and read is topic_module.read_value:
+                    raise UsageError(f"cannot generate a class for {topic}: {error}") from error
         return topic_module.generate(topic, records, process.registry, registered)
 
 
 async def _fetch_schemas(ctx: typer.Context, topic: str, settings: RegistrySettings) -> dict[str, Any]:
-    """Returns the latest schemas of the topic's `key` and `value`, as far as they are registered."""
+    """Returns the latest Avro schemas of the topic's `key` and `value`, as far as they are registered."""
     schemas = {}
     async with schema.opened(ctx, settings) as client:
         for part in ("key", "value"):
-            with contextlib.suppress(NotRegisteredError):
+            with contextlib.suppress(NotRegisteredError, UnusableSchemaError):
                 schemas[part] = (await client.version(f"{topic}-{part}")).schema
     return schemas
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import json
 import re
 import sys
 import textwrap
@@ -19,7 +20,7 @@ from sixfold.devtools import event_class, inferred_schema
 from sixfold.errors import UsageError
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError, avro, canonical, cloudevents, connect, conversion, debezium
+from sixfold_events import DecodeError, avro, canonical, cloudevents, connect, conversion, debezium, references
 from sixfold_events.avro import Schema
 from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 
@@ -89,6 +90,9 @@ def _read(encoded: bytes | None, headers: Sequence[cloudevents.Header], registry
     untyped_headers = [(name, value) for name, value in headers if name != "ce_type"]
     data = registry.decode_any(encoded, untyped_headers)
     if schema := registry.get_record_schema(encoded, headers):
+        if isinstance(schema, list) and (name := registry.record_name(encoded, headers)):
+            branch = next((branch for branch in schema if avro.get_record_name(branch) == name), schema)
+            schema = references.inline(json.dumps(branch), [json.dumps(schema)])  # it can use the types of others
         return Content(data, "avro", schema)
     if isinstance(data, dict) and data.keys() == {"schema", "payload"} and isinstance(data["schema"], dict):
         return Content(data["payload"], "connect-json", connect.to_avro_schema(data["schema"]))
@@ -165,8 +169,8 @@ def _read_samples(records: Sequence[Record], registry: TypeRegistry) -> tuple[li
         try:
             value = read_value(record, registry)
         except DecodeError as error:
-            advice = "; name its schema registry with --registry" if isinstance(error, UnknownSchemaError) else ""
-            reason = f"{error}{advice}"
+            advice = "; for Avro, name its schema registry with --registry. A class for Protobuf is written by hand"
+            reason = f"{error}{advice}" if isinstance(error, UnknownSchemaError) else str(error)
             continue
         key = None
         with contextlib.suppress(DecodeError):

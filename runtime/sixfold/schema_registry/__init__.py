@@ -8,6 +8,7 @@ process. `registration.py` implements `sixfold schemas register`. Without a regi
 from __future__ import annotations
 
 from sixfold import errors
+from sixfold_events import DecodeError
 
 # Errors of the registry client. They are defined here so that handling them does not import the client.
 
@@ -30,6 +31,10 @@ class NotRegisteredError(RegistryError):
 
 class IncompatibleError(RegistryError):
     """The schema violates the subject's compatibility level."""
+
+
+class UnusableSchemaError(RegistryError, errors.DeclarationError, DecodeError):
+    """No record with this registered schema can be read. It stops a function; a tool shows the record undecoded."""
 
 
 class RegistryUnavailableError(errors.TemporaryError):

@@ -20,22 +20,35 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 import httpx
+import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.concurrency.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
-from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
+from sixfold.schema_registry import (
+    IncompatibleError,
+    NotRegisteredError,
+    RegistryError,
+    RegistryUnavailableError,
+    UnusableSchemaError,
+)
 from sixfold.schema_registry.settings import EMBEDDED, EMBEDDED_PATH, RegistrySettings
 from sixfold.tls import trust
-from sixfold_events import canonical
+from sixfold_events import canonical, conversion, references
+from sixfold_events.types.schema_registry import SchemaReference
 
 CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"
 CACHED_MAX = 1_000
 """Maximum number of cached schemas, as in Confluent's clients."""
 _RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
 _BACKOFF_MAX_S = 5.0
+_FORMAT_ADVICE = {
+    "AVRO": "remove format= from its class",
+    "JSON": 'declare its class with format="json-schema"',
+    "PROTOBUF": "write its class by hand, with the message that protoc generates as format=",
+}
 
 
 class RegisteredSchema(NamedTuple):
@@ -83,7 +96,7 @@ class RegistryClient:
         self._data_dir = data_dir
         self._clock = clock or clocks.SystemClock()
         self._rng = rng or random.Random()  # noqa: S311 (spreads retries, guards nothing)
-        self._cached: dict[int | uuid.UUID, Any] = {}
+        self._cached: dict[tuple[int | uuid.UUID, str], Any] = {}
         self._preferred_index = 0
 
     async def __aenter__(self) -> Self:
@@ -99,16 +112,53 @@ class RegistryClient:
             await self._http.aclose()
             del self.__dict__["_http"]
 
-    async def get_schema(self, identifier: int | uuid.UUID) -> Any:
-        """The schema with this id or GUID, cached. Raises NotRegisteredError."""
-        if identifier not in self._cached:
+    async def get_schema(self, identifier: int | uuid.UUID, schema_type: str = "AVRO") -> Any:
+        """The schema with this id or GUID, cached. Raises NotRegisteredError and UnusableSchemaError."""
+        if (identifier, schema_type) not in self._cached:
             kind = "ids" if isinstance(identifier, int) else "guids"
             body = await self._request("GET", f"/schemas/{kind}/{identifier}")
-            _check_plain_avro(body, f"schema {identifier}")
             if len(self._cached) >= CACHED_MAX:
                 del self._cached[next(iter(self._cached))]
-            self._cached[identifier] = _parse_schema(body.get("schema"), f"schema {identifier}")
-        return self._cached[identifier]
+            self._cached[identifier, schema_type] = await self._parse_schema(body, schema_type, f"schema {identifier}")
+        return self._cached[identifier, schema_type]
+
+    async def _parse_schema(self, body: Mapping[str, Any], expected_type: str, description: str) -> Any:
+        """Returns the Avro schema of a response with its references inlined, or the text of another schema."""
+        schema_type = body.get("schemaType") or "AVRO"
+        if schema_type != expected_type:
+            advice = _FORMAT_ADVICE.get(schema_type, "annotate the handler's parameter as bytes")
+            raise UnusableSchemaError(
+                f"{description} has the type {schema_type}; expected {expected_type}. To use it, {advice}"
+            )
+        if schema_type != "AVRO":
+            return body.get("schema")
+        try:
+            schema = references.inline(str(body.get("schema")), await self._fetch_references(body))
+            conversion.check_writer_schema(schema)
+        except (canonical.InvalidSchemaError, msgspec.ValidationError) as error:
+            raise UnusableSchemaError(f"the registry returned an invalid {description}: {error}") from error
+        return schema
+
+    async def _fetch_references(self, body: Mapping[str, Any]) -> list[str]:
+        """Returns the texts of the schemas to which a response refers, directly or through others.
+
+        They are not cached by version, because a subject that was deleted permanently reuses its numbers.
+        """
+        texts: dict[str, str] = {}
+        pending = [body]
+        while pending:
+            for reference in msgspec.convert(pending.pop().get("references") or [], list[SchemaReference]):
+                path = f"/subjects/{_quote(reference.subject)}/versions/{reference.version}?deleted=true"
+                if path in texts:
+                    continue
+                try:
+                    pending.append(await self._request("GET", path))
+                except NotRegisteredError as error:
+                    missing = f"it refers to version {reference.version} of {reference.subject}, which is missing"
+                    raise canonical.InvalidSchemaError(missing) from error
+                texts[path] = str(pending[-1].get("schema"))
+                references.check_limits(texts.values())
+        return list(texts.values())
 
     async def register(self, subject: str, schema: Any) -> RegisteredSchema:
         """Registers `schema` as a version of `subject`, unless it already is one. Raises IncompatibleError."""
@@ -126,10 +176,8 @@ class RegistryClient:
     async def version(self, subject: str, version: int | None = None) -> SubjectVersion:
         """A version of a subject, by default the newest. Raises NotRegisteredError."""
         body = await self._request("GET", f"/subjects/{_quote(subject)}/versions/{version or 'latest'}")
-        _check_plain_avro(body, f"subject {subject}")
-        return SubjectVersion(
-            subject, body["version"], body["id"], _parse_schema(body.get("schema"), f"subject {subject}")
-        )
+        schema = await self._parse_schema(body, "AVRO", f"subject {subject}")
+        return SubjectVersion(subject, body["version"], body["id"], schema)
 
     async def get_latest(self, subject: str, kind: str) -> RegisteredSchema:
         """Returns the newest schema version of `subject`. Raises NotRegisteredError.
@@ -137,8 +185,7 @@ class RegistryClient:
         `kind` is the expected schema type: "PROTOBUF" or "JSON".
         """
         body = await self._request("GET", f"/subjects/{_quote(subject)}/versions/latest")
-        if (schema_type := body.get("schemaType", "AVRO")) != kind:
-            raise RegistryError(f"subject {subject} has schemas of type {schema_type}; expected {kind}")
+        await self._parse_schema(body, kind, f"subject {subject}")
         return _parse_registered(body)
 
     async def get_compatibility(self, subject: str = "") -> str:
@@ -207,25 +254,12 @@ class RegistryClient:
         return httpx.AsyncClient(verify=context, timeout=settings.timeout_s, trust_env=False)
 
 
-def _check_plain_avro(body: Mapping[str, Any], name: str) -> None:
-    if body.get("schemaType", "AVRO") != "AVRO" or body.get("references"):
-        problem = "references to others" if body.get("references") else f"type {body['schemaType']}"
-        raise RegistryError(f"{name} has {problem}; expected an Avro schema without references")
-
-
 def _quote(text: str) -> str:
     return urllib.parse.quote(text, safe="")
 
 
 def _build_body(schema: Any) -> dict[str, str]:
     return {"schema": json.dumps(schema)}
-
-
-def _parse_schema(text: Any, description: str) -> Any:
-    try:
-        return canonical.parse(str(text))
-    except canonical.InvalidSchemaError as error:
-        raise RegistryError(f"the registry returned an invalid {description}: {error}") from error
 
 
 def _parse_registered(body: Mapping[str, Any]) -> RegisteredSchema:

@@ -82,12 +82,18 @@ class SchemaResolver:
         """Looks up the schema of a record, which can then be decoded.
 
         Raises SchemaUnavailableError if the schema is unknown so far, and RegistryUnavailableError if the registry does
-        not respond; both are temporary. Raises DecodeError if it was unknown for `UNKNOWN_TIMEOUT_S`, or is unusable.
+        not respond; both are temporary. Raises UnusableSchemaError, and DecodeError after `UNKNOWN_TIMEOUT_S`.
         """
         if isinstance(unknown, UnknownSubjectError):
             await self._resolve_subject(unknown)
             return
         identifier = unknown.identifier
+        if unknown.is_protobuf:  # which is read without its schema, so only another type matters
+            if self._client is not None:
+                with contextlib.suppress(schema_registry.NotRegisteredError):
+                    await self._client.get_schema(identifier, "PROTOBUF")
+            self._process.registry.protobuf_ids.add(identifier)
+            return
         async with self._lock:
             if identifier in self._resolved:
                 return
@@ -101,12 +107,11 @@ class SchemaResolver:
                 since_s = now_s if missing is None else missing.since_s
                 retry_at_s = now_s + min(max(now_s - since_s, RETRY_DELAY_S), RETRY_DELAY_MAX_S)
                 missing = self._missing[identifier] = _MissingSchema(since_s, retry_at_s, reason)
+            cause = f"unknown schema id {identifier}" if self._client is not None else str(unknown)
             if now_s - missing.since_s >= UNKNOWN_TIMEOUT_S:
-                waited = f"{unknown}. It remained unknown for {UNKNOWN_TIMEOUT_S / 60:g} minutes"
+                waited = f"{cause}. It remained unknown for {UNKNOWN_TIMEOUT_S / 60:g} minutes"
                 raise DecodeError(f"{waited}{missing.reason}")
-            raise schema_registry.SchemaUnavailableError(
-                f"{unknown}{missing.reason}", delay_s=missing.retry_at_s - now_s
-            )
+            raise schema_registry.SchemaUnavailableError(f"{cause}{missing.reason}", delay_s=missing.retry_at_s - now_s)
 
     async def _resolve_subject(self, unknown: UnknownSubjectError) -> None:
         """Without a registry, a subject of keys exists if Sixfold has announced the schema of the record's key."""
@@ -118,6 +123,8 @@ class SchemaResolver:
                     schemas = [(await self._client.version(unknown.subject, number)).schema for number in numbers]
             elif self._announced is not None and unknown.subject.endswith("-key"):
                 schemas = list(filter(None, [await self._announced.find(unknown.identifier)]))
+        except schema_registry.UnusableSchemaError:
+            raise
         except (schema_registry.RegistryError, BusError) as error:
             raise schema_registry.RegistryUnavailableError(f"cannot read {unknown.subject}: {error}") from error
         self._process.registry.set_record_names(unknown.subject, map(avro.get_record_name, schemas))
@@ -138,12 +145,12 @@ class SchemaResolver:
         if self._client is not None:
             try:
                 return await self._client.get_schema(unknown.identifier), ""
+            except schema_registry.UnusableSchemaError:
+                raise
             except schema_registry.RegistryError as error:
                 if error.status in (401, 403):
                     raise schema_registry.RegistryUnavailableError(str(error)) from error  # the record is not at fault
                 reason = f"; the schema registry says: {error}"
-                if not error.status:
-                    raise DecodeError(f"{unknown}{reason}") from error
         if self._announced is not None:
             try:
                 return await self._announced.find(unknown.identifier), reason
@@ -155,7 +162,7 @@ class SchemaResolver:
         try:
             self._process.registry.add_schema(unknown.identifier, schema)
         except SchemaConflictError as error:
-            raise DecodeError(f"{unknown}; {error}") from error
+            raise schema_registry.UnusableSchemaError(str(error)) from error
         self._missing.pop(unknown.identifier, None)
         self._resolved.add(unknown.identifier)
 

@@ -93,6 +93,8 @@ class RowPublisher:
                     events[row] = await self._encode(
                         msgspec.json.decode(row.payload, type=StoredEvent), rejected_schemas
                     )
+                except RegistryError:  # an unusable schema is no fault of the row
+                    raise
                 except (DecodeError, msgspec.DecodeError, encryption.KeyRejectedError) as error:
                     failures.add(row, error)
         return events, failures

@@ -151,8 +151,9 @@ class EventDecoder:
         """Selects the class of a record without headers. Remembers it if `prefix`, a brace or a schema id, decides."""
         cls = self._select_class(record, b"")
         is_only_class = len(self._untyped_candidates.get(record.topic, self._filtered_classes)) == 1
+        is_single_type = prefix[:1] == b"\0" and not self._registry.has_union(prefix)
         if isinstance(cls, type) and (
-            (prefix == b"{" and is_only_class) or (prefix[:1] == b"\0" and cls.__event__.format == "avro")
+            (prefix == b"{" and is_only_class) or (is_single_type and cls.__event__.format == "avro")
         ):
             self._classes_by_prefix[record.topic, prefix] = cls
         return cls

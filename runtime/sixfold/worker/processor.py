@@ -27,7 +27,7 @@ from sixfold.declaration.key_by import KeyByFunction, get_copied_type
 from sixfold.invocation import request_reply
 from sixfold.invocation.effects import Effects
 from sixfold.process import Process
-from sixfold.schema_registry import resolver
+from sixfold.schema_registry import UnusableSchemaError, resolver
 from sixfold.state import deduplication, timers
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters
@@ -167,6 +167,11 @@ class Processor(abc.ABC):
         decode = functools.partial(resolver.decode_with_lookup, self._process, functools.partial(self._decode, record))
         try:
             return await self._outputs.copartitioning.decode_and_admit(record, decode)
+        except UnusableSchemaError as error:
+            raise UnusableSchemaError(
+                f"{error}. {self._function.name} stops at {record.topic}:{record.partition}:{record.offset}; fix the "
+                "cause and start it again, or skip the record with `sixfold rewind`"
+            ) from error
         except DecodeError as error:  # also if the schema was not found in time
             if record.topic in own_events.list_topics(self._function.on):
                 own_events.check_skippable(self._process.registry, record, error)

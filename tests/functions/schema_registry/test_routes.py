@@ -38,7 +38,7 @@ async def test_confluents_client_registers_finds_checks_and_deletes(registry: Ru
     def use(client: Any) -> None:
         first = client.register_schema_full_response("a", one)
         second = client.register_schema("a", two, normalize_schemas=True)
-        assert (client.get_schema_types(), client.get_contexts()) == (["AVRO"], ["."])
+        assert (client.get_schema_types(), client.get_contexts()) == (["AVRO", "JSON", "PROTOBUF"], ["."])
         client.clear_caches()
         assert json.loads(client.get_schema_by_guid(first.guid).schema_str) == V1
         assert client.lookup_schema("a", two).version == 2
@@ -147,7 +147,9 @@ REJECTIONS: list[tuple[str, str, Any, int, int]] = [
     ("POST", "/subjects/there/versions", {"schema": "{"}, 422, 42201),
     ("POST", "/subjects/there/versions", {"schema": '{"type":"nonsense"}'}, 422, 42201),
     ("POST", "/subjects/there/versions", {}, 422, 42201),
-    ("POST", "/subjects/there/versions", build_body(V1, schemaType="PROTOBUF"), 422, 42201),
+    ("POST", "/subjects/there/versions", build_body(V1, schemaType="XML"), 422, 42201),
+    ("POST", "/subjects/json/versions", {"schema": "{", "schemaType": "JSON"}, 422, 42201),
+    ("POST", "/subjects/there/versions", build_body(V1, schemaType="JSON"), 409, 409),
     ("POST", "/subjects/there/versions", build_body(V1, references=[{"name": "x"}]), 422, 42201),
     ("POST", "/subjects/there/versions", build_body(V1, ruleSet={"domainRules": []}), 422, 42201),
     ("POST", "/subjects/there/versions", build_body(V1, id="seven"), 422, 42201),

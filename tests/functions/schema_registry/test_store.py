@@ -61,7 +61,7 @@ async def test_two_gateways_at_once_give_each_schema_a_version_of_its_own(bus_lo
 
 @pytest.mark.parametrize(("order", "subject"), [("purge first", "b"), ("purge last", "b"), ("purge last", "a")])
 async def test_a_schema_that_is_purged_and_registered_at_once_keeps_its_text(order: str, subject: str) -> None:
-    sent = subjects.parse_schema(build_body(schema("R")))
+    sent = subjects.parse_schema(subjects.RegistryState(), build_body(schema("R")))
     async with Harness(events=[SchemaRegistered, SubjectChanged], topics=topics.TOPICS) as harness:
         store = Store(harness.process)
         await store.write(lambda state, now_ms: subjects.register(state, "a", sent, now_ms))
@@ -165,7 +165,7 @@ def test_concurrent_gateways_crashes_and_compaction_lose_nothing(steps: list[tup
         if verb == "decide" and not gateway.pending_events:
             gateway.read()
             gateway.subject = subject
-            gateway.sent = subjects.parse_schema(build_body(text))
+            gateway.sent = subjects.parse_schema(subjects.RegistryState(), build_body(text))
             gateway.decide()
         elif verb == "write":
             change = gateway.write()

@@ -134,7 +134,7 @@ async def test_another_registry_replaces_an_unreachable_one() -> None:
         (StubResponse(409, {"error_code": 409, "message": "breaks"}), IncompatibleError, "breaks"),
         (StubResponse(200, b"<html>"), RegistryError, "check its URL"),
         (StubResponse(200, {"schema": "{}", "schemaType": "JSON"}), RegistryError, "type JSON"),
-        (StubResponse(200, {"schema": '"x"', "references": [{"name": "x"}]}), RegistryError, "references"),
+        (StubResponse(200, {"schema": '"x"', "references": [{"name": "x"}]}), RegistryError, "field `subject`"),
         (StubResponse(200, {"schema": "{"}), RegistryError, "returned an invalid"),
     ],
 )

@@ -131,18 +131,6 @@ async def test_a_function_reads_what_confluents_serializer_writes(confluent: Any
         assert running.worker(function).counters.failures == 0
 
 
-@pytest.mark.parametrize("function", [one, many], ids=lambda candidate: str(candidate.name))
-async def test_records_with_an_unusable_schema_are_dead_lettered(
-    monkeypatch: pytest.MonkeyPatch, function: AnyFunction
-) -> None:
-    async with serve_responses(StubResponse(200, {"schema": "message A {}", "schemaType": "PROTOBUF"})) as app:
-        monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
-        async with harness(function) as running:
-            await deliver(running, RECORD)
-            [letter] = await running.dead_letters(function)
-            assert "has type PROTOBUF" in letter.error_message
-
-
 BUSY = StubResponse(503, {"error_code": 50301, "message": "no leader"})
 REJECTED = StubResponse(401, {"error_code": 401, "message": "expired"})
 UNKNOWN = StubResponse(404, {"error_code": 40403, "message": "Schema 7 not found"})
@@ -257,7 +245,7 @@ class Shipped(Event, topic="shop", format="json-schema"):
 async def test_protobuf_and_json_are_written_with_the_id_of_their_newest_schema(
     event: Any, kind: str, identifier: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Confluent's deserializers read it. The registry must be another one, because ours has only Avro."""
+    """Confluent's deserializers read it."""
     guid = uuid.UUID(int=7)
     version = {"subject": "shop-value", "version": 2, "id": 7, "guid": str(guid), "schemaType": kind}
     monkeypatch.setenv("SIXFOLD_REGISTRY_SUBJECTS", "topic")
