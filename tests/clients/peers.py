@@ -44,6 +44,8 @@ GUARDS = ("vault=2.0.1", "cosign=3.0.4")
 SOPS = ("go-sops=3.13.1",)
 """As above. The package `sops` is an early version in Python."""
 JAVASCRIPT = Path(__file__).parent / "javascript"
+KAFKAJS = Path(__file__).parent / "kafkajs"
+GO = Path(__file__).parent / "go"
 VECTORS = "json_web_signature_test.json"
 FETCH_TIMEOUT_S = 900
 
@@ -72,8 +74,18 @@ def token_vectors() -> Path:
 
 def node_modules() -> Path:
     """A directory with the JavaScript SDK installed as the lock file says. Raises InstallError."""
-    pinned = "".join((JAVASCRIPT / name).read_text() for name in ("package.json", "package-lock.json"))
-    return _fetch_cached("javascript", pinned, _fetch_node_modules)
+    return _install_node_modules(JAVASCRIPT)
+
+
+def kafkajs() -> Path:
+    """A directory with kafkajs and its client of a schema registry. Raises InstallError."""
+    return _install_node_modules(KAFKAJS)
+
+
+def go_clients() -> Path:
+    """The program in `go/`, built with the modules of its `go.sum`. Raises InstallError."""
+    pinned = "".join(path.read_text() for path in sorted(GO.iterdir()))
+    return _fetch_cached("go", pinned, _build_go) / "clients"
 
 
 def terraform() -> Path:
@@ -104,10 +116,19 @@ def _fetch(scratch: Path, name: str, pinned: str, package: str) -> None:
     shutil.rmtree(scratch / package)
 
 
-def _fetch_node_modules(scratch: Path) -> None:
-    for name in ("package.json", "package-lock.json"):
-        shutil.copy(JAVASCRIPT / name, scratch)
-    _run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--silent", "--prefix", str(scratch))
+def _install_node_modules(project: Path) -> Path:
+    files = [project / "package.json", project / "package-lock.json"]
+
+    def install(scratch: Path) -> None:
+        for file in files:
+            shutil.copy(file, scratch)
+        _run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--silent", "--prefix", str(scratch))
+
+    return _fetch_cached(project.name, "".join(file.read_text() for file in files), install)
+
+
+def _build_go(scratch: Path) -> None:
+    _run("go", "build", "-C", str(GO), "-buildvcs=false", "-o", str(scratch / "clients"))
 
 
 def _fetch_packages(scratch: Path, packages: tuple[str, ...]) -> None:
