@@ -386,11 +386,16 @@ class _Plan:
         return values[0]
 
     def _plan_list(self, schema: Any, target: Any) -> scalars.Conversion:
-        adapt_item = self._converter.get_plan(schema.get("items", NO_SCHEMA), _get_item_hint(target)).adapt
+        get_plan = functools.partial(self._converter.get_plan, schema.get("items", NO_SCHEMA))
+        adapt_item = get_plan(_get_item_hint(target)).adapt
         collect = tuple if typing.get_origin(target) is tuple else list
+        has_positions = collect is tuple and Ellipsis not in typing.get_args(target)
+        positions = [get_plan(hint) for hint in typing.get_args(target)] if has_positions else []
 
         def adapt_list(datum: list[Any]) -> Any:
             try:
+                if positions and len(positions) == len(datum):
+                    return tuple(plan.adapt(item) for plan, item in zip(positions, datum, strict=True))
                 return collect(map(adapt_item, datum))
             except Exception as error:
                 raise _outer_error(error, "[]") from None

@@ -10,14 +10,13 @@ from __future__ import annotations
 import datetime
 import decimal
 import functools
-import re
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import inspect
 
-from sixfold_events import conversion, models
+from sixfold_events import connect, conversion, models, scalars
 from sixfold_events.errors import EventDataError
 
 T = TypeVar("T")
@@ -28,9 +27,6 @@ _EXACT_KINDS = (inspect.StrType, inspect.IntType, inspect.BoolType)
 _QUIET = decimal.Context(traps=[])
 _ANY = inspect.AnyType()
 _NAMES_LISTED_MAX = 20
-_NANOSECONDS = re.compile(r"(\.\d{6})\d+(?=[Ss]?$|[Zz+-])")
-_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,19}")
-_SECONDS = re.compile(r"^(-?)([0-9.]+)s$")
 _MASK = bytes.maketrans(b"123456789,[- \t\r\n", b"000000000:::::::")
 """Turns each digit into 0, and what can precede a number into a colon."""
 
@@ -162,9 +158,9 @@ def adapt(value: Any, kind: Any, *, is_lenient: bool = False, path: str = "") ->
             for index, item in enumerate(value)
         ]
     if isinstance(value, str) and isinstance(kind, TIME_KINDS):
-        return _NANOSECONDS.sub(r"\1", _SECONDS.sub(r"\1PT\2S", value) if is_lenient else value)
-    if isinstance(value, str) and isinstance(kind, inspect.IntType) and is_lenient and _INTEGER.fullmatch(value):
-        return int(value)
+        return connect.cut_to_microseconds(scalars.to_iso_duration(value) if is_lenient else value)
+    if isinstance(value, str) and isinstance(kind, inspect.IntType) and is_lenient:
+        return scalars.parse_integer(value)
     if isinstance(value, Number):
         return str(value) if isinstance(kind, inspect.DecimalType) else float(value)
     if type(value) is int and isinstance(kind, inspect.FloatType):

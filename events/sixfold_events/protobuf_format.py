@@ -222,8 +222,9 @@ def _build_struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Co
         has_default = field.has_default_value and field.containing_oneof is None
         can_be_absent = field.has_presence and not has_default
         convert = _build_field_converter(info.type, field, converters)
-        is_inexact = field.cpp_type != field.CPPTYPE_DOUBLE and _find_kind(info.type, _INEXACT_KINDS) is not None
-        fields.append((field.name, can_be_absent, nullable, _adapt(convert, info.type) if is_inexact else convert))
+        adapted_kinds = (*_INEXACT_KINDS, inspect.IntType) if field.type == field.TYPE_STRING else _INEXACT_KINDS
+        is_adapted = field.cpp_type != field.CPPTYPE_DOUBLE and _find_kind(info.type, adapted_kinds) is not None
+        fields.append((field.name, can_be_absent, nullable, _adapt(convert, info.type) if is_adapted else convert))
     return read
 
 

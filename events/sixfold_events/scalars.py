@@ -16,6 +16,7 @@ timestamp                                 `date`               the day; an error
 duration, Debezium's MicroDuration        `timedelta`          the duration; an error if it has months
 a number without a logical type           a time               an error, because its unit is unknown
 string                                    a time, `Decimal`    the value that the text describes
+string                                    `int`                the number, as Protobuf's JSON writes one of 64 bits
 string                                    a class, dict, list  the JSON in the text
 string, bytes                             `bytes`, `str`       the same text in UTF-8
 ========================================  ===================  ====================================================
@@ -26,6 +27,7 @@ from __future__ import annotations
 import base64
 import datetime
 import decimal
+import re
 import struct
 import typing
 import uuid
@@ -39,6 +41,8 @@ from sixfold_events import connect, models
 Conversion = Callable[[Any], Any]
 
 _TIMES = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
+_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,19}")
+_SECONDS = re.compile(r"^(-?)([0-9.]+)s$")
 _DURATION = struct.Struct("<III")
 decode_json = msgspec.json.Decoder(float_hook=decimal.Decimal).decode
 """Keeps all digits of each number."""
@@ -54,6 +58,16 @@ def parse_json(text: str) -> Any:
         return decode_json(text)
     except msgspec.DecodeError:
         return text
+
+
+def parse_integer(text: str) -> Any:
+    """Returns other text unchanged, for the validation to reject."""
+    return int(text) if _INTEGER.fullmatch(text) else text
+
+
+def to_iso_duration(text: str) -> str:
+    """Converts the text of a duration in Protobuf's JSON, such as `1.5s`. Returns other text unchanged."""
+    return _SECONDS.sub(r"\1PT\2S", text)
 
 
 def _to_float(number: int | decimal.Decimal) -> float:
@@ -115,7 +129,10 @@ _PLAIN: dict[tuple[type, Any], Conversion] = {
     (str, decimal.Decimal): _parse_decimal,
     (dict, decimal.Decimal): _parse_variable_decimal,
     (str, datetime.date): lambda text: text.removesuffix("Z"),
-    **{(str, time): connect.cut_to_microseconds for time in (datetime.datetime, datetime.time, datetime.timedelta)},
+    (str, int): parse_integer,
+    (str, datetime.datetime): connect.cut_to_microseconds,
+    (str, datetime.time): connect.cut_to_microseconds,
+    (str, datetime.timedelta): lambda text: connect.cut_to_microseconds(to_iso_duration(text)),
 }
 """By the type of a datum without a logical type, and that of the field."""
 _LOGICAL: dict[tuple[type, Any], Conversion] = {

@@ -201,6 +201,15 @@ EDGES = {
     ),
     "empty text": text(str, "", ""),
     "zero": integer(int, 0, 0),
+    "a 64-bit integer as text": text(int, 2**63 - 1, str(2**63 - 1)),
+    "seconds as Protobuf's JSON writes them": text(timedelta, timedelta(seconds=1.5), "1.5000009s"),
+    "the last nanosecond of March in a pair": Edge(
+        tuple[str, datetime],
+        ("end", END_OF_MARCH),
+        '["end", "2026-03-31T23:59:59.999999999Z"]',
+        Stored(STRINGS, ["end", "2026-03-31T23:59:59.999999999Z"]),
+        None,
+    ),
     "an empty list": Edge(list[str], [], "[]", Stored(STRINGS, []), Stored("repeated string", [])),
     "null for an optional field": Edge(
         datetime | None, None, "null", Stored(["null", "string"], None), Stored("Timestamp", None)
@@ -234,7 +243,7 @@ def build_record(name: str, **fields: Stored) -> Stored:
 
 
 def read_avro(kind: str, edge: Edge, *, rows: bool) -> Any:
-    is_writable = edge.hint is not timedelta and edge.default is None  # any class can read Avro
+    is_writable = edge.hint not in (timedelta, tuple[str, datetime]) and edge.default is None  # any class can read Avro
     cls = declare(kind, edge, format="avro" if is_writable else "json", key="id", rows=rows)
     record = build_record("Value", id=Stored("long", 1), edge=edge.avro)
     if kind == "Struct":
