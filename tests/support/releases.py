@@ -21,7 +21,7 @@ from sixfold_events import Event
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-FIRST_RELEASE = "ccb25c5ce61cb8eeaed048021866ddcb49068add"
+FIRST_RELEASE = "10fac64035f3ba82d37e0b1cc351463f812af9bd"
 """The commit that stands for version 0.1.0 until it has a tag. It has the last generated stored data."""
 WHEEL_SOURCES = ("runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE")
 
