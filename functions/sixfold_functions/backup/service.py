@@ -405,7 +405,9 @@ class BackupService:
             warnings += volumes.format_left_out_warning(self._writer.foreign_topics)
         if self._pending_points and self._pending_points[-1].at_ms - self._pending_points[0].at_ms > 10_000:
             names = ", ".join(self._find_lagging_volumes(self._pending_points[0]))
-            warnings.append(f"waiting for the backup of volume {names}; start it, or see `sixfold logs volume.backup`")
+            warnings.append(
+                f"waiting for the backup of volume {names}; see `sixfold status` and `sixfold logs volume.backup`"
+            )
         return warnings
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -35,7 +36,7 @@ async def sync(process: Process) -> None:
     announced = (await locations.load(process.require_bus(), process.registry, DEFAULT_VOLUME)).store
     if not zones.get_home_url(process.data_dir):
         path.unlink(missing_ok=True)
-        current = await _call_store(_identify, process.data_dir)
+        current = await _call_store(functools.partial(_identify, announced), process.data_dir)
         if current != announced:
             await locations.publish(process, DEFAULT_VOLUME, current)
             await zone_client.notify(process)
@@ -78,8 +79,11 @@ def _read_id(store: object_store.Store) -> str:
     return ""
 
 
-def _identify(data_dir: Path) -> VolumeStoreLocated:
+def _identify(announced: VolumeStoreLocated | None, data_dir: Path) -> VolumeStoreLocated:
     store = open_store(data_dir)
     if not _read_id(store):
+        is_known = announced and announced.url == store.url != settings.list_backup_urls(data_dir)[0]
+        if is_known and not store.names():  # an id would make the backups continue in an empty mount point
+            raise object_store.StoreError(f"{store.url} is empty; mount it again, or run `sixfold backup start` there")
         store.replace(_ID_OBJECT, uuid.uuid4().hex.encode())
     return VolumeStoreLocated(url=store.url, store_id=_read_id(store))

@@ -102,8 +102,8 @@ def describe_unknown(registry: TypeRegistry, record: Record, error: Exception | 
         return "" if event_type in list_installed_types() else f"the unknown event type {event_type!r}"
     if error is None or not list_topics([cls]):
         return ""
-    if _is_unknown_symbol(error) or _is_unknown_symbol(error.__cause__):
-        return f"an unknown value in {event_type} ({error})"
+    for cause in filter(_is_unknown_symbol, (error, error.__cause__, error.__context__)):
+        return f"an unknown value in {event_type} ({cause})"
     if isinstance(error, DecodeError) and schema_id != avro.codec(cls).id:
         return f"{event_type} with the schema {schema_id}"
     return ""

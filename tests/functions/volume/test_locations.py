@@ -122,6 +122,20 @@ async def test_a_zone_uses_the_home_zones_store_only_while_it_sees_it(
             await use
 
 
+async def test_the_home_zone_writes_nothing_into_an_empty_mount_point(
+    volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    home = volume.process("supervisor")
+    directory = tmp_path_factory.mktemp("mount") / "volumes"
+    settings.set_backup_url(home.data_dir, directory.as_uri())
+    enter_zone(monkeypatch, "a")
+    await shared_store.sync(home)
+    shutil.rmtree(directory)
+    with pytest.raises(StoreError, match="mount it again"):
+        await shared_store.sync(home)
+    assert not directory.exists()
+
+
 async def test_no_snapshot_goes_to_a_store_that_only_one_machine_has(volume: InProcessVolume) -> None:
     async def read_state() -> AsyncIterator[bytes]:
         yield b"state"

@@ -122,8 +122,8 @@ async def test_records_are_dead_lettered_if_their_schema_is_not_announced_within
         assert "configure its schema registry (SIXFOLD_REGISTRY_URL)" in letters[-1].error_message
 
 
-async def test_an_announced_schema_can_have_any_field_names() -> None:
-    class Towed(Event, rename="kebab"):
+async def test_an_announced_schema_can_have_renamed_fields() -> None:
+    class Towed(Event, rename="camel"):
         number_plate: str
 
     async with Harness(events=[Towed]) as harness:
