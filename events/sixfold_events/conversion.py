@@ -367,6 +367,8 @@ class _Plan:
         """Takes the member that has the name of the record or the type of the value, or else the only one that fits."""
         get_plan = functools.partial(self._converter.get_plan, schema)
         stored_type = type(scalars.find_conversion(type(datum), schema, Any)(datum))
+        if isinstance(datum, decimal.Decimal) and decimal.Decimal in self._members and not scalars.is_float(datum):
+            stored_type = decimal.Decimal  # a number in JSON
         if schema["type"] == "record" and stored_type is dict:
             exact = [member for member in self._members if _has_name(schema, member)]
         else:

@@ -7,10 +7,12 @@ also accepts Go's null for a collection with a default, and Protobuf's `"250"` f
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import decimal
 import functools
-from collections.abc import Callable
+import typing
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -102,8 +104,10 @@ def _list_marks(hint: Any) -> list[bytes]:
     marks = [b".0000000"] if models.contains(hint, *times) else []
     if models.contains(hint, float):
         marks.append(b":0000000000000000")
-    if models.has_pydantic(hint) and models.contains(hint, decimal.Decimal):
-        marks += [b".00000000", b"00000000."]
+        marks += [b'"0000000000000000'] if models.has_pydantic(hint) else []
+    unions = map(conversion.list_members, models.list_types(hint))
+    if any(decimal.Decimal in members and (float in members or models.has_pydantic(hint)) for members in unions):
+        marks += [b".00000000", b"00000000.", b":0000000000000000"]
     return marks
 
 
@@ -115,17 +119,25 @@ class _Field(NamedTuple):
     is_strict: bool = False
 
 
-def _describe(hint: Any) -> inspect.Type:
-    try:
+def _describe(hint: Any, enclosing: tuple[Any, ...] = ()) -> inspect.Type:
+    with contextlib.suppress(TypeError):  # raised for a union that only pydantic or Avro has
         return inspect.type_info(hint)
-    except TypeError:  # a union that only pydantic or Avro has
-        return _ANY
+    describe = functools.partial(_describe, enclosing=(*enclosing, hint))
+    if hint not in enclosing and (members := conversion.list_members(hint)) != [hint]:
+        return inspect.UnionType(tuple(map(describe, members)))
+    origin = typing.get_origin(hint)
+    if hint in enclosing or not isinstance(origin, type) or not issubclass(origin, Collection):
+        return inspect.CustomType(hint)
+    kinds = [describe(argument) for argument in typing.get_args(hint) if argument is not Ellipsis]
+    if issubclass(origin, Mapping):
+        return inspect.DictType(kinds[0], kinds[-1])
+    return inspect.ListType(kinds[0]) if len(kinds) == 1 else inspect.TupleType(tuple(kinds))
 
 
 def _index_fields(kind: Any) -> dict[str, _Field]:
     """Returns the fields of a class by each name under which they are read; nothing for another type."""
     cls = getattr(kind, "cls", None)
-    return {} if cls is None else _index_class_fields(cls)
+    return _index_class_fields(cls) if isinstance(cls, type) or hasattr(kind, "fields") else {}
 
 
 @functools.cache
@@ -161,23 +173,19 @@ def adapt(value: Any, kind: Any, *, is_lenient: bool = False, path: str = "") ->
         return connect.cut_to_microseconds(scalars.to_iso_duration(value) if is_lenient else value)
     if isinstance(value, str) and isinstance(kind, inspect.IntType) and is_lenient:
         return scalars.parse_integer(value)
-    if isinstance(value, Number):
-        return str(value) if isinstance(kind, inspect.DecimalType) else float(value)
-    if type(value) is int and isinstance(kind, inspect.FloatType):
-        rounded = float(decimal.Decimal(value))
-        if value not in (rounded, decimal.Decimal(repr(rounded))):  # Go and JavaScript print 1e20 as an integer
-            reason = "a float would round this integer; declare the field as int or Decimal"
-            raise EventDataError(reason, field=path.removeprefix("."))
-    return value
+    if isinstance(kind, inspect.DecimalType) and (isinstance(value, Number) or scalars.is_rounded_integer(value)):
+        return str(value)
+    if isinstance(kind, inspect.FloatType) and scalars.is_rounded_integer(value):
+        reason = "a float would round this integer; declare the field as int or Decimal"
+        raise EventDataError(reason, field=path.removeprefix("."))
+    return float(value) if isinstance(value, Number) else value
 
 
 def _adapt_object(data: dict[str, Any], kind: Any, *, is_lenient: bool, path: str) -> dict[str, Any]:
     fields = _index_fields(kind)
     adapted = {}
     for name, value in data.items():
-        field = fields.get(name) or _Field(
-            adapt(name, getattr(kind, "key_type", _ANY)), getattr(kind, "value_type", _ANY)
-        )
+        field = fields.get(name) or _Field(adapt(name, getattr(kind, "key_type", _ANY)), _find_value_kind(kind, name))
         accepts_dialects = is_lenient and not field.is_strict
         is_nil = (
             value is None and accepts_dialects and isinstance(field.kind, _COLLECTION_KINDS) and not field.is_required
@@ -188,22 +196,50 @@ def _adapt_object(data: dict[str, Any], kind: Any, *, is_lenient: bool, path: st
     return adapted
 
 
+def _find_value_kind(kind: Any, name: str) -> Any:
+    """Returns the type of the member `name` of an object. For a union, it is the union of those types."""
+    if isinstance(kind, inspect.UnionType):
+        return inspect.UnionType(tuple(_find_value_kind(member, name) for member in kind.types))
+    field = _index_fields(kind).get(name)
+    return field.kind if field else getattr(kind, "value_type", _ANY)
+
+
 def _select(kind: Any, value: Any) -> Any:
-    """Returns the member of a union that reads `value`."""
+    """Returns the member of a union that reads `value`; for an object or an array, all those that may read it."""
     if isinstance(kind, inspect.Metadata):
         return _select(kind.type, value)
     if isinstance(kind, inspect.CustomType):
         if models.is_root_model(kind.cls):
             return _select(_index_fields(kind)["root"].kind, value)
-        return kind if models.has_fields(kind.cls) else _describe(models.get_plain_type(kind.cls))
+        kind = kind if models.has_fields(kind.cls) else _describe(models.get_plain_type(kind.cls))
     if not isinstance(kind, inspect.UnionType):
         return kind
     members = [_select(member, value) for member in kind.types if not isinstance(member, inspect.NoneType)]
-    return next((member for member in members if len(members) == 1 or _is_member_for(member, value)), _ANY)
-
-
-def _is_member_for(kind: Any, value: Any) -> bool:
+    if len(members) > 1 and isinstance(value, dict):
+        members = [member for member in members if _is_member_for(member, value)]
+    if len(members) == 1:
+        return members[0]
     if isinstance(value, dict):
-        tag_field = getattr(kind, "tag_field", None)
-        return value.get(tag_field) == kind.tag if tag_field else bool(_index_fields(kind)) or hasattr(kind, "key_type")
-    return hasattr(kind, "item_type") if isinstance(value, list) else isinstance(kind, TIME_KINDS)
+        return inspect.UnionType(tuple(members))
+    if isinstance(value, list):
+        items = [member.item_type for member in members if hasattr(member, "item_type")]
+        return inspect.ListType(inspect.UnionType(tuple(items)))
+    return next((member for cls in _rank_kinds(value) for member in members if isinstance(member, cls)), _ANY)
+
+
+def _rank_kinds(value: Any) -> tuple[type, ...]:
+    """Returns the members that a union may have for a single value, first those that keep it unchanged."""
+    if isinstance(value, str):
+        return (inspect.StrType, inspect.DecimalType, *TIME_KINDS)
+    if not isinstance(value, Number):
+        return (inspect.IntType, inspect.AnyType, inspect.DecimalType, inspect.FloatType)
+    return (inspect.FloatType, inspect.DecimalType) if scalars.is_float(value) else (inspect.DecimalType,)
+
+
+def _is_member_for(kind: Any, data: dict[str, Any]) -> bool:
+    if tag_field := getattr(kind, "tag_field", None):
+        return bool(data.get(tag_field) == kind.tag)
+    fields = _index_fields(kind)
+    tags = [(name, field.kind.values) for name, field in fields.items() if isinstance(field.kind, inspect.LiteralType)]
+    has_other_tag = any(data[name] not in values for name, values in tags if name in data)
+    return not has_other_tag and (bool(fields) or isinstance(kind, inspect.DictType | inspect.UnionType))

@@ -46,6 +46,8 @@ def encode(value: Any, handled: plain.PlainEvent | None = None) -> Encoded:
         is_read_model = handled is not None and type(value) is type(handled.value) and models.has_fields(type(value))
         if is_read_model and handled is not None and handled.source is not None:
             return _encode_forwarded(value, handled, handled.source)
+        if handled is not None and value is handled.value and handled.source and _is_data_of(value, handled.source):
+            return Encoded(handled.source)
         return Encoded(_encode(_to_data(value)))
     except msgspec.ValidationError as error:
         raise to_data_error(error) from None
@@ -53,6 +55,14 @@ def encode(value: Any, handled: plain.PlainEvent | None = None) -> Encoded:
         raise EventDataError(
             f"cannot write a {type(value).__name__} as JSON: {error}; convert it, or emit bytes"
         ) from None
+
+
+def _is_data_of(value: Any, source: bytes) -> bool:
+    """Whether `value` is the parsed JSON `source`. Equal values can have another JSON, such as 1 and True."""
+    try:
+        return bool(value == (read := msgspec.json.decode(source))) and _encode(value) == _encode(read)
+    except (msgspec.DecodeError, TypeError, ValueError):  # the last two for values of NumPy
+        return False
 
 
 def _is_unchanged(model: Any, handled: plain.PlainEvent, source: bytes) -> bool:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import datetime
 import decimal
 import functools
-import operator
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -26,6 +25,7 @@ from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fiel
 
 Converter = Callable[[Any], Any]
 """Converts a value of a message to what msgspec accepts for an event's field."""
+_TEXT = "text"  # the key of a converter between text and bytes, which cannot be written
 _INEXACT_KINDS = (*json_dialects.TIME_KINDS, inspect.FloatType)
 
 
@@ -54,7 +54,8 @@ class ProtobufCodec:
         self.position = _encode_position(descriptor)
         """Position of the message in its file, as records contain it after the schema id."""
         self._has_durations = models.contains(cls, datetime.timedelta)
-        self._read = _build_struct_converter(inspect.type_info(cls), descriptor, {})
+        self._converters: dict[Any, Converter] = {}
+        self._read = _build_struct_converter(inspect.type_info(cls), descriptor, self._converters)
 
     def add_message_index(self, schema_prefix: avro.SchemaIdPrefix) -> avro.SchemaIdPrefix:
         """Returns the schema id prefix `schema_prefix`, extended by the index of the message type in its `.proto` file.
@@ -119,6 +120,8 @@ class ProtobufCodec:
         """Encodes an event, without a schema id. Raises EventDataError, which names the field."""
         from google.protobuf import json_format
 
+        if _TEXT in self._converters:
+            raise EventDataError(f"to write {self.name}, declare each string as str, and each bytes as bytes")
         models.check_no_plaintext(event)
         fields = models.to_json_data(models.replace_leaves(event, _format_duration) if self._has_durations else event)
         message = self._message()
@@ -245,13 +248,19 @@ def _build_value_converter(kind: Any, field: Any, converters: dict[Any, Converte
     if field.enum_type is not None:
         names = {number: enum_value.name for number, enum_value in field.enum_type.values_by_number.items()}
         return lambda number: names.get(number, str(number))
+    has_bytes = _find_kind(kind, (inspect.BytesType, inspect.ByteArrayType)) is not None
+    has_text = _find_kind(kind, (inspect.StrType,)) is not None
+    if has_bytes != has_text and field.type == (field.TYPE_STRING if has_bytes else field.TYPE_BYTES):
+        converters[_TEXT] = str.encode if has_bytes else bytes.decode
+        return converters[_TEXT]
     if field.message_type is None:
         return lambda value: value
     struct = _find_kind(kind, (inspect.StructType, inspect.DataclassType, inspect.TypedDictType))
     if struct is not None:
         return _build_struct_converter(struct, field.message_type, converters)
     if field.message_type.file.name == "google/protobuf/wrappers.proto":
-        return operator.attrgetter("value")
+        convert = _build_value_converter(kind, field.message_type.fields_by_name["value"], converters)
+        return lambda wrapper: convert(wrapper.value)
     from google.protobuf import json_format
 
     # Times and durations as text, others as dicts.

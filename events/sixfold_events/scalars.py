@@ -14,7 +14,7 @@ decimal, uuid                             `str`                its text, such as
 date                                      `datetime`           midnight UTC
 timestamp                                 `date`               the day; an error unless it is midnight
 duration, Debezium's MicroDuration        `timedelta`          the duration; an error if it has months
-a number without a logical type           a time               an error, because its unit is unknown
+a number without a logical type           a time               an error, because its unit is unknown; also as text
 string                                    a time, `Decimal`    the value that the text describes
 string                                    `int`                the number, as Protobuf's JSON writes one of 64 bits
 string                                    a class, dict, list  the JSON in the text
@@ -42,6 +42,7 @@ Conversion = Callable[[Any], Any]
 
 _TIMES = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,19}")
+_NUMBER = re.compile(r"[-+]?[0-9.]+(?:[eE][-+]?[0-9]+)?")
 _SECONDS = re.compile(r"^(-?)([0-9.]+)s$")
 _DURATION = struct.Struct("<III")
 decode_json = msgspec.json.Decoder(float_hook=decimal.Decimal).decode
@@ -68,6 +69,25 @@ def parse_integer(text: str) -> Any:
 def to_iso_duration(text: str) -> str:
     """Converts the text of a duration in Protobuf's JSON, such as `1.5s`. Returns other text unchanged."""
     return _SECONDS.sub(r"\1PT\2S", text)
+
+
+def is_float(number: decimal.Decimal) -> bool:
+    """Whether `number` is a float, or the text of one. Go and JavaScript print 1e20 as an integer."""
+    rounded = float(number)
+    return number in (rounded, decimal.Decimal(repr(rounded)))
+
+
+def is_rounded_integer(value: Any) -> bool:
+    """Whether `value` is an integer that no float holds. pydantic also reads a float from text."""
+    number = parse_integer(value) if isinstance(value, str) else value
+    return type(number) is int and abs(number) > 2**53 and not is_float(decimal.Decimal(number))
+
+
+def _check_time_text(text: str) -> str:
+    """pydantic would read a number as seconds since 1970."""
+    if ":" not in text and _NUMBER.fullmatch(text):
+        raise ValueError("expected a time in ISO 8601, found a number as text; declare the field as str")
+    return text
 
 
 def _to_float(number: int | decimal.Decimal) -> float:
@@ -128,9 +148,10 @@ _PLAIN: dict[tuple[type, Any], Conversion] = {
     (str, bytes): str.encode,
     (str, decimal.Decimal): _parse_decimal,
     (dict, decimal.Decimal): _parse_variable_decimal,
-    (str, datetime.date): lambda text: text.removesuffix("Z"),
+    (str, datetime.date): lambda text: _check_time_text(text.removesuffix("Z")),
     (str, int): parse_integer,
-    (str, datetime.datetime): connect.cut_to_microseconds,
+    (str, float): lambda text: _to_float(int(text)) if is_rounded_integer(text) else text,
+    (str, datetime.datetime): lambda text: connect.cut_to_microseconds(_check_time_text(text)),
     (str, datetime.time): connect.cut_to_microseconds,
     (str, datetime.timedelta): lambda text: connect.cut_to_microseconds(to_iso_duration(text)),
 }

@@ -306,11 +306,13 @@ class TypeRegistry:
             return False
         return self.get_record_names(f"{topic}-value", identifier) != {name}
 
-    def decode_any(self, value: bytes, headers: Iterable[cloudevents.Header], topic: str = "") -> Any:
+    def decode_any(
+        self, value: bytes, headers: Iterable[cloudevents.Header], topic: str = "", *, is_exact: bool = False
+    ) -> Any:
         """Decodes a record of any type. Returns an event if its class is known, otherwise Avro or JSON data, or text.
 
         `topic` is used to find the class of a Protobuf record that does not name its type. Raises DecodeError for other
-        bytes, and UnknownSchemaError if this process does not know the schema.
+        bytes, and UnknownSchemaError if this process does not know the schema. `is_exact` is for `json_format.parse`.
         """
         headers = tuple(headers)
         event_type = cloudevents.parse_attributes(headers, value=value).type
@@ -321,7 +323,7 @@ class TypeRegistry:
             return self.decode_as(cls, value, headers)
         if (event := cloudevents.parse_structured(value, headers)) is not None:
             if event.data_base64 is None:
-                return json_format.parse(bytes(event.data)) if event.data else None
+                return json_format.parse(bytes(event.data), is_exact=is_exact) if event.data else None
             value = event.data_base64
         if value[:1] in (b"\0", b"\1") or any(name == avro.HEADER for name, _ in headers):
             identifier, start = avro.read_schema_id(value, headers)
@@ -329,12 +331,12 @@ class TypeRegistry:
             if source is None:
                 if value.startswith(b"{", start):  # Confluent's JSON Schema format
                     with contextlib.suppress(json_format.JsonError):
-                        return json_format.parse(value[start:])
+                        return json_format.parse(value[start:], is_exact=is_exact)
                 raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
             converter = self._get_converter(identifier, self._schemas[source])
             return converter.read(converter.parse_avro(value[start:]), Any)
         try:
-            return json_format.parse(value)
+            return json_format.parse(value, is_exact=is_exact)
         except json_format.JsonError:
             text = value.decode(errors="replace")
             if not text or "\ufffd" in text:

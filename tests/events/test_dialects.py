@@ -10,15 +10,16 @@ import types
 from collections.abc import Callable
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 
 import msgspec
 import pydantic
 import pytest
-from google.protobuf import descriptor_pb2, descriptor_pool, duration_pb2, message_factory, timestamp_pb2
+from google.protobuf import descriptor_pb2, descriptor_pool, duration_pb2, message_factory, timestamp_pb2, wrappers_pb2
 
 from sixfold import Event, event_type, function
 from sixfold.bus import Record
+from sixfold.cli import output as cli_output
 from sixfold.devtools import invoke
 from sixfold.gateway import events_api
 from sixfold.process import Process
@@ -127,6 +128,11 @@ VALUES: list[tuple[Any, str, Any]] = [
     (Decimal, "12345678901234567.891", Decimal("12345678901234567.891")),
     (Decimal, "0.1234567890123456789", Decimal("0.1234567890123456789")),
     (Decimal, '"12345.67"', Decimal("12345.67")),
+    (Decimal | int, "1.123456789012345678", Decimal("1.123456789012345678")),
+    (Decimal | float, "1.123456789012345679", Decimal("1.123456789012345679")),
+    (Decimal | float, "9007199254740995", Decimal(9007199254740995)),
+    (Decimal, "123456789012345678e-3", Decimal("123456789012345.678")),
+    (float | str, "9007199254740997", Rejected("value: a float would round this integer")),
     (float, "5", 5.0),
     (float, "0.30000000000000004", 0.1 + 0.2),
     (float, "12345678901234567000", 1.2345678901234567e19),
@@ -185,6 +191,42 @@ def test_times_are_truncated_in_unions_and_generic_classes() -> None:
     assert decode(Page[Started | Noted], text.encode()).items == [Noted(NANOSECONDS.strip('"')), Started(END_OF_MARCH)]
 
 
+class Card(pydantic.BaseModel):
+    kind: Literal["card"]
+    amount: Decimal
+
+
+class Bank(pydantic.BaseModel):
+    kind: Literal["bank"]
+    amount: Decimal
+
+
+class Estimate(pydantic.BaseModel):
+    kind: Literal["estimate"]
+    amount: pydantic.StrictFloat
+
+
+class Cash(pydantic.BaseModel):
+    amount: Decimal
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [Bank | Card, Annotated[Estimate | Card, pydantic.Field(discriminator="kind")], Cash | Card | None],
+)
+def test_a_decimal_keeps_its_digits_in_a_union_of_models(hint: Any) -> None:
+    card = Card(kind="card", amount=Decimal("1.123456789012345678"))
+    text = '{"kind":"card","amount":1.123456789012345678}'
+    assert decode(define("pydantic", hint, list), f'{{"value":{text}}}'.encode()).value == card
+    nested = decode(define("pydantic", dict[str, list[hint]], dict), f'{{"value":{{"a":[{text}]}}}}'.encode())
+    assert nested.value == {"a": [card]}
+
+
+def test_a_float_stays_a_number_in_a_union_of_models() -> None:
+    cls = define("pydantic", Card | Estimate, list)
+    assert decode(cls, b'{"value":{"kind":"estimate","amount":0.10000000000000001}}').value.amount == 0.1
+
+
 def test_a_text_beside_a_time_keeps_its_digits() -> None:
     cls = msgspec.defstruct("Sample", [("at", datetime.datetime), ("text", str), ("rate", Decimal)])
     event = decode(cls, f'{{"at":{NANOSECONDS},"text":{NANOSECONDS},"rate":1.10}}'.encode())
@@ -226,7 +268,7 @@ def define_message(name: str, **fields: Any) -> Any:
     pool = descriptor_pool.DescriptorPool()
     file = descriptor_pb2.FileDescriptorProto(name="sample.proto", syntax="proto3")
     message = file.message_type.add(name=name)
-    for module in (duration_pb2, timestamp_pb2):
+    for module in (duration_pb2, timestamp_pb2, wrappers_pb2):
         file.dependency.append(pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb).name)
     for number, (field, kind) in enumerate(fields.items(), 1):
         if isinstance(kind, str):
@@ -255,6 +297,8 @@ def define_message(name: str, **fields: Any) -> Any:
         (duration_pb2.Duration, {"nanos": 1}, str, "0.000000001s"),
         ("string", NANOSECONDS.strip('"'), datetime.datetime, END_OF_MARCH),
         ("float", 0.1, float, 0.10000000149011612),
+        ("bytes", b"\xff", bytes, b"\xff"),
+        ("bytes", b"\xff", str, Rejected("field value: is not a valid value")),
         ("uint64", 2**64 - 1, int, 2**64 - 1),
         ("int64", 2**53 + 1, float, Rejected("field value: a float would round this integer")),
     ],
@@ -270,6 +314,19 @@ def test_a_protobuf_value_is_unchanged_or_rejected(kind: Any, value: Any, hint: 
     for record in (data, b"\0\0\0\0\7\0" + data, b"\0\0\0\0\7" + data, wrap_base64(data)):
         assert decode(cls, record).value == expected
     assert decode(cls, protobuf_format.codec(cls).encode(cls(value=expected))).value == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "expected"),
+    [("string", "abcd", b"abcd"), ("bytes", "é".encode(), "é"), (wrappers_pb2.StringValue, {"value": "abcd"}, b"abcd")],
+)
+def test_text_and_bytes_of_protobuf_are_not_base64(kind: Any, value: Any, expected: Any) -> None:
+    message = define_message("Sample", value=kind)
+    cls = define("Struct", type(expected), list, format=message)
+    event = decode(cls, message(value=value).SerializeToString())
+    assert event.value == expected
+    with pytest.raises(DecodeError, match="declare each string as str, and each bytes as bytes"):
+        protobuf_format.codec(cls).encode(event)
 
 
 @dataclasses.dataclass
@@ -347,3 +404,25 @@ def test_assigned_defaults_are_forwarded_at_any_depth() -> None:
 )
 def test_a_record_is_copied_if_no_default_can_have_been_assigned(cls: Any, source: bytes) -> None:
     assert forward(cls, source, lambda _: None) == source
+
+
+@pytest.mark.parametrize(("cls", "source"), [(dict, b'{"amt": 12345678901234567.891}'), (list, b"[1.10, 1e2]")])
+def test_an_unchanged_dict_or_list_is_forwarded_as_its_record(cls: Any, source: bytes) -> None:
+    assert forward(cls, source, lambda _: None) == source
+
+
+def test_a_change_to_an_equal_value_is_forwarded() -> None:
+    assert forward(dict, b'{"paid": 1}', lambda data: data.update(paid=True)) == b'{"paid":true}'
+
+
+def test_tail_shows_the_numbers_of_the_record() -> None:
+    def show(value: bytes, *classes: Any) -> str:
+        return cli_output.record_to_text(Record("sample", 0, 0, 0, None, value, []), TypeRegistry(classes)).plain
+
+    text = '{"amt":[12345678901234567.891,0.5]}'
+    assert show(text.encode()).endswith(text)
+    assert show(wrap(text)).endswith(text)
+    message = define_message("Sample", value="double")
+    cls = define("Struct", float, float, format=message, topic="sample")
+    for name in ("NaN", "Infinity", "-Infinity"):
+        assert show(message(value=float(name)).SerializeToString(), cls).endswith(f'{{"value":"{name}"}}')

@@ -178,6 +178,17 @@ EDGES = {
         Stored("string", "-123456789012345678901234567890.12"),
     ),
     "a decimal as text": text(MONEY, Decimal("12345678901234567.89"), "12345678901234567.89"),
+    "a decimal in a union": Edge(
+        MONEY | int, Decimal("12345678901234567.89"), "12345678901234567.89", decimal(1234567890123456789, 38, 2), None
+    ),
+    "a decimal that the float of a union would round": Edge(
+        MONEY | float,
+        Decimal("12345678901234567.89"),
+        "12345678901234567.89",
+        decimal(1234567890123456789, 38, 2),
+        None,
+    ),
+    "a double in such a union": double(MONEY | float, 0.1 + 0.2, 0.1 + 0.2),
     "a double for a decimal": double(MONEY, Decimal("0.1"), 0.1),
     "a decimal for a float": Edge(float, 12.1, "12.10", decimal(1210, 9, 2), None),
     "a whole decimal for an int": Edge(int, 10**20, str(10**20), decimal(10**20, 38, 0), None),
@@ -187,6 +198,9 @@ EDGES = {
     "a long for a decimal": integer(MONEY, Decimal(2**63 - 1), 2**63 - 1),
     "a long that a float holds": integer(float, float(2**53), 2**53),
     "a long that no float holds": integer(float, REJECTED, 2**53 + 1),
+    "the same in a union": integer(float | str, REJECTED, 2**53 + 1),
+    "the same in a union with int": integer(float | int, 2**53 + 1, 2**53 + 1),
+    "the same in quotes": text(float, REJECTED, str(2**53 + 1)),
     "the largest double": double(float, 1.7976931348623157e308, 1.7976931348623157e308),
     "the smallest double": double(float, 5e-324, 5e-324),
     "a float of 32 bits": Edge(
@@ -199,6 +213,7 @@ EDGES = {
         Stored({"type": "fixed", "name": "Id", "size": 16, "logicalType": "uuid"}, ID.bytes),
         Stored("string", str(ID)),
     ),
+    "bytes for text": Edge(str, "abcd", '"abcd"', Stored("bytes", b"abcd"), Stored("bytes", b"abcd")),
     "empty text": text(str, "", ""),
     "zero": integer(int, 0, 0),
     "a 64-bit integer as text": text(int, 2**63 - 1, str(2**63 - 1)),
@@ -335,3 +350,10 @@ def test_no_value_changes_on_the_way_in(kind: str, record_format: str) -> None:
         if value != edges[name].expected or type(value) is not type(edges[name].expected)
     }
     assert not wrong, str(wrong)
+
+
+@pytest.mark.parametrize("record_format", ["Avro", "rows in Avro", "rows in JSON"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_digits_in_a_text_are_no_time(kind: str, record_format: str) -> None:
+    for edge in (text(datetime, REJECTED, "20260331"), text(datetime, REJECTED, "-1.5"), text(date, REJECTED, "0")):
+        assert read(record_format, kind, edge) == REJECTED

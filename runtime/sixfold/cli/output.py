@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import math
 import os
 import sys
 from collections.abc import Callable
@@ -23,8 +24,9 @@ from rich.text import Text
 from sixfold import bus, times
 from sixfold.bus import binding
 from sixfold.errors import SixfoldError, UsageError
-from sixfold_events import DecodeError, EventDefinitionError, avro, cloudevents, models
+from sixfold_events import DecodeError, EventDefinitionError, avro, cloudevents, models, scalars
 from sixfold_events.errors import EventDataError
+from sixfold_events.json_dialects import Number
 from sixfold_events.type_registry import TypeRegistry
 
 # Formats a record: as a CloudEvent with its event, JSON, Avro or text, otherwise raw. Never raises.
@@ -61,14 +63,22 @@ def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]
         cloud_event["tombstone"] = True
         return cloud_event
     try:
-        data = registry.decode_any(record.value, record.headers, record.topic)
-        cloud_event["data"] = models.to_json_data(data) if models.has_models(type(data)) else msgspec.to_builtins(data)
+        data = registry.decode_any(record.value, record.headers, record.topic, is_exact=True)
+        builtins = msgspec.to_builtins(models.dump(data), builtin_types=[Number], enc_hook=models.enc_hook)
+        cloud_event["data"] = models.replace_leaves(builtins, _format_number)
         cloud_event["datacontenttype"] = "text/plain" if isinstance(data, str) else "application/json"
-    except DecodeError as error:
+    except (DecodeError, RecursionError) as error:
         cloud_event["data_base64"] = base64.b64encode(record.value).decode()
         cloud_event["datacontenttype"] = "application/octet-stream"
         cloud_event["decodeerror"] = str(error)
     return cloud_event
+
+
+def _format_number(value: Any) -> Any:
+    """Keeps all digits of a number. JSON has no NaN and no Infinity, so they become text, as in Protobuf's JSON."""
+    if isinstance(value, Number):
+        return float(value) if scalars.is_float(value) else msgspec.Raw(str(value))
+    return json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def record_to_text(record: bus.Record, registry: TypeRegistry) -> Text:
