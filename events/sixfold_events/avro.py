@@ -50,6 +50,7 @@ UNKNOWN_PROBE = "\0 unknown"
 _PREFIX = struct.Struct(">bI")
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _PRIMITIVES: dict[Any, Any] = {
+    types.NoneType: "null",
     str: "string",
     int: "long",
     float: "double",

@@ -233,7 +233,7 @@ class Converter:
         for index in sorted(
             branches, key=lambda index: (branches[index]["type"] == "float", branches[index]["type"] == "double")
         ):
-            if has_records and models.has_fields(type(value)) and not _has_name(branches[index], type(value)):
+            if has_records and models.has_fields(type(value)) and not has_name(branches[index], type(value)):
                 continue
             with contextlib.suppress(EventDataError):
                 return {index: self._write(value, Any, branches[index], path)}
@@ -346,11 +346,11 @@ class _Plan:
         plans = [self._converter.get_plan(branch, self._hint) for branch in branches]
         target, *others = self._members
         other_records = {}
-        if not others and any(_has_name(branch, target) for branch in branches):
+        if not others and any(has_name(branch, target) for branch in branches):
             other_records = {
                 str(index): branch["name"]
                 for index, branch in enumerate(branches)
-                if "fields" in branch and not _has_name(branch, target)
+                if "fields" in branch and not has_name(branch, target)
             }
 
         def adapt_branch(datum: dict[str, Any]) -> Any:
@@ -370,7 +370,7 @@ class _Plan:
         if isinstance(datum, decimal.Decimal) and decimal.Decimal in self._members and not scalars.is_float(datum):
             stored_type = decimal.Decimal  # a number in JSON
         if schema["type"] == "record" and stored_type is dict:
-            exact = [member for member in self._members if _has_name(schema, member)]
+            exact = [member for member in self._members if has_name(schema, member)]
         else:
             exact = [member for member in self._members if (typing.get_origin(member) or member) is stored_type]
         if len(exact) == 1:
@@ -504,7 +504,7 @@ def find_missing_fields(cls: type, record: Any) -> str:
     return f"the schema requires the field {', '.join(required)}; add it to {cls.__name__}" if required else ""
 
 
-def _has_name(record: Any, cls: Any) -> bool:
+def has_name(record: Any, cls: Any) -> bool:
     name: str = record.get("name", "").rpartition(".")[2]
     return models.has_fields(cls) and name.replace("_", "").lower() == models.get_name(cls).replace("_", "").lower()
 

@@ -13,6 +13,7 @@ _FRACTION_CURE = "; if it can have a fraction, declare it as float or Decimal"
 _CURES = {
     "expected array, got null": '; give the field a default, or add "| None" to its type',
     "expected object, got null": '; give a dict a default, or add "| None" to the type',
+    "invalid enum value": "; add the symbol, or use an Enum whose _missing_ returns a member for unknown ones",
     "expected int, got float": _FRACTION_CURE,
     "input should be a valid integer, got a number with a fractional part": _FRACTION_CURE,
 }

@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from sixfold_events import avro, cloudevents, connect_json, discriminator, json_dialects, json_format, models
-from sixfold_events.conversion import Converter
+from sixfold_events.conversion import Converter, has_name, is_union
 from sixfold_events.errors import DecodeError, EventDataError
 from sixfold_events.event import Declaration, EventDefinitionError
 from sixfold_events.type_registry import TypeRegistry
@@ -99,7 +99,16 @@ class Reader:
         self._is_forwarded = is_forwarded
         self.discriminator = discriminator.find(cls.hints)
         self._is_union = self.discriminator is not None and len(cls.hints) > 1
-        self._hint = None if self._is_union else _join_hints(cls.hints)
+        self._ambiguity = ""
+        """Why only the name of an Avro record tells the classes apart."""
+        try:
+            self._hint = None if self._is_union else _join_hints(cls.hints)
+        except EventDefinitionError as error:
+            if not all(map(models.has_fields, cls.hints)):
+                raise
+            self._hint = None
+            self._is_union = True
+            self._ambiguity = str(error)
         self._has_models = any(map(models.has_fields, cls.hints))
         self._decoders = {hint: build_decoder(hint) for hint in (cls.hints if self._is_union else [self._hint])}
         self._reads_data = self._has_models or any(hasattr(hint, "__total__") for hint in cls.hints)
@@ -107,7 +116,7 @@ class Reader:
         self._unwraps_envelopes = self._has_models and not any(map(_has_payload_field, cls.hints))
 
     def read(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> PlainEvent | None:
-        """Returns None if the discriminator of the value names another class. Raises DecodeError."""
+        """Returns None if the discriminator or the Avro record names another class. Raises DecodeError."""
         if self._hint is bytes:
             return self.cls(value)  # type: ignore[no-any-return]
         if self._hint is str:
@@ -157,7 +166,15 @@ class Reader:
     def _convert(self, datum: Any, converter: Converter) -> PlainEvent | None:
         """Reads a value that has a schema."""
         hint = self._hint
-        if self._is_union and (hint := self._select(converter.read(datum, Any))) is None:
+        branches = map(converter.get_definition, converter.schema) if is_union(converter.schema) else ()
+        if self._ambiguity or (branches and any(has_name(branch, hint) for branch in branches)):
+            _, schema = converter.resolve(datum, converter.schema)
+            if self._ambiguity and "name" not in schema:
+                raise DecodeError(self._ambiguity)
+            hint = next((member for member in self.cls.hints if has_name(schema, member)), None)
+        elif self._is_union:
+            hint = self._select(converter.read(datum, Any))
+        if hint is None:
             return None
         event: PlainEvent = self.cls(converter.read(datum, hint))
         if self._is_forwarded and self._has_models:
@@ -166,7 +183,8 @@ class Reader:
         return event
 
     def _select(self, data: Any) -> Any:
-        assert self.discriminator is not None
+        if self.discriminator is None:
+            raise DecodeError(self._ambiguity)
         return self.discriminator.select(data)
 
 
@@ -238,8 +256,9 @@ def _decode_text(value: bytes) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError as error:
+        cure = "Any if the value is Avro, else as bytes" if avro.count_schema_id_bytes(value) else "bytes"
         raise DecodeError(
-            f"expected UTF-8 text, found another byte at position {error.start}; annotate the handler's parameter as bytes"
+            f"expected UTF-8 text, found another byte at position {error.start}; annotate the handler's parameter as {cure}"
         ) from None
 
 

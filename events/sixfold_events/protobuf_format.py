@@ -10,10 +10,12 @@ The package `protobuf` is imported only when an event type needs it.
 
 from __future__ import annotations
 
+import base64
 import datetime
 import decimal
 import functools
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -27,6 +29,8 @@ Converter = Callable[[Any], Any]
 """Converts a value of a message to what msgspec accepts for an event's field."""
 _TEXT = "text"  # the key of a converter between text and bytes, which cannot be written
 _INEXACT_KINDS = (*json_dialects.TIME_KINDS, inspect.FloatType)
+_COMMENT_OR_STRING = re.compile(r"""//[^\n]*|/\*.*?\*/|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'""", re.DOTALL)
+_DECLARATION = re.compile(r"\bpackage\s+(?P<package>[\w.]+)\s*;|\bmessage\s+(?P<message>\w+)\s*\{|[{}]")
 
 
 class ProtobufCodec:
@@ -154,6 +158,35 @@ def find_class(classes: Iterable[type[Event]], value: bytes, headers: Iterable[t
         cls for cls in classes if cls.__event__.format == "protobuf" and codec(cls).body(value, headers) is not None
     ]
     return matches[0] if len(matches) == 1 else None
+
+
+def index_messages(schema: str) -> dict[bytes, str]:
+    """Returns the full names of the messages by position. `schema` is a `.proto` file, or its descriptor in base64."""
+    from google.protobuf.descriptor_pb2 import FileDescriptorProto
+    from google.protobuf.message import DecodeError
+
+    try:
+        file = FileDescriptorProto.FromString(base64.b64decode(schema, validate=True))
+    except (ValueError, DecodeError):
+        file = FileDescriptorProto()
+        scopes = [file.message_type]
+        for match in _DECLARATION.finditer(_COMMENT_OR_STRING.sub(" ", schema)):
+            if match["package"]:
+                file.package = match["package"]
+            elif match[0] != "}":
+                scopes.append(scopes[-1].add(name=match["message"]).nested_type if match["message"] else scopes[-1])
+            elif len(scopes) > 1:
+                scopes.pop()
+    return dict(_iter_messages(file.message_type, [], file.package))
+
+
+def _iter_messages(messages: Any, path: list[int], scope: str) -> Iterator[tuple[bytes, str]]:
+    for index, message in enumerate(messages):
+        name = f"{scope}.{message.name}".removeprefix(".")
+        yield b"".join(map(_encode_varint, (len(path) + 1, *path, index))), name
+        if not path and index == 0:
+            yield b"\0", name
+        yield from _iter_messages(message.nested_type, [*path, index], name)
 
 
 def _format_duration(value: Any) -> Any:

@@ -26,7 +26,7 @@ import contextlib
 import json
 import sys
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -70,8 +70,8 @@ class UnknownSchemaError(DecodeError):
 class UnknownSubjectError(UnknownSchemaError):
     """The meaning of a record depends on a subject of the schema registry, which this process has not read yet."""
 
-    def __init__(self, subject: str, identifier: avro.Identifier) -> None:
-        super().__init__(f"the subject {subject} is unknown", identifier)
+    def __init__(self, subject: str, identifier: avro.Identifier, *, is_protobuf: bool = False) -> None:
+        super().__init__(f"the subject {subject} is unknown", identifier, is_protobuf=is_protobuf)
         self.subject = subject
 
 
@@ -89,8 +89,10 @@ class TypeRegistry:
         self._classes_by_topic: dict[str, dict[str, type[Event]]] = {}
         self._converters: dict[avro.Identifier, conversion.Converter] = {}
         self._record_names: dict[str, frozenset[str]] = {}
-        self.protobuf_ids: set[avro.Identifier] = set()
-        """The schema ids for which no registry has another type than Protobuf."""
+        self.protobuf_names: dict[avro.Identifier, dict[bytes, str]] = {}
+        """The messages of each Protobuf schema by their position. Empty for an id that no registry has."""
+        self.schema_errors: dict[avro.Identifier, str] = {}
+        """Why a schema that a registry has cannot be read as Avro."""
         self._frozen: set[Path] = set()
         """Frozen files that were already read."""
         for cls in classes:
@@ -249,12 +251,48 @@ class TypeRegistry:
         try:
             return protobuf_format.codec(cls).decode(value, headers)
         except EventDataError as error:
-            if error.field or not 0 < avro.count_schema_id_bytes(value) <= len(value):
+            name, body = ("", value) if error.field else self._find_message(value, headers, str(error))
+            if name != protobuf_format.codec(cls).name:
                 raise
-            identifier, _ = avro.read_schema_id(value, ())
-            if identifier in self.protobuf_ids:
-                raise
-            raise UnknownSchemaError(str(error), identifier, is_protobuf=True) from error
+            return protobuf_format.codec(cls).decode(body)  # the writer's file may have another order
+
+    def _find_message(self, value: bytes, headers: Iterable[cloudevents.Header], reason: str = "") -> tuple[str, bytes]:
+        """Returns the name of a record's message, empty if no registry has it, and its body. Raises UnknownSchemaError."""
+        header = dict(headers).get(avro.HEADER)
+        prefixed = header or value
+        start = avro.count_schema_id_bytes(prefixed)
+        if not 0 < start <= len(prefixed) or cloudevents.get_content_type(headers).endswith((b"json", b"avro")):
+            return "", value
+        identifier, _ = avro.read_schema_id(prefixed, ())
+        if (names := self.protobuf_names.get(identifier)) is None:
+            raise UnknownSchemaError(reason or f"unknown schema id {identifier}", identifier, is_protobuf=True)
+        position = next((position for position in names if prefixed.startswith(position, start)), b"")
+        is_unindexed = not position and not b"" < prefixed[start:] < b"\x08"  # kafkajs means the first message
+        return names.get(b"\0" if is_unindexed else position, ""), value if header else value[start + len(position) :]
+
+    def match_message(
+        self, classes: Sequence[type[Event]], value: bytes, headers: Iterable[cloudevents.Header], topic: str
+    ) -> list[type[Event]] | None:
+        """Returns those of `classes` that read a Protobuf record, by the name of its message; None if that is unknown.
+
+        The message can be in another package if the subject of `topic` has no other with its name. For a single class
+        it can have any name, if the subject has no other at all. Raises UnknownSchemaError.
+        """
+        names = {cls: protobuf_format.codec(cls).name for cls in classes if cls.__event__.format == "protobuf"}
+        name, _ = self._find_message(value, headers) if names else ("", value)
+        if not name:
+            return None
+        if name in names.values():
+            return [cls for cls in names if names[cls] == name]
+        if (registered := self._record_names.get(f"{topic}-value")) is None:
+            raise UnknownSubjectError(
+                f"{topic}-value", avro.read_schema_id(value, headers).identifier, is_protobuf=True
+            )
+        if len(classes) == 1 and registered == {name}:
+            return list(classes)
+        suffix = "." + name.rpartition(".")[2]
+        is_unique = {other for other in registered if f".{other}".endswith(suffix)} == {name}
+        return [cls for cls in names if is_unique and f".{names[cls]}".endswith(suffix)]
 
     def decode_row(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header] = ()) -> Event | None:
         """Decodes a change of a row, with or without Debezium's envelope. Returns None for a deletion.
@@ -289,13 +327,15 @@ class TypeRegistry:
     def is_other_record(
         self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header], topic: str
     ) -> bool:
-        """Whether `value` is an Avro record of another type than `cls`, the only known class of `topic`.
+        """Whether `value` is an Avro record or a Protobuf message of another type than `cls`, the only known class of `topic`.
 
         A record with another name is that, unless Connect has written it, or it is the one schema of its topic. Raises
         DecodeError, and UnknownSchemaError.
         """
         value, headers = cloudevents.unwrap(cls, value, headers)
-        if cls.__event__.format == "protobuf" or _extract_json(cls, value, headers) is not None:
+        if cls.__event__.format == "protobuf":
+            return self.match_message([cls], value, headers, topic) == []
+        if _extract_json(cls, value, headers) is not None:
             return False
         identifier, _ = avro.read_schema_id(value, headers)
         schema = self._require_schema(cls, identifier)
@@ -318,7 +358,9 @@ class TypeRegistry:
         event_type = cloudevents.parse_attributes(headers, value=value).type
         cls = self.get_class(event_type, topic)
         if cls is None and not event_type:
-            cls = protobuf_format.find_class(self.list_topic_classes(topic), value, headers)
+            classes = self.list_topic_classes(topic)
+            matches = self.match_message(classes, value, headers, topic)
+            cls = protobuf_format.find_class(classes, value, headers) if matches is None else next(iter(matches), None)
         if cls is not None and not cls.__event__.rows:
             return self.decode_as(cls, value, headers)
         if (event := cloudevents.parse_structured(value, headers)) is not None:
@@ -332,7 +374,8 @@ class TypeRegistry:
                 if value.startswith(b"{", start):  # Confluent's JSON Schema format
                     with contextlib.suppress(json_format.JsonError):
                         return json_format.parse(value[start:], is_exact=is_exact)
-                raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
+                reason = self.schema_errors.get(identifier, f"unknown schema id {identifier}")
+                raise UnknownSchemaError(reason, identifier)
             converter = self._get_converter(identifier, self._schemas[source])
             return converter.read(converter.parse_avro(value[start:]), Any)
         try:

@@ -80,14 +80,19 @@ REASONS = {
 
 @contextlib.asynccontextmanager
 async def serve_registry(case: dict[str, Any]) -> AsyncIterator[RegistrySettings]:
-    """Serves the case's responses, or else its schema under each id."""
+    """Serves the case's responses, or else its schema under each id. A `.proto` file is also the topic's subject."""
+    is_protobuf = isinstance(case.get("schema"), str)
+    paths = ("/schemas/ids/", "/subjects/orders-value/") if is_protobuf else ("/schemas/ids/",)
 
     async def respond(scope: Any, receive: Any, send: Any) -> None:
         body = case.get("registry", {}).get(scope["path"])
-        if body is None and "schema" in case and scope["path"].startswith("/schemas/ids/"):
+        if body is None and "schema" in case and scope["path"].startswith(paths):
             body = {"schema": case["schema"]}
         response = JSONResponse({"error_code": 40401, "message": "not found"}, 404)
-        if body is not None:
+        if body is not None and is_protobuf:
+            version = {"id": 1, "version": 1, "schemaType": "PROTOBUF", **body}
+            response = JSONResponse([1] if scope["path"].endswith("/versions") else version)
+        elif body is not None:
             response = JSONResponse({"id": 1, "version": 1, **body, "schema": json.dumps(body["schema"])})
         await response(scope, receive, send)
 
@@ -102,7 +107,7 @@ async def decode(case: dict[str, Any], data_dir: Path) -> Any:
     record = Record("orders", 0, 0, 0, None, bytes.fromhex(case["hex"]), headers)
     process = Process(name="test", data_dir=data_dir, registry=TypeRegistry([cls]))
     decoder = create_decoder(declare(cls), process.registry)
-    if cls.__event__.format != "avro":
+    if cls.__event__.format == "json":
         return decoder.decode(record)
     async with serve_registry(case) as settings, contextlib.AsyncExitStack() as stack:
         resolver = SchemaResolver(process, settings)

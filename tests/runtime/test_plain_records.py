@@ -568,7 +568,7 @@ async def test_a_pattern_without_a_topic_is_logged_and_shown(others: list[str]) 
         (dict, {"on": "a,b"}, "several names as a list"),
         (dict, {"on": ()}, 'as in on="orders"'),
         (dict, {"emits": re.compile("a")}, "no regular expression"),
-        (Payment | Order, {}, "a different Literal in each"),
+        (Payment | Order | int, {}, "a different Literal in each"),
         (asyncio.Lock, {}, "expected bytes, str, dict, list"),
         (Payment, {"key_by": "paymentId"}, "one of its fields: payment_id, cents"),
         (bytes, {"key_by": "id"}, "bytes has no fields"),

@@ -286,7 +286,7 @@ def read_event(
 
 def to_failure(error: BaseException) -> Failure:
     """Converts an exception to AWS Lambda's format. A rejection from outside the handler has no stack."""
-    is_rejection = isinstance(error, errors.DeclarationError) and not tracebacks.locate_user_code(error)
+    is_rejection = isinstance(error, errors.DeclarationError | DecodeError) and not tracebacks.locate_user_code(error)
     entries = [] if is_rejection else traceback.format_tb(error.__traceback__)
     return Failure(
         errorMessage=errors.get_message(error),

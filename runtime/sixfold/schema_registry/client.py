@@ -47,7 +47,7 @@ _BACKOFF_MAX_S = 5.0
 _FORMAT_ADVICE = {
     "AVRO": "remove format= from its class",
     "JSON": 'declare its class with format="json-schema"',
-    "PROTOBUF": "write its class by hand, with the message that protoc generates as format=",
+    "PROTOBUF": "write its class by hand, with the message that protoc generates as format= (a command finds it with --app)",
 }
 
 
@@ -173,10 +173,10 @@ class RegistryClient:
         """Version numbers of a subject. Raises NotRegisteredError."""
         return [int(number) for number in await self._request("GET", f"/subjects/{_quote(subject)}/versions")]
 
-    async def version(self, subject: str, version: int | None = None) -> SubjectVersion:
+    async def version(self, subject: str, version: int | None = None, schema_type: str = "AVRO") -> SubjectVersion:
         """A version of a subject, by default the newest. Raises NotRegisteredError."""
         body = await self._request("GET", f"/subjects/{_quote(subject)}/versions/{version or 'latest'}")
-        schema = await self._parse_schema(body, "AVRO", f"subject {subject}")
+        schema = await self._parse_schema(body, schema_type, f"subject {subject}")
         return SubjectVersion(subject, body["version"], body["id"], schema)
 
     async def get_latest(self, subject: str, kind: str) -> RegisteredSchema:

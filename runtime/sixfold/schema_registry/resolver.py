@@ -84,26 +84,26 @@ class SchemaResolver:
         Raises SchemaUnavailableError if the schema is unknown so far, and RegistryUnavailableError if the registry does
         not respond; both are temporary. Raises UnusableSchemaError, and DecodeError after `UNKNOWN_TIMEOUT_S`.
         """
-        if isinstance(unknown, UnknownSubjectError):
-            await self._resolve_subject(unknown)
-            return
+        try:
+            if isinstance(unknown, UnknownSubjectError):
+                return await self._resolve_subject(unknown)
+            if unknown.is_protobuf:
+                return await self._resolve_protobuf(unknown.identifier)
+        except schema_registry.UnusableSchemaError:
+            raise
+        except (schema_registry.RegistryError, BusError) as error:
+            raise schema_registry.RegistryUnavailableError(f"{unknown}; cannot look it up: {error}") from error
         identifier = unknown.identifier
-        if unknown.is_protobuf:  # which is read without its schema, so only another type matters
-            if self._client is not None:
-                with contextlib.suppress(schema_registry.NotRegisteredError):
-                    await self._client.get_schema(identifier, "PROTOBUF")
-            self._process.registry.protobuf_ids.add(identifier)
-            return
         async with self._lock:
             if identifier in self._resolved:
-                return
+                return None
             now_s = self._process.clock.monotonic()
             missing = self._missing.get(identifier)
             if missing is None or now_s >= missing.retry_at_s:
                 schema, reason = await self._look_up(unknown)
                 if schema is not None:
                     self._add_schema(unknown, schema)
-                    return
+                    return None
                 since_s = now_s if missing is None else missing.since_s
                 retry_at_s = now_s + min(max(now_s - since_s, RETRY_DELAY_S), RETRY_DELAY_MAX_S)
                 missing = self._missing[identifier] = _MissingSchema(since_s, retry_at_s, reason)
@@ -113,21 +113,30 @@ class SchemaResolver:
                 raise DecodeError(f"{waited}{missing.reason}")
             raise schema_registry.SchemaUnavailableError(f"{cause}{missing.reason}", delay_s=missing.retry_at_s - now_s)
 
+    async def _resolve_protobuf(self, identifier: avro.Identifier) -> None:
+        """A message can be read without its schema, so its record does not wait for an id that is not registered."""
+        schema = ""
+        async with self._lock:
+            if self._client is not None and identifier not in self._process.registry.protobuf_names:
+                with contextlib.suppress(schema_registry.NotRegisteredError):
+                    schema = str(await self._client.get_schema(identifier, "PROTOBUF"))
+            self._process.registry.protobuf_names.setdefault(identifier, protobuf_format.index_messages(schema))
+
     async def _resolve_subject(self, unknown: UnknownSubjectError) -> None:
         """Without a registry, a subject of keys exists if Sixfold has announced the schema of the record's key."""
         schemas = []
-        try:
-            if self._client is not None:
-                with contextlib.suppress(schema_registry.NotRegisteredError):
-                    numbers = await self._client.versions(unknown.subject)
-                    schemas = [(await self._client.version(unknown.subject, number)).schema for number in numbers]
-            elif self._announced is not None and unknown.subject.endswith("-key"):
-                schemas = list(filter(None, [await self._announced.find(unknown.identifier)]))
-        except schema_registry.UnusableSchemaError:
-            raise
-        except (schema_registry.RegistryError, BusError) as error:
-            raise schema_registry.RegistryUnavailableError(f"cannot read {unknown.subject}: {error}") from error
-        self._process.registry.set_record_names(unknown.subject, map(avro.get_record_name, schemas))
+        kind = "PROTOBUF" if unknown.is_protobuf else "AVRO"
+        if self._client is not None:
+            with contextlib.suppress(schema_registry.NotRegisteredError):
+                numbers = await self._client.versions(unknown.subject)
+                schemas = [(await self._client.version(unknown.subject, number, kind)).schema for number in numbers]
+        elif self._announced is not None and unknown.subject.endswith("-key"):
+            schemas = list(filter(None, [await self._announced.find(unknown.identifier)]))
+        names: Iterable[str] = map(avro.get_record_name, schemas)
+        if unknown.is_protobuf:
+            files = map(protobuf_format.index_messages, schemas)
+            names = [name for file in files for position, name in file.items() if position[0] == 2]  # not nested
+        self._process.registry.set_record_names(unknown.subject, names)
 
     async def _resolve_for_view(self, topic: str, unknown: UnknownSchemaError) -> None:
         """As `resolve`. Sixfold announces no schemas of its own types, so their views do not wait for one."""
@@ -145,7 +154,8 @@ class SchemaResolver:
         if self._client is not None:
             try:
                 return await self._client.get_schema(unknown.identifier), ""
-            except schema_registry.UnusableSchemaError:
+            except schema_registry.UnusableSchemaError as error:
+                self._process.registry.schema_errors[unknown.identifier] = str(error)
                 raise
             except schema_registry.RegistryError as error:
                 if error.status in (401, 403):

@@ -14,9 +14,9 @@ unknown, on a topic with one known type                  `DecodeError`
 =======================================================  ==============================================
 
 Records of producers that do not use CloudEvents have no type, and a type that was copied from another topic does not
-count (`bus/binding.py`). Such a record is of the only candidate, unless it is Avro of another type. Among several, the
-name of the Avro record decides, the position of the Protobuf message in its `.proto` file, or a field of the JSON that
-is a different `Literal` in each class. The records of a topic without a class are read by `plain.Reader`.
+count (`bus/binding.py`). Such a record is of the only candidate, unless its schema names another type. Among several, the
+name of the Avro record or Protobuf message decides (without a registry, the message's position in its `.proto` file), or a
+field of the JSON that is a different `Literal` in each class. The records of a topic without a class are read by `plain.Reader`.
 
 A tombstone (a record without a value) marks a key as deleted. A function gets a `Tombstone` for a class with
 `rows=True`, or if its handler is annotated with it. Otherwise it skips the record (`SkipReason.TOMBSTONE`).
@@ -149,7 +149,13 @@ class EventDecoder:
 
     def _select_by_prefix(self, record: Record, prefix: bytes) -> type[Event] | SkipReason:
         """Selects the class of a record without headers. Remembers it if `prefix`, a brace or a schema id, decides."""
+        indexed_prefix = (record.value or b"")[: avro.PREFIX_BYTES + 1]
+        if cached_class := self._classes_by_prefix.get((record.topic, indexed_prefix)):
+            return cached_class
         cls = self._select_class(record, b"")
+        is_first_message = prefix[:1] == b"\0" and indexed_prefix == prefix + b"\0"
+        if isinstance(cls, type) and cls.__event__.format == "protobuf" and is_first_message:
+            self._classes_by_prefix[record.topic, indexed_prefix] = cls
         is_only_class = len(self._untyped_candidates.get(record.topic, self._filtered_classes)) == 1
         is_single_type = prefix[:1] == b"\0" and not self._registry.has_union(prefix)
         if isinstance(cls, type) and (
@@ -205,7 +211,10 @@ class EventDecoder:
             if not any(cls.__event__.format == "protobuf" for cls in classes):
                 name = self._registry.record_name(value, record.headers)
                 return next((cls for cls in classes if has_record_name(cls, name)), None)
-            cls: type[Event] | None = protobuf_format.find_class(classes, value, record.headers)
+            matches = self._registry.match_message(classes, value, record.headers, record.topic)
+            if matches is not None and len(matches) <= 1:
+                return next(iter(matches), None)
+            cls: type[Event] | None = protobuf_format.find_class(matches or classes, value, record.headers)
             if cls is not None:
                 return cls
         if value[:1] == b"{" and (field := _find_discriminator(tuple(classes))):

@@ -192,7 +192,7 @@ async def test_an_id_that_the_registry_does_not_know_is_one_dead_letter(
     events: list[Any] = []
     consumer = collect(events, cls)
     async with (
-        serve(SUBJECTS["order"]) as (settings, _),
+        serve(PROTOBUF if cls is ProtobufOrder else SUBJECTS["order"]) as (settings, _),
         Harness(consumer, clock=clocks.SystemClock(), schema_registry=settings) as harness,
     ):
         await deliver(harness, frame(BODY, 8), frame(body))
