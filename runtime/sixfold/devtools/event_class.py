@@ -34,7 +34,7 @@ _LOGICAL_HINTS = {
 _USED_NAMES = frozenset(
     {
         *("Annotated", "Any", "Context", "Decimal", "Event", "Field", "Literal", "Tombstone"),
-        *("annotations", "datetime", "dict", "function", "list", "msgspec", "uuid"),
+        *("annotations", "datetime", "dict", "enum", "function", "list", "msgspec", "uuid"),
         *_PRIMITIVES.values(),
         *keyword.kwlist,
     }
@@ -49,6 +49,13 @@ async def {function}(row: {name} | Tombstone, ctx: Context) -> None:
         ctx.log.info("row deleted", row_key=ctx.row_key)
     else:
         ctx.log.info("row changed", row=row)
+"""
+_ENUM = """
+class {name}(enum.StrEnum):
+{members}
+    @classmethod
+    def _missing_(cls, value: object) -> "{name}":
+        return cls.{default}
 """
 _FUNCTION = """
 
@@ -112,7 +119,7 @@ class _ModuleGenerator:
             name=name, on=_quote(self._options.topic) if self._options.is_plain else name, function=self._function
         )
         typing = [symbol for symbol in ("Annotated", "Any", "Literal") if re.search(rf"\b{symbol}\b", code)]
-        modules = [module for module in ("datetime", "uuid") if f"{module}." in code]
+        modules = [module for module in ("datetime", "enum", "uuid") if f"{module}." in code]
         imports = [f"import {module}" for module in modules]
         imports += ["from decimal import Decimal"] if "Decimal" in code else []
         imports += [f"from typing import {', '.join(typing)}"] if typing else []
@@ -155,6 +162,14 @@ class _ModuleGenerator:
         head = ", ".join([base, *options])
         body = "\n".join(f"    {line}" for line in lines) or "    pass"
         self._classes[name] = f"\nclass {name}({head}):\n{body}\n"
+        return name
+
+    def _enum(self, schema: Mapping[str, Any]) -> str:
+        """Defines a class for an Avro enum with a default, which a `Literal` cannot have."""
+        name = self._choose_class_name(_to_class_name(schema["name"]))
+        members = _choose_field_names(dict.fromkeys(schema["symbols"], ""))
+        body = "".join(f"    {member.upper()} = {_quote(symbol)}\n" for symbol, member in members.items())
+        self._classes[name] = _ENUM.format(name=name, members=body, default=members[schema["default"]].upper())
         return name
 
     def _format_options(self, name: str, record_name: str, field_names: Mapping[str, str]) -> list[str]:
@@ -235,6 +250,8 @@ class _ModuleGenerator:
                 f", size={int(schema['size'])}" if kind == "fixed" else ""
             )
             base_type = "bytes" if kind == "fixed" else f"Literal[{symbols}]"
+            if schema.get("default") in schema.get("symbols", ()):
+                base_type = self._enum(schema)
             self._named_types[schema["name"]] = hint = f"Annotated[{base_type}, Field({options})]"
             return hint
         return self._format_hint(kind)

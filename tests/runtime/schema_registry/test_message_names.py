@@ -189,12 +189,12 @@ async def test_a_new_symbol_names_its_cure() -> None:
         await read(Order, frame(7, b"\4"))
 
 
-async def test_a_generated_class_can_have_a_field_of_the_type_null() -> None:
+async def test_a_generated_class_has_null_fields_and_the_default_of_an_enum() -> None:
     schema = define_record("Order", status=STATUS, nothing="null")
     module: dict[str, Any] = {"__name__": __name__}
     source = event_class.write_module(schema, event_class.Options("shop"))
     exec(compile(source, "generated", "exec", dont_inherit=True), module)
-    [order] = await read(module["Order"], frame(7, b"\0"))
+    [order] = await read(module["Order"], frame(7, b"\4"))
     assert (order.status, order.nothing) == ("A", None)
     codec = avro.codec(module["Order"])
     assert codec.decode_current(codec.encode(order)) == order
