@@ -120,7 +120,15 @@ def decode(registry: TypeRegistry, record: Record) -> Event:
             f"expected one event type for {record.topic}, found {len(classes)}, and the record's header ce_type is "
             "missing or was copied from another record; its producer must set ce_type"
         )
-    return registry.decode_as(classes[0], record.value, verified.headers)
+    (cls,) = classes
+    has_content = record.value is not None and record.value != b"null"
+    if (
+        cls is not hinted
+        and has_content
+        and registry.is_other_record(cls, record.value or b"", verified.headers, record.topic)
+    ):
+        raise DecodeError(f"expected {cls.__name__} in {record.topic}, found a record whose schema names another type")
+    return registry.decode_as(cls, record.value, verified.headers)
 
 
 @functools.lru_cache(maxsize=1024)

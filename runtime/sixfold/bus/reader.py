@@ -325,12 +325,13 @@ class _Applier:
 
 
 async def _decode(registry: TypeRegistry, record: Record, look_up: SchemaLookup | None) -> Event:
-    try:
-        return binding.decode(registry, record)
-    except UnknownSchemaError as unknown:
-        if look_up is None:
-            raise
-        await look_up(record.topic, unknown)
+    for _ in range(2):  # the schema, and then the subject of the topic
+        try:
+            return binding.decode(registry, record)
+        except UnknownSchemaError as unknown:
+            if look_up is None:
+                raise
+            await look_up(record.topic, unknown)
     return binding.decode(registry, record)
 
 

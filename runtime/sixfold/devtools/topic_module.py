@@ -89,7 +89,8 @@ def _read(encoded: bytes | None, headers: Sequence[cloudevents.Header], registry
         avro.read_schema_id(encoded, headers)  # its error names the settings, and the value could pass for text
     untyped_headers = [(name, value) for name, value in headers if name != "ce_type"]
     data = registry.decode_any(encoded, untyped_headers)
-    if schema := registry.get_record_schema(encoded, headers):
+    schema: Any = registry.get_record_schema(encoded, headers)  # a union is a list
+    if schema:
         if isinstance(schema, list) and (name := registry.record_name(encoded, headers)):
             branch = next((branch for branch in schema if avro.get_record_name(branch) == name), schema)
             schema = references.inline(json.dumps(branch), [json.dumps(schema)])  # it can use the types of others

@@ -18,14 +18,16 @@ from tests.runtime.cli.commands import Sixfold
 from tests.support import buses, orders_pb2, servers
 
 from sixfold import Event, Field, function
+from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record, TopicSpec
 from sixfold.devtools import event_class, invoke
 from sixfold.process import Process
-from sixfold.schema_registry import RegistryUnavailableError, UnusableSchemaError
+from sixfold.schema_registry import RegistryUnavailableError, UnusableSchemaError, resolver
 from sixfold.schema_registry.resolver import SchemaResolver
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.supervisor import listener
 from sixfold.telemetry.skipped_records import SkipReason
+from sixfold.testing import Harness
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import DecodeError, avro, plain, protobuf_format
 from sixfold_events.type_registry import TypeRegistry
@@ -211,3 +213,17 @@ async def test_a_record_that_does_not_fit_is_reported_without_a_stack() -> None:
         create_decoder(declare(Created), TypeRegistry()).decode(Record("shop", 0, 0, 0, None, b"{}", ()))
     error = raised.value.with_traceback(raised.tb.tb_next)
     assert invoke.to_failure(error).stackTrace == []
+
+
+async def test_a_view_does_not_read_another_message_as_its_own() -> None:
+    events: list[Event] = []
+    async with (
+        serve(2, 3) as settings,
+        Harness(declare(Placed), clock=clocks.SystemClock(), schema_registry=settings) as harness,
+    ):
+        await harness.process.resources.get(resolver.open_schemas)
+        await harness.publish_records(*(NewRecord("shop", frame(number).value, b"o-1") for number in (2, 3)))
+        view = harness.process.create_topic_view("shop", events.append)
+        await view.catch_up()
+        await view.close()
+    assert events == [Placed(order_id="o-1")]
