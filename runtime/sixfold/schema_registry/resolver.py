@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import structlog
 
 from sixfold import errors, schema_registry
+from sixfold.bus import own_events
 from sixfold.bus.base import BusError
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.single_flight import SingleFlightLock
@@ -140,8 +141,8 @@ class SchemaResolver:
 
     async def _resolve_for_view(self, topic: str, unknown: UnknownSchemaError) -> None:
         """As `resolve`. Sixfold announces no schemas of its own types, so their views do not wait for one."""
-        user_types = filter_user_types(self._process.registry.classes.values())
-        if not any(cls.__event__.topic == topic for cls in user_types):
+        classes = self._process.registry.list_topic_classes(topic)
+        if not classes or own_events.list_topics(classes):
             raise unknown
         await self.resolve(unknown)
 

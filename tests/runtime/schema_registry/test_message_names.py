@@ -219,7 +219,7 @@ async def test_a_view_does_not_read_another_message_as_its_own() -> None:
     events: list[Event] = []
     async with (
         serve(2, 3) as settings,
-        Harness(declare(Placed), clock=clocks.SystemClock(), schema_registry=settings) as harness,
+        Harness(events=[Placed], clock=clocks.SystemClock(), schema_registry=settings) as harness,
     ):
         await harness.process.resources.get(resolver.open_schemas)
         await harness.publish_records(*(NewRecord("shop", frame(number).value, b"o-1") for number in (2, 3)))
