@@ -47,7 +47,7 @@ _HINTS = {
     SkipReason.TOMBSTONE: "they have no value, and delete their keys; to get them, annotate the event as `… | None` or "
     "`… | Tombstone`, and to pass them on, call ctx.emit(None, key=ctx.key)",
     SkipReason.UNKNOWN_TYPE: "no class has their type; if one should read them, give it that type=, the name of "
-    "their Avro record, or their value as a Literal",
+    "their Avro record, their Protobuf message as format=, or their value as a Literal",
     SkipReason.CONFLICT: "they have the ce_id of handled events, but another value, key or topic; if they "
     "are other events, their producer must give each its own ce_id, or remove the header that it has copied",
 }
