@@ -69,6 +69,8 @@ class Scenario:
         """The ids of LFS objects, by repository."""
         self.contents = [b"a", b"b"]
         """What can be uploaded to LFS. Revisions are added, so that owners of different kinds share objects."""
+        self.deleted_ids: set[str] = set()
+        """The deployments whose status is deleted. No rollback goes to them, whatever is deployed later."""
         self.commands_handled = 0
         self.pushes = 0
         self.failure_rate = 0.3
@@ -89,6 +91,7 @@ class Scenario:
         self.contents.append((directory.parent / "tgz").read_bytes())
         digest = await self.process.objects.put(deploy.build_deployment_owner(deployment_id), self.contents[-1])
         await garbage_collection.collect(self.process, CAPABILITIES)  # before anything refers to it
+        await self.note_deleted_statuses()
         await self.harness.publish(build_request(deployment_id, digest, application=self.rng.choice(APPLICATIONS)))
 
     async def deploy_digest(self) -> None:
@@ -200,6 +203,7 @@ class Scenario:
         latest = {state.deployment_id: state async for state in deploy.read(self.process, DeploymentChanged)}
         for group in (await catalog.read(self.process)).groups.values():
             states = [state for state in latest.values() if state.group_id == group.id]
+            states = [state for state in states if state.deployment_id not in self.deleted_ids]
             states.sort(key=lambda state: state.number)  # compaction removes the first record of a deployment
             good = [state for state in states if state.status == model.SUCCEEDED and not model.is_repair(state)]
             running = [state for state in states if state.status not in model.ENDED]
@@ -213,6 +217,14 @@ class Scenario:
                 references.add((self.get_holder(state, group.application_id), state.artifact))
         return references
 
+    async def note_deleted_statuses(self) -> None:
+        """Call it after a collection. No deleted status may have kept an artifact."""
+        references = await self.list_references()
+        history = await deploy.read_history(self.process)
+        published_ids = {state.deployment_id async for state in deploy.read(self.process, DeploymentChanged)}
+        self.deleted_ids = published_ids - history.deployments.keys()
+        assert await self.list_references() == references
+
     def get_holder(self, state: DeploymentChanged, application_id: str) -> Owner:
         if state.status == model.QUEUED and not model.is_repair(state):
             return deploy.build_deployment_owner(state.deployment_id)
@@ -225,6 +237,7 @@ class Scenario:
         planned = await garbage_collection.collect(self.process, CAPABILITIES, dry_run=True)
         assert {(claim.owner, claim.digest) for claim in objects.list_claims()} == before
         assert await garbage_collection.collect(self.process, CAPABILITIES) == planned
+        await self.note_deleted_statuses()
         # A deployment that was rejected, or stopped in the queue, names a digest that its application never had.
         history = await deploy.read_history(self.process)
         unprepared = {
@@ -252,7 +265,14 @@ async def open_scenario(directory: Path, seed: int) -> AsyncIterator[Scenario]:
         yield Scenario(world, seed)
 
 
-@pytest.mark.parametrize("seed", [*seeds(4, quick_count=1), pytest.param(1036855839, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *seeds(4, quick_count=1),
+        pytest.param(1036855839, marks=pytest.mark.slow),
+        pytest.param(108245044, marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.integrity
 async def test_what_is_referenced_stays_with_its_owners_and_all_else_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
