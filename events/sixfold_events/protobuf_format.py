@@ -57,7 +57,7 @@ class ProtobufCodec:
         """Name of the message with its package."""
         self.position = _encode_position(descriptor)
         """Position of the message in its file, as records contain it after the schema id."""
-        self._has_durations = models.contains(cls, datetime.timedelta)
+        self._needs_formatting = models.contains(cls, datetime.timedelta, bytes, bytearray)
         self._converters: dict[Any, Converter] = {}
         self._read = _build_struct_converter(inspect.type_info(cls), descriptor, self._converters)
 
@@ -127,7 +127,7 @@ class ProtobufCodec:
         if _TEXT in self._converters:
             raise EventDataError(f"to write {self.name}, declare each string as str, and each bytes as bytes")
         models.check_no_plaintext(event)
-        fields = models.to_json_data(models.replace_leaves(event, _format_duration) if self._has_durations else event)
+        fields = models.to_json_data(models.replace_leaves(event, _format_leaf) if self._needs_formatting else event)
         message = self._message()
         try:
             json_format.ParseDict(fields, message)
@@ -189,7 +189,9 @@ def _iter_messages(messages: Any, path: list[int], scope: str) -> Iterator[tuple
         yield from _iter_messages(message.nested_type, [*path, index], name)
 
 
-def _format_duration(value: Any) -> Any:
+def _format_leaf(value: Any) -> Any:
+    if isinstance(value, bytes | bytearray):  # protobuf decodes URL-safe base64; Python 3.15 warns of the other kind
+        return base64.urlsafe_b64encode(value).decode()
     if not isinstance(value, datetime.timedelta):
         return value
     return f"{decimal.Decimal(value // value.resolution).scaleb(-6):f}s"

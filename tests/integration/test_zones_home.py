@@ -20,6 +20,7 @@ from tests.support.zones import Machine, Zones, run_zones
 
 from sixfold.auth import credentials
 from sixfold_functions.shared.root_key import root_key
+from sixfold_functions.volume.client import list_backup_urls
 
 pytestmark = [pytest.mark.slow, pytest.mark.kafka, pytest.mark.integrity, pytest.mark.timeout(1500)]
 CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
@@ -43,6 +44,11 @@ def zones(tmp_path: Path) -> Iterator[Zones]:
         with ThreadPoolExecutor() as pool:
             list(pool.map(start, (zones["b"], zones["c"])))
         zones["a"].sixfold("backup", "start", zones.shared_dir)
+
+        def know_store() -> bool:
+            return all(zones.shared_dir.as_uri() in list_backup_urls(zone.data_dir)[-1] for zone in zones)
+
+        eventually_sync(know_store, "all zones know the store", WAIT_S)
         yield zones
 
 

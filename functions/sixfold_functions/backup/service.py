@@ -19,11 +19,12 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, home_files, topics
+from sixfold import errors, home_files, topics, zones
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files.object_store import Store
 from sixfold.process import Process
+from sixfold.supervisor import zone_client
 from sixfold_functions.backup import archive, journal, settings, volumes
 from sixfold_functions.backup.archive import Archive, RestorePoint, StoredPoint
 from sixfold_functions.backup.errors import BackupError, DamagedError, OtherWriterError
@@ -356,6 +357,8 @@ class BackupService:
             url = volumes.build_volumes_url(self._read_settings().url)  # only now it is certain that the backup is ours
             await asyncio.to_thread(volume_client.back_up_volumes, self._process.data_dir, url)
             self._volumes = await asyncio.to_thread(volume_client.list_volume_backups, url)
+            if zones.is_multi_zone():  # a zone needs the store's URL to take over
+                await zone_client.notify(self._process)
             self._url = url
         if self._url and self._pending_points and self._find_lagging_volumes(self._pending_points[-1]):
             self._volumes = await asyncio.to_thread(volume_client.list_volume_backups, self._url)

@@ -129,7 +129,8 @@ class Scenario:
 
     async def report(self, command: AgentCommandIssued) -> None:
         latest = {state.deployment_id: state async for state in deploy.read(self.process, DeploymentChanged)}
-        if latest[command.deployment_id].status not in model.ENDED:  # it can end before this agent reads its command
+        # It can end, and its status can be deleted, before this agent reads its command.
+        if command.deployment_id not in self.deleted_ids and latest[command.deployment_id].status not in model.ENDED:
             owner = await self.process.objects.find_owner(command.artifact, [owners.APPLICATION])
             assert await self.process.objects.is_intact(owner, command.artifact)
         status = model.FAILED if self.rng.random() < self.failure_rate else model.SUCCEEDED
