@@ -64,6 +64,7 @@ def test_each_workload_has_right_results(side: Side, kafka_bootstrap: str, tmp_p
         wrong["steady"] = live.measure_steady(lab, side, rate=100, duration_s=1)["wrong"]
         if side == SIXFOLD:
             wrong |= {workload: backlog.measure(lab, side, workload, ORDERS)["wrong"] for workload in work.ORDERS}
+            wrong |= {workload: backlog.measure(lab, side, workload, EVENTS)["wrong"] for workload in work.PLAIN}
             wrong["long"] = long_run.measure(lab, side, EVENTS)["wrong"]
     assert wrong == dict.fromkeys(wrong, 0)
 
