@@ -28,6 +28,7 @@ _NON_FINITE = re.compile(rb"NaN|-?Infinity")
 _HUGE_NUMBER = b"0" * 4_000
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
 _encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
+_encode_proven = msgspec.json.Encoder(enc_hook=round_trip.get_fields).encode
 
 
 class JsonError(EventDataError):
@@ -150,14 +151,12 @@ class ValueCodec:
         self._has_models = models.contains_model(hint)
         self.decode = models.build_json_decoder(hint)
         self._is_proven = round_trip.build_predicate(hint)
-        # pydantic writes exponents differently. A duplicate of an event must have the same bytes in each version.
-        self._encode_proven = _encode_model if self._has_models and models.contains(hint, float) else models.to_json
 
     def encode(self, value: Any) -> bytes:
         """Raises msgspec.ValidationError if a part of `value` has the wrong type, or would be lost."""
         try:
             if self._has_models:
-                if self._is_proven(value) and not _has_huge_number(data := self._encode_proven(value)):
+                if self._is_proven(value) and not _has_huge_number(data := _encode_proven(value)):
                     return data
                 data = _encode(models.dump(value))
                 models.check_unchanged(value, self.decode(data))
@@ -173,12 +172,8 @@ class ValueCodec:
         return _encode(models.dump(value))
 
 
-def _encode_model(model: Any) -> bytes:
-    return _encode(models.enc_hook(model))
-
-
 def _has_huge_number(data: bytes) -> bool:
-    """pydantic writes an integer of any length, but rejects one of more than 4,300 characters."""
+    """pydantic rejects an integer of more than 4,300 characters, whatever limit Python has for writing it."""
     return len(data) > len(_HUGE_NUMBER) and _HUGE_NUMBER in data.translate(_DIGITS_TO_ZERO)
 
 

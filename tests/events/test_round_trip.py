@@ -11,6 +11,7 @@ from types import GenericAlias
 from typing import Annotated, Any, Literal
 from unittest import mock
 
+import msgspec
 import pydantic
 import pytest
 from hypothesis import given
@@ -24,6 +25,10 @@ from sixfold_events import json_format, round_trip
 
 class Color(enum.StrEnum):
     RED = "red"
+
+
+class Shape(enum.Enum):
+    ROUND = "round"
 
 
 class Part(BaseModel):
@@ -50,6 +55,7 @@ KINDS: list[tuple[Any, st.SearchStrategy[Any]]] = [
     (Annotated[list[int], Field(min_length=1)], st.lists(st.just(1), max_size=1)),
     (Literal["red"], st.sampled_from(["red", "blue"])),
     (Color, st.just(Color.RED)),
+    (Shape, st.just(Shape.ROUND)),
     (Decimal, st.decimals() | st.sampled_from([Decimal("1E+3"), Decimal("-0.0")])),
     (uuid.UUID, st.uuids()),
     (datetime.date, st.dates()),
@@ -125,9 +131,20 @@ def test_json_of_a_proven_model_does_not_depend_on_its_base_classes() -> None:
 
         SMALL = "s", "Small"
 
-    cls: Any = create_model("Model", __base__=(BaseModel, Audited), size=Size)
-    text, _ = encode(cls(size=Size.SMALL))
-    assert text == b'{"author":"","size":"s"}'
+    inherited: Any = create_model("Model", __base__=(BaseModel, Audited), size=(str, "s"))
+    labeled: Any = create_model("Model", author=(str, ""), size=(Size, Size.SMALL))
+    for cls in (inherited, labeled):
+        text, row = encode(cls())
+        assert text == b'{"author":"","size":"s"}'
+        assert msgspec.msgpack.decode(row) == {"author": "", "size": "s"}
+
+
+def test_a_model_with_more_nested_lists_than_python_has_nested_loops_is_encoded() -> None:
+    hint: Any = int
+    for _ in range(30):
+        hint = GenericAlias(list, hint)
+    text, _ = encode(create_model("Model", value=hint)(value=[[]]))
+    assert text == b'{"value":[[]]}'
 
 
 def test_an_integer_that_no_reader_accepts_is_rejected() -> None:
