@@ -29,6 +29,8 @@ _EXACT_KINDS = (inspect.StrType, inspect.IntType, inspect.BoolType)
 _QUIET = decimal.Context(traps=[])
 _ANY = inspect.AnyType()
 _NAMES_LISTED_MAX = 20
+_FLOAT_DIGITS = 16
+"""A float holds each integer with fewer digits."""
 _MASK = bytes.maketrans(b"123456789,[- \t\r\n", b"000000000:::::::")
 """Turns each digit into 0, and what can precede a number into a colon."""
 
@@ -55,7 +57,8 @@ class Reader:
         self._fields = {} if models.reads_any_field(hint) else _index_fields(self.kind)
         self._starts = tuple(b"{" + _encode(name) for name in self._fields)
         self._has_only_defaults = self._fields and not any(field.is_required for field in self._fields.values())
-        self._inexact_names = {name for name, field in self._fields.items() if not isinstance(field.kind, _EXACT_KINDS)}
+        kinds = {name: _strip_none(field.kind) for name, field in self._fields.items()}
+        self._inexact_kinds = {name: kind for name, kind in kinds.items() if not isinstance(kind, _EXACT_KINDS)}
         self._has_aliases = models.has_aliases(hint)
         self._marks = _list_marks(hint)
 
@@ -77,8 +80,12 @@ class Reader:
         if self._has_aliases or not self._fields or not text.startswith(b"{"):
             return _encode(adapt(parse_exactly(text), self.kind))
         members: dict[str, Any] = _parse_members(text)
-        for name in self._inexact_names.intersection(members):
-            members[name] = adapt(parse_exactly(members[name]), self._fields[name].kind, path=name)
+        for name, kind in self._inexact_kinds.items():
+            if name not in members or (type(kind) is inspect.FloatType and len(members[name]) < _FLOAT_DIGITS):
+                continue
+            value = parse_exactly(members[name])
+            is_time = type(value) is str and type(kind) in TIME_KINDS
+            members[name] = connect.cut_to_microseconds(value) if is_time else adapt(value, kind, path=name)
         return _encode(members)
 
     def _check_names(self, data: Any) -> None:
@@ -132,6 +139,12 @@ def _describe(hint: Any, enclosing: tuple[Any, ...] = ()) -> inspect.Type:
     if issubclass(origin, Mapping):
         return inspect.DictType(kinds[0], kinds[-1])
     return inspect.ListType(kinds[0]) if len(kinds) == 1 else inspect.TupleType(tuple(kinds))
+
+
+def _strip_none(kind: inspect.Type) -> inspect.Type:
+    """Returns the type of `X` for that of `X | None`, and other types unchanged."""
+    members = [member for member in getattr(kind, "types", ()) if not isinstance(member, inspect.NoneType)]
+    return members[0] if len(members) == 1 else kind
 
 
 def _index_fields(kind: Any) -> dict[str, _Field]:

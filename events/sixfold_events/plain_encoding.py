@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -30,7 +30,7 @@ _parse = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 """Keeps all digits of a number."""
 
 
-class Encoded(NamedTuple):
+class Encoded(msgspec.Struct, frozen=True, gc=False):
     value: bytes | None
     dropped_fields: tuple[str, ...] = ()
     """The paths of the fields that the handled record has, and the changed model has not."""
@@ -39,6 +39,8 @@ class Encoded(NamedTuple):
 def encode(value: Any, handled: plain.PlainEvent | None = None) -> Encoded:
     """Encodes `value`. None is a tombstone. `handled` is the input that caused it. Raises EventDataError."""
     try:
+        if type(value) is dict and (handled is None or value is not handled.value) and _has_json_types(value.values()):
+            return Encoded(_encode(value))  # the usual case, which needs no conversion
         if value is None or isinstance(value, bytes | bytearray | memoryview):
             return Encoded(None if value is None else bytes(value))
         if isinstance(value, str):
@@ -55,6 +57,17 @@ def encode(value: Any, handled: plain.PlainEvent | None = None) -> Encoded:
         raise EventDataError(
             f"cannot write a {type(value).__name__} as JSON: {error}; convert it, or emit bytes"
         ) from None
+
+
+def _has_json_types(values: Iterable[Any]) -> bool:
+    """Whether `values` have only the types of JSON at any depth, and only finite numbers."""
+    for value in values:
+        cls = type(value)
+        if cls in _SCALARS or (cls is float and math.isfinite(value)):
+            continue
+        if cls not in (dict, list) or not _has_json_types(value.values() if cls is dict else value):
+            return False
+    return True
 
 
 def _is_data_of(value: Any, source: bytes) -> bool:

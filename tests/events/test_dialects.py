@@ -229,6 +229,19 @@ def test_a_float_stays_a_number_in_a_union_of_models() -> None:
     assert decode(cls, b'{"value":{"kind":"estimate","amount":0.10000000000000001}}').value.amount == 0.1
 
 
+@pytest.mark.parametrize("part", [float("nan"), [1.5, float("inf")], {"a": [{"b": float("nan")}]}])
+def test_a_dict_with_a_number_that_json_lacks_is_not_written(part: Any) -> None:
+    with pytest.raises(DecodeError, match="expected a finite number"):
+        plain_encoding.encode({"id": 1, "others": [None], "part": part})
+
+
+def test_a_float_beside_nanoseconds_is_not_rounded() -> None:
+    cls = msgspec.defstruct("Sample", [("at", datetime.datetime | None), ("rate", float | None)])
+    assert decode(cls, f'{{"at":{NANOSECONDS},"rate":1.5}}'.encode()) == cls(END_OF_MARCH, 1.5)
+    with pytest.raises(DecodeError, match="rate: a float would round this integer"):
+        decode(cls, f'{{"at":{NANOSECONDS},"rate":9007199254740993}}'.encode())
+
+
 def test_a_text_beside_a_time_keeps_its_digits() -> None:
     cls = msgspec.defstruct("Sample", [("at", datetime.datetime), ("text", str), ("rate", Decimal)])
     event = decode(cls, f'{{"at":{NANOSECONDS},"text":{NANOSECONDS},"rate":1.10}}'.encode())
