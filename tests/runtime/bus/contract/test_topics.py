@@ -33,6 +33,7 @@ from sixfold.bus.base import (
     TopicSpec,
     UnknownTopicError,
 )
+from sixfold.bus.packed_headers import pack
 
 DEADLINE_S = 45.0
 SOON_S = 20.0 * TIMEOUT_FACTOR
@@ -394,12 +395,13 @@ RECORDS: list[tuple[bytes | None, bytes | None, list[Header]]] = [
 
 
 @pytest.mark.parametrize("atomic", [None, False, True], ids=["published", "committed", "committed atomically"])
+@pytest.mark.parametrize("is_packed", [False, True], ids=["header lists", "packed headers"])
 async def test_keys_values_and_headers_are_stored_unchanged(
-    bus: Bus, names: naming.Names, *, atomic: bool | None
+    bus: Bus, names: naming.Names, *, is_packed: bool, atomic: bool | None
 ) -> None:
     """None and empty bytes are different values. A commit may have records alone."""
     topic = await create_topic(bus, names("t"))
-    records = [NewRecord(topic, value, key=key, headers=headers) for key, value, headers in RECORDS]
+    records = [NewRecord(topic, value, key, pack(headers) if is_packed else headers) for key, value, headers in RECORDS]
     if atomic is not None:
         async with waiting.member(bus, names("g"), [topic], 1) as consumer:
             await consumer.commit(records=records, atomic=atomic)

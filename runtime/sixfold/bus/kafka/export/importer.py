@@ -15,6 +15,7 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import itertools
 import os
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -431,13 +432,11 @@ class _PartitionWriter:
                     self._fillers += await self._send_fillers(sender, count - aborts, timestamp_ms)
 
     async def _send_fillers(self, sender: Any, count_max: int, timestamp_ms: int) -> int:
-        builder = sender.create_batch()
-        append_record = aiokafka_internals.get_record_appender(builder)
-        count = 0
         # A compacted topic needs a key. An aborted record replaces no other record.
-        while count < count_max and append_record(count, timestamp_ms, b"", None, []) is not None:
-            count += 1
-        aiokafka_internals.close_batch(builder, count)
+        filler = NewRecord(self._partition.topic, None, b"")
+        builder = aiokafka_internals.create_batch(sender, self._context.settings.batch_bytes, filler)
+        count = builder.add(itertools.repeat(filler, count_max), timestamp_ms)
+        builder.close()
         record_metadata = await (
             await sender.send_batch(builder, self._partition.topic, partition=self._partition.partition)
         )
