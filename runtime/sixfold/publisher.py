@@ -85,7 +85,7 @@ class RecordEncoder:
         """Encodes `event` as a record."""
         now_ms = clocks.now_ms(self._clock)
         headers = self._headers
-        headers["ce_id"] = headers["ce_correlationid"] = b"%032x" % next(self._ids)
+        headers["ce_id"] = b"%032x" % next(self._ids)
         headers["ce_time"] = cloudevents.format_rfc3339(now_ms)
         return NewRecord(
             topic=self._topic,

@@ -407,6 +407,11 @@ class Function(Generic[P, R]):
         return tuple(filter(plain.is_plain, self.on))
 
     @functools.cached_property
+    def has_key_fields(self) -> bool:
+        """Whether the key of an input can come from its fields or from a `Tombstone`, and not only from its record."""
+        return self.tombstones or any(cls.__event__.key for cls in self.on)
+
+    @functools.cached_property
     def plain_outputs(self) -> tuple[str, ...]:
         """The topics and patterns to which it writes plain records."""
         return tuple(dict.fromkeys(cls.__event__.topic for cls in self.emits if plain.is_plain(cls)))

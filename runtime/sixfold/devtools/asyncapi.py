@@ -240,7 +240,10 @@ def _build_headers(registry: RegistrySettings) -> Document:
             "type": "string",
             "enum": sorted({content_type.decode() for content_type in cloudevents.CONTENT_TYPES.values()}),
         },
-        "ce_correlationid": {**text, "description": "Id of the first event in the chain."},
+        "ce_correlationid": {
+            **text,
+            "description": "Id of the first event in the chain, which itself lacks this header.",
+        },
         "ce_causationid": {**text, "description": "Id of the event whose handling emitted this one."},
         "traceparent": {**text, "description": "W3C Trace Context."},
     }

@@ -104,8 +104,7 @@ class Replayer:
         now_ms = clocks.now_ms(self._process.clock)
         published_ms = deduplication.find_published_ms(record)
         return any(
-            self._deduplicators[record.partition].has(digest, now_ms, published_ms)
-            for digest in _compute_digests(record)
+            map(self._deduplicators[record.partition].get_search(now_ms, published_ms), _compute_digests(record))
         )
 
     async def close_due(self, spec: windows.Spec, number: int, now_ms: int) -> list[WindowResult] | None:

@@ -30,6 +30,7 @@ from sixfold.state import timers
 from sixfold.worker.handled_letters import HandledLetters, Mark
 from sixfold.workflows import store
 from sixfold.workflows.inbox import INBOX_SUFFIX, ROUTER_SUFFIX
+from sixfold_events import cloudevents
 
 RECORDS_MAX = 1_000
 """Maximum number of records in a trace."""
@@ -257,7 +258,7 @@ class Tracer:
         if binding.format_position_id(record) in ids:  # the id of a record whose headers were copied
             return True
         event_id = get_header("ce_id")
-        correlation_id = get_header("ce_correlationid")
+        correlation_id = cloudevents.get_correlation_id(get_header)
         if event_id and correlation_id:
             return (
                 correlation_id in encoded_ids or event_id in encoded_ids or get_header("ce_causationid") in encoded_ids

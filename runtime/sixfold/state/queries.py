@@ -180,7 +180,7 @@ class _Query:
 
     def _open(self, partition: int) -> Table[Any]:
         now_ms = clocks.now_ms(self._clock)
-        return Table(self._info.name, partition, self._reader, self._info.value_type, time_ms=now_ms)
+        return Table(self._info.name, partition, self._reader, self._info.value_type, now_ms)
 
     def _to_text(self, key: object) -> str:
         try:

@@ -11,9 +11,10 @@ from sixfold import clock as clocks
 from sixfold.bus.base import BusError, TopicPartition
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
+from sixfold.state.rows import compute_rows_bytes
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time.sequencer import Sequencer
-from sixfold.worker.partition import Partition, PartitionState, compute_rows_bytes
+from sixfold.worker.partition import Partition, PartitionState
 
 RETRY_S = 1.0
 """Wait after a failed read."""

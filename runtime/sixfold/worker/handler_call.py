@@ -9,14 +9,14 @@ import functools
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent import futures
-from typing import Any
+from typing import Any, cast
 
 import structlog
 
 from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, Hook, format_callable, is_async
 from sixfold.invocation import unawaited
-from sixfold.invocation.context import BatchContext, Context
+from sixfold.invocation.context import BatchContext, Context, emit_value
 from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal, SyncBatchContext, SyncContext
@@ -210,9 +210,12 @@ def apply_worker_result(effects: Effects | BatchEffects, result: Any) -> None:
 
     Raises ResultError for a Struct or a model in a function that emits or replies: it was probably meant as an event.
     """
+    function = effects.function
+    if type(result) in _list_output_types(function) and not effects.unawaited_calls:
+        emit_value(cast("Effects", effects), result)  # the usual result, without the checks of `apply_result`
+        return
     if apply_result(effects, result):
         return
-    function = effects.function
     for value in result if isinstance(result, list | tuple) else [result]:
         if (function.emits or function.replies) and models.has_fields(type(value)):
             raise ResultError(
@@ -220,6 +223,13 @@ def apply_worker_result(effects: Effects | BatchEffects, result: Any) -> None:
                 "it with event_type(…), or add its topic to emits="
             )
     _log_dropped_value(function, type(result).__name__)
+
+
+@functools.lru_cache(maxsize=1024)
+def _list_output_types(function: AnyFunction) -> set[type]:
+    """Returns types of a handler's result that are always one output."""
+    types: set[type] = {*function.emits, dict} if function.plain_outputs else set(function.emits)
+    return types.difference(function.replies) if function.batch is None else set()
 
 
 @functools.lru_cache(maxsize=1024)

@@ -14,10 +14,11 @@ from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, State,
 from sixfold.declaration import schedule
 from sixfold.declaration.functions import AnyFunction
 from sixfold.state import timers
+from sixfold.state.rows import compute_rows_bytes
 from sixfold.state.timers import TICK
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
-from sixfold.worker.partition import Partition, PartitionState, compute_record_bytes, compute_rows_bytes
+from sixfold.worker.partition import Partition, PartitionState, compute_record_bytes
 from sixfold.worker.timer_gate import TimerGate
 from sixfold_events import cloudevents
 from sixfold_events.types.system import ScheduleFired

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
+import datetime
 import random
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -16,7 +17,18 @@ from tests.runtime.sample_events import ONE, Bill, Order, batched, orders, read_
 from tests.support.examples import seeds
 from tests.support.waiting import deliver, wait_until_equal
 
-from sixfold import Batch, Context, Event, PermanentError, Retry, SyncContext, TableSpec, TemporaryError, function
+from sixfold import (
+    Batch,
+    Context,
+    Event,
+    PermanentError,
+    Retry,
+    SyncContext,
+    TableSpec,
+    TemporaryError,
+    function,
+    publisher,
+)
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
 from sixfold.clock import SystemClock
@@ -71,6 +83,52 @@ async def test_each_commit_has_the_rows_outputs_and_digests_of_exactly_its_offse
     for counts in commits:
         handled_count = len(set(range(counts["offset"])) - rejected)
         assert (counts["rows"], counts["bills"], counts["digests"]) == (handled_count,) * 3
+
+
+LIMITED_TOPICS = [*ONE, TopicSpec(name="shop.bills", partitions=1, record_bytes_max=2_000)]
+INVALID_BILLS: dict[str, Callable[[int], Any]] = {
+    "text as a number": lambda number: Bill(number=str(number)),  # type: ignore[arg-type]
+    "huge number": lambda number: Bill(number=2**63 + number),
+    "half a character": lambda number: Bill(number=number, text="\ud800"),
+    "too large": lambda number: Bill(number=number, text="é" * 900),
+}
+
+
+@pytest.mark.parametrize("seed", seeds(6))
+async def test_a_run_with_unusual_records_gives_the_results_of_a_plain_loop(seed: int) -> None:
+    """A failed call leaves no row for the next one, and drafts keep their order with outputs that are encoded at once."""
+    rng = random.Random(seed)
+    kinds = rng.choices(
+        ["usual", "timer", "expiry", "nearly too large", "retry", *INVALID_BILLS], [30, *[1] * 8], k=COUNT
+    )
+
+    @function(on=Order, emits=Bill, tables=TableSpec("counts", int, shared=True), timers=True, retry=Retry(backoff_s=0))
+    async def bill(order: Order, ctx: Context) -> None:
+        kind = kinds[order.number]
+        counts = ctx.table("counts", int)
+        count = await counts.get("all", 0) + 1
+        counts.put("all", count, ttl_s=3600 if kind == "expiry" else None)
+        if kind in INVALID_BILLS:
+            ctx.emit(INVALID_BILLS[kind](order.number))
+        ctx.emit(Bill(number=count, text="x" * 1_500 * (kind == "nearly too large")))
+        if kind == "timer":
+            ctx.schedule(datetime.timedelta(days=1), Bill(number=-1))
+        if kind == "retry" and ctx.attempt == 1:
+            raise TemporaryError("once more")
+
+    async with Harness(bill, topics=LIMITED_TOPICS) as harness:
+        records = [publisher.create_record(order, source="/shop", clock=harness.clock) for order in orders(COUNT)]
+        for index in sorted(rng.sample(range(COUNT), 20), reverse=True):
+            if kinds[index] not in INVALID_BILLS:
+                records.insert(index + rng.choice([1, 2, 50]), records[index])  # a duplicate
+        await harness.bus.publish(records)
+        await harness.until_idle()
+        counts = [event.number for event in await harness.emitted(Bill)]
+        times = [dict(record.headers)["ce_time"] or b"" for record in await harness.records("shop.bills")]
+        letter_count = len(await harness.dead_letters(bill))
+    assert counts == list(range(1, 1 + sum(kind not in INVALID_BILLS for kind in kinds)))
+    assert letter_count == COUNT - len(counts)
+    assert times == sorted(set(times))
 
 
 async def test_a_handler_that_waits_does_not_hold_back_the_outputs_before_it() -> None:

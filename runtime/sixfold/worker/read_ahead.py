@@ -1,0 +1,92 @@
+"""The stages before the calls of a run. They decode the records at the front of a queue, and read their headers."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from sixfold import encryption
+from sixfold.bus import binding
+from sixfold.bus.base import Record
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation import outputs
+from sixfold.state import deduplication
+from sixfold.state.copartitioning import Copartitioning
+from sixfold.worker.queues import QueuedRecord
+
+DECODED_BYTES_MAX = 256 * 1024
+"""Records are decoded ahead until their values have this size, so that decoding does not block the event loop."""
+
+
+class ReadAhead:
+    """Sets the event, the cause and the digests of waiting records, as far as the function needs them.
+
+    It stops before a record that has failed before or fails now. That one is decoded in its attempt, which counts.
+    """
+
+    def __init__(
+        self,
+        function: AnyFunction,
+        decode: Callable[[Record], Any],
+        copartitioning: Copartitioning,
+        retry_topic: str | None,
+    ) -> None:
+        self._function = function
+        self._decode = decode
+        self._copartitioning = copartitioning
+        self._retry_topic = retry_topic
+        self._has_ciphertext = not function.raw_topics and encryption.has_encrypted_fields(function.on)
+        self._fixed_bytes = outputs.estimate_fixed_bytes(function)
+        self._stages: list[Callable[[list[QueuedRecord]], None]] = [self._decode_events]
+        """Each may remove the last records from the list."""
+        if copartitioning.checks_records:
+            self._stages.append(self._check_partitions)
+        if function.emits and not (function.raw_topics or function.broadcast_types or function.windows):
+            self._stages.append(self._read_causes)
+        if function.skips_duplicates:
+            self._stages.append(self._compute_digests)
+
+    def read(self, waiting: Iterable[QueuedRecord], count_max: int) -> None:
+        """Reads at most `count_max` of the first records in `waiting`."""
+        items = []
+        size_bytes = 0
+        for item in itertools.islice(waiting, count_max):
+            record = item.record
+            has_failed = record.offset in item.partition.attempts or record.offset in item.partition.suspects
+            if has_failed or record.topic == self._retry_topic or item.event is not None:
+                break
+            items.append(item)
+            size_bytes += len(record.value or b"")
+            if size_bytes >= DECODED_BYTES_MAX:
+                break
+        for stage in self._stages:
+            stage(items)
+
+    def _decode_events(self, items: list[QueuedRecord]) -> None:
+        for index, item in enumerate(items):
+            try:
+                item.event = self._decode(item.record)
+            except KeyboardInterrupt:
+                raise
+            except BaseException:
+                del items[index:]
+
+    def _check_partitions(self, items: list[QueuedRecord]) -> None:
+        for index, item in enumerate(items):
+            try:
+                self._copartitioning.check(item.record, item.event)
+            except Exception:
+                for unchecked in items[index:]:
+                    unchecked.event = None
+                del items[index:]
+
+    def _read_causes(self, items: list[QueuedRecord]) -> None:
+        for item in items:
+            item.cause = outputs.read_cause(item.record, self._fixed_bytes)
+
+    def _compute_digests(self, items: list[QueuedRecord]) -> None:
+        is_raw = bool(self._function.raw_topics)
+        for item in items:
+            record = binding.verify(item.record) if is_raw else item.record
+            item.digests = deduplication.compute_digests(record, has_ciphertext=self._has_ciphertext)
