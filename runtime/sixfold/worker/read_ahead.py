@@ -37,15 +37,17 @@ class ReadAhead:
         self._copartitioning = copartitioning
         self._retry_topic = retry_topic
         self._has_ciphertext = not function.raw_topics and encryption.has_encrypted_fields(function.on)
+        self._needs_causes = function.emits and not (
+            function.raw_topics or function.broadcast_types or function.windows
+        )
+        self._needs_digests = function.skips_duplicates
         self._fixed_bytes = outputs.estimate_fixed_bytes(function)
         self._stages: list[Callable[[list[QueuedRecord]], None]] = [self._decode_events]
         """Each may remove the last records from the list."""
         if copartitioning.checks_records:
             self._stages.append(self._check_partitions)
-        if function.emits and not (function.raw_topics or function.broadcast_types or function.windows):
-            self._stages.append(self._read_causes)
-        if function.skips_duplicates:
-            self._stages.append(self._compute_digests)
+        if self._needs_causes or self._needs_digests:
+            self._stages.append(self._read_headers)
 
     def read(self, waiting: Iterable[QueuedRecord], count_max: int) -> None:
         """Reads at most `count_max` of the first records in `waiting`."""
@@ -81,12 +83,11 @@ class ReadAhead:
                     unchecked.event = None
                 del items[index:]
 
-    def _read_causes(self, items: list[QueuedRecord]) -> None:
+    def _read_headers(self, items: list[QueuedRecord]) -> None:
         for item in items:
-            item.cause = outputs.read_cause(item.record, self._fixed_bytes)
-
-    def _compute_digests(self, items: list[QueuedRecord]) -> None:
-        is_raw = bool(self._function.raw_topics)
-        for item in items:
-            record = binding.verify(item.record) if is_raw else item.record
-            item.digests = deduplication.compute_digests(record, has_ciphertext=self._has_ciphertext)
+            record = binding.verify(item.record) if self._function.raw_topics else item.record
+            headers = dict(record.headers)
+            if self._needs_causes:
+                item.cause = outputs.read_cause(record, headers, self._fixed_bytes)
+            if self._needs_digests:
+                item.digests = deduplication.compute_digests(record, headers, has_ciphertext=self._has_ciphertext)

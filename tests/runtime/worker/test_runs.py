@@ -34,6 +34,7 @@ from sixfold.bus.embedded import consumer
 from sixfold.clock import SystemClock
 from sixfold.declaration.functions import SEEN_TABLE
 from sixfold.testing import LIMITS, Harness, simulation
+from sixfold.worker.run import RUN_BYTES_MAX
 
 TOPICS = [*ONE, TopicSpec(name="shop.bills", partitions=1)]
 COUNT = 300
@@ -129,6 +130,28 @@ async def test_a_run_with_unusual_records_gives_the_results_of_a_plain_loop(seed
     assert counts == list(range(1, 1 + sum(kind not in INVALID_BILLS for kind in kinds)))
     assert letter_count == COUNT - len(counts)
     assert times == sorted(set(times))
+
+
+async def test_a_time_slice_ends_when_the_uncommitted_results_reach_their_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sizes_bytes = [0]
+    commit: Callable[..., Any] = consumer.BaseConsumer.commit
+
+    @function(on=Order, emits=Bill)
+    async def bill(order: Order, ctx: Context) -> None:
+        sizes_bytes[-1] += 50_000
+        ctx.emit(Bill(number=order.number, text="x" * 50_000))
+
+    async def commit_and_count(self: Any, **arguments: Any) -> None:
+        await commit(self, **arguments)
+        sizes_bytes.append(0)
+
+    monkeypatch.setattr(consumer.BaseConsumer, "commit", commit_and_count)
+    limits = dataclasses.replace(LIMITS, uncommitted_bytes_max=100_000, uncommitted_bytes_min=100_000)
+    async with Harness(bill, topics=TOPICS, limits=limits) as harness:
+        await deliver(harness, *orders(100))
+    assert max(sizes_bytes) <= 100_000 + RUN_BYTES_MAX + 50_000
 
 
 async def test_a_handler_that_waits_does_not_hold_back_the_outputs_before_it() -> None:
