@@ -167,6 +167,8 @@ class Dispatcher:
             now_s = self._process.clock.monotonic()
             for item in items:
                 item.arrived_s = now_s
+        elif self._function.ordering == "key" and isinstance(self._processor, RecordProcessor):
+            self._processor.read_ahead.read_fetched(items)
         self._queues.add(items)
         self._wake()
 

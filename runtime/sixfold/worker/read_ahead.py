@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from sixfold import encryption
@@ -17,6 +17,8 @@ from sixfold.worker.queues import QueuedRecord
 
 DECODED_BYTES_MAX = 256 * 1024
 """Records are decoded ahead until their values have this size, so that decoding does not block the event loop."""
+BACKLOG_BYTES_MAX = 1024 * 1024
+"""In a partition with a larger backlog, a record is not decoded before its turn. An event takes several times its size."""
 
 
 class ReadAhead:
@@ -48,6 +50,11 @@ class ReadAhead:
             self._stages.append(self._check_partitions)
         if self._needs_causes or self._needs_digests:
             self._stages.append(self._read_headers)
+
+    def read_fetched(self, items: Sequence[QueuedRecord]) -> None:
+        """Reads records before they are spread over the queues of their keys, most of which have only one."""
+        if items[0].partition.backlog_bytes <= BACKLOG_BYTES_MAX:
+            self.read(items, len(items))
 
     def read(self, waiting: Iterable[QueuedRecord], count_max: int) -> None:
         """Reads at most `count_max` of the first records in `waiting`."""
