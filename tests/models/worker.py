@@ -50,6 +50,10 @@ KEYED_TABLES_EVERY = 4
 """A seed that is a multiple of this has tables and the ordering "key"."""
 RATE_EVERY = 7
 """One seed in this many has a rate limit, so its faults also hit calls that wait for a permit."""
+HOT_KEYS_EVERY = 3
+"""One seed in this many has a slow key with a backlog, and limits at which that key is parked."""
+SHORT_DEDUPE_S = 40.0
+"""With a hot key. Each duplicate is published within this time after its original, but may wait much longer."""
 ERRORS = ("temporary", "temporary", "timeout", "permanent", "broken")
 KEYLESS_SHARE = 0.25
 """Of the records in a topic with one partition."""
@@ -68,6 +72,8 @@ class Step(NamedTuple):
     """Whether its record has a key, which is the part of `key` before the slash. The handler uses the row `key`."""
     call_s: float = 0.0
     """How long the handler waits between reading and writing its row."""
+    pause_s: float = 0.0
+    """How long the producer waits before it."""
 
     @property
     def record_key(self) -> str | None:
@@ -95,6 +101,7 @@ class Program:
     rate: str | None = None
     switches_ordering: bool = False
     """Whether a worker that follows a crash or a stop may have ordering "partition" instead of "key"."""
+    dedupe_s: float = LATER.total_seconds()
     steps: list[Step] = field(default_factory=list)
     """In the order of publishing. A step that is listed twice is published twice with the same event id."""
 
@@ -147,7 +154,49 @@ def draw_program(seed: int, rng: random.Random) -> Program:
         ),
     )
     program = dataclasses.replace(program, steps=draw_steps(program, rng))
+    if seed % HOT_KEYS_EVERY == 1:
+        return add_hot_key(program, rng)
     return order_by_key(program, rng) if has_keyed_tables else program
+
+
+def add_hot_key(program: Program, rng: random.Random) -> Program:
+    """Gives a program the ordering "key", many events of the slow key "a", and a late event of another key."""
+    retry = Retry(attempts_max=rng.randint(1, 4), backoff_s=rng.choice([0.03, 0.5]))
+    program = dataclasses.replace(
+        program, ordering="key", batch=None, raises=True, retry=retry, concurrency=rng.choice([1, 4, 8])
+    )
+    steps: list[Step] = []
+    for _ in range(3):
+        first = max((step.number for step in steps), default=-1) + 1
+        drawn = draw_steps(program, rng)
+        keys = {step.number: rng.choice(["a", "a", "a", "b", step.key]) for step in drawn}
+        steps += [step._replace(number=first + step.number, key=keys[step.number]) for step in drawn]
+    if program.delivery == "effectively-once":
+        steps += [step for step in steps if step.key == "a"][:2]
+    program = dataclasses.replace(program, steps=steps)
+    if program.has_tables:
+        program = order_by_key(program, rng)
+    has_keyless = rng.random() < 0.3
+    slow_s = rng.choice([0.1, 2.5, 2.5])
+    steps = [
+        step._replace(has_key=step.has_key or not has_keyless, call_s=slow_s if step.key == "a" else step.call_s)
+        for step in program.steps
+    ]
+    late_key = next(
+        key for key in "stuvwxyz" if len({find_partition(own, program.partitions) for own in ("a", key)}) == 1
+    )
+    steps.append(Step(1_000, late_key, 0, "add", "", 0, pause_s=1.3 * SHORT_DEDUPE_S))
+    settings = dataclasses.replace(
+        program.settings,
+        backlog_records_max=rng.choice([4, 10]),
+        unfinished_records_max=rng.choice([2, 4, 500]),
+        span_records_max=rng.choice([5, 50_000]),
+        parked_keys_max=rng.choice([1, 2, 25, 25]),
+        parked_bytes_max=rng.choice([1, 700, 64_000]),
+    )
+    return dataclasses.replace(
+        program, steps=steps, settings=settings, dedupe_s=SHORT_DEDUPE_S, switches_ordering=rng.random() < 0.2
+    )
 
 
 def order_by_key(program: Program, rng: random.Random) -> Program:
@@ -191,6 +240,8 @@ def fit_to_kafka(program: Program) -> Program:
         program,
         settings=dataclasses.replace(program.settings, revoke_s=LIMITS.revoke_s, drain_s=WorkerSettings.drain_s),
         faults=dataclasses.replace(program.faults, rebalance=program.faults.rebalance / 3),
+        dedupe_s=LATER.total_seconds(),
+        steps=[step._replace(call_s=min(step.call_s, 0.3), pause_s=0) for step in program.steps],
     )
 
 
@@ -321,8 +372,8 @@ class Run:
         self._types = define_events(name)
         self._runner: FunctionRunner | None = None
         deliveries: dict[str, Any] = {
-            "effectively-once": EffectivelyOnce(dedupe_s=LATER.total_seconds()),
-            "exactly-once": ExactlyOnce(dedupe_s=LATER.total_seconds()),
+            "effectively-once": EffectivelyOnce(dedupe_s=program.dedupe_s),
+            "exactly-once": ExactlyOnce(dedupe_s=program.dedupe_s),
         }
         self._function: AnyFunction = function(
             name=name,
@@ -347,6 +398,8 @@ class Run:
             ordering: Ordering = "key" if len(self.calls) % 2 else "partition"
             self._runner.function = dataclasses.replace(self._runner.function, ordering=ordering)
         total = await self._update_row(step, ctx) if self.program.has_tables else 0
+        if step.call_s and not self.program.has_tables:
+            await ctx.clock.sleep(step.call_s)
         reminder = self._types.reminder(number=step.number)
         if step.action == "set timer":
             ctx.schedule(LATER, reminder, name=get_timer_name(self.program, step))
@@ -410,7 +463,7 @@ class Run:
     async def _publish(self, harness: Harness) -> None:
         """Publishes the steps in groups: some to a running function, and some while it is stopped."""
         records: dict[Step, NewRecord] = {}
-        remaining = self.program.steps
+        remaining = [step for step in self.program.steps if not step.pause_s]
         while remaining:
             size = self._rng.randint(1, 15)
             group, remaining = remaining[:size], remaining[size:]
@@ -424,6 +477,9 @@ class Run:
             if is_stopped:
                 harness.start()
             await harness.clock.sleep(self._rng.choice([0, 0.002, 0.1]))
+        for step in filter(lambda step: step.pause_s, self.program.steps):
+            await harness.clock.sleep(step.pause_s)
+            await harness.publish_records(self._encode(step, harness))
 
     def _encode(self, step: Step, harness: Harness) -> NewRecord:
         event = self._types.inputs[step.topic](key=step.key.partition("/")[0], number=step.number)

@@ -16,9 +16,12 @@ from __future__ import annotations
 import base64
 import itertools
 import re
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-from sixfold import base64url
+from sixfold import base64url, errors
+from sixfold.bus.base import Record
 
 PREFIX = "gaps:"
 ATTEMPTS_PREFIX = "tries:"
@@ -38,7 +41,20 @@ KEYS_PREFIX = "keys:"
 """Part with the types that a `NAME.key-by` copies, and their keys (`state/declarations.py`)."""
 PARTITIONS_PREFIX = "partitions:"
 """Part with the topic's number of partitions when a function with `start="latest"` first read it."""
-_PREFIXES = (PREFIX, ATTEMPTS_PREFIX, FLOOR_PREFIX, FRONTIER_PREFIX, READ_PREFIX, KEYS_PREFIX, PARTITIONS_PREFIX)
+PARKED_PREFIX = "parked:"
+"""Part with the exceptions from ``gaps:``: the hash, the distance and the length of each `ParkedSpan`."""
+KEY_ORDER_PREFIX = "key-order:"
+"""Part that is 1 if no record in ``gaps:`` has overtaken another one of its key. Only then can a span describe a key."""
+_PREFIXES = (
+    PARKED_PREFIX,
+    PREFIX,
+    ATTEMPTS_PREFIX,
+    FLOOR_PREFIX,
+    FRONTIER_PREFIX,
+    READ_PREFIX,
+    KEYS_PREFIX,
+    PARTITIONS_PREFIX,
+)
 _ANY_PREFIX = re.compile(r"[a-z]+:")
 """Matches the parts that a worker must know. It may ignore a part with a hyphen in its name."""
 TEXT_CHARS_MAX = 3_500
@@ -55,26 +71,53 @@ Range = tuple[int, int]
 """Finished offsets: first, last + 1."""
 
 
-def encode(position: int, finished: Iterable[Range]) -> str:
+class ParkedSpan(NamedTuple):
+    """The records of a key from `first` to before `end` are unfinished (`worker/parking.py`)."""
+
+    key_hash: int
+    """CRC-32."""
+    first: int
+    end: int
+
+
+class Finished(NamedTuple):
+    """Which records of a partition are finished: those below `position`, and those in `ranges` that are not `parked`."""
+
+    position: int
+    ranges: Sequence[Range] = ()
+    parked: Sequence[ParkedSpan] = ()
+
+    def has(self, record: Record) -> bool:
+        key_hash = None if record.key is None else zlib.crc32(record.key)
+        if any(span.key_hash == key_hash and span.first <= record.offset < span.end for span in self.parked):
+            return False
+        return record.offset < self.position or any(first <= record.offset < end for first, end in self.ranges)
+
+
+def encode(position: int, finished: Iterable[Range], parked: Iterable[ParkedSpan] = ()) -> str:
     """Encodes which offsets above the committed offset `position` are already finished, as commit metadata.
 
     The ranges in `finished` must ascend. The text is `gaps:`, followed by LEB128 numbers in base64url. The numbers are
     the lengths of unfinished and finished ranges in turn. The text is empty if there are no ranges.
     """
+    spans = bytearray()
+    for key_hash, first, end in parked:
+        if max(first, position) < end:
+            spans += b"".join(map(_encode_leb128, (key_hash, max(first - position, 0), end - max(first, position))))
     data = bytearray()
     last = position
     for start, end in finished:
         pair = _encode_leb128(start - last) + _encode_leb128(end - start)
-        if len(data) + len(pair) > _BYTES_MAX:
+        if len(spans) + len(data) + len(pair) > _BYTES_MAX:
             break
         data += pair
         last = end
-    return _encode_part(PREFIX, data)
+    return ";".join(filter(None, (_encode_part(PREFIX, data), _encode_part(PARKED_PREFIX, spans))))
 
 
 def is_full(text: str) -> bool:
     """Whether `encode` may have omitted ranges from the part ``gaps:`` of `text`."""
-    return len(text) > _FULL_CHARS and len(get_part(PREFIX, text)) > _FULL_CHARS
+    return len(text) > _FULL_CHARS and len(get_part(PREFIX, text)) + len(get_part(PARKED_PREFIX, text)) > _FULL_CHARS
 
 
 def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:
@@ -135,18 +178,25 @@ def decode_read(position: int, text: str) -> int:
 
 def find_end(position: int, text: str) -> int:
     """Returns the offset after the last record that the committed offset `position` or its `text` says anything about."""
-    range_ends = (end for _, end in decode(position, text))
+    finished = decode(position, text)
+    range_ends = (span[-1] for span in (*finished.ranges, *finished.parked))
     return max(decode_read(position, text), *range_ends, max(decode_attempts(position, text), default=-1) + 1)
 
 
 def restrict(position: int, text: str, *, start: int, end: int | None = None) -> str:
     """Converts the `text` of the offset `position` to that of the offset `start`. Omits the records from `end` on."""
     end = find_end(position, text) if end is None else end
-    ranges = [(max(first, start), min(last, end)) for first, last in decode(position, text)]
+    finished = decode(position, text)
+    ranges = [(max(first, start), min(last, end)) for first, last in finished.ranges]
+    parked = [span._replace(end=min(span.end, end)) for span in finished.parked]
     attempts = {offset: count for offset, count in decode_attempts(position, text).items() if offset < end}
     parts = (
-        *(part for part in text.split(";") if not part.startswith((PREFIX, ATTEMPTS_PREFIX, READ_PREFIX))),
-        encode(start, [(first, last) for first, last in ranges if first < last]),
+        *(
+            part
+            for part in text.split(";")
+            if not part.startswith((PREFIX, PARKED_PREFIX, ATTEMPTS_PREFIX, READ_PREFIX))
+        ),
+        encode(start, [(first, last) for first, last in ranges if first < last], parked),
         encode_attempts(start, attempts),
         encode_read(start, min(decode_read(position, text), end)),
     )
@@ -157,11 +207,23 @@ def _encode_part(prefix: str, data: bytearray) -> str:
     return prefix + base64.urlsafe_b64encode(data).decode().rstrip("=") if data else ""
 
 
-def decode(position: int, text: str) -> Sequence[Range]:
-    """Reads the finished offset ranges from `text`, the metadata of the committed offset `position`.
+def decode(position: int, text: str) -> Finished:
+    """Reads the finished records from `text`, the metadata of the committed offset `position`.
 
-    Returns no ranges if the text is damaged or has another format. This is safe: the records are handled again.
+    Raises DeclarationError if the parked keys are damaged, because the ranges alone would lose their records.
     """
+    numbers = _decode_part(PARKED_PREFIX, text, group=3)
+    if not numbers and get_part(PARKED_PREFIX, text):
+        raise errors.DeclarationError(f"the list of parked keys in the metadata of the offset {position} is damaged")
+    parked = [
+        ParkedSpan(key_hash, position + skipped, position + skipped + length)
+        for key_hash, skipped, length in zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True)
+    ]
+    return Finished(position, _decode_ranges(position, text), parked)
+
+
+def _decode_ranges(position: int, text: str) -> Sequence[Range]:
+    """Returns no ranges if the text is damaged or has another format. This is safe: the records are handled again."""
     numbers = _decode_part(PREFIX, text, group=2)
     ranges = []
     last = position

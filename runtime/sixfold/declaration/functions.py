@@ -406,6 +406,11 @@ class Function(Generic[P, R]):
         """The classes of the topics from which it reads plain records."""
         return tuple(filter(plain.is_plain, self.on))
 
+    @property
+    def parks_keys(self) -> bool:
+        """Whether the records of a slow key can stay in the log (`worker/parking.py`)."""
+        return self.ordering == "key" and self.batch is None
+
     @functools.cached_property
     def has_key_fields(self) -> bool:
         """Whether the key of an input can come from its fields or from a `Tombstone`, and not only from its record."""

@@ -430,7 +430,7 @@ async def _build_range(
 ) -> PartitionRange:
     last = max((record.offset for record in inputs if (record.topic, record.partition) == tp), default=start - 1)
     has_later = committed is not None and bool(
-        offset_metadata.decode(*committed) or offset_metadata.decode_read(*committed) > committed.offset
+        offset_metadata.decode(*committed).ranges or offset_metadata.decode_read(*committed) > committed.offset
     )
     log_start = (await bus.offsets(tp)).start
     return PartitionRange(

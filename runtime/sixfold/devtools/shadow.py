@@ -15,7 +15,7 @@ attempt may be reported as missing. Timers that have not fired on either side ar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -110,7 +110,7 @@ class Shadow:
         self._emitted: dict[str, dict[str, Any]] = {}
         """Outputs of the running version, by the id of the event that caused them, then by their own id."""
         self._stored_outputs = 0
-        self._finished: dict[TopicPartition, Sequence[offset_metadata.Range]] = {}
+        self._finished: dict[TopicPartition, offset_metadata.Finished] = {}
         """The records beyond its first offsets that the copied rows include."""
         self._dead_letter_errors: dict[Position, str] = {}
 
@@ -171,8 +171,8 @@ class Shadow:
     async def _handle_records(self, consumer: Consumer) -> None:
         size = 1 if self._new.batch is None else self._new.batch.size
         for tp, fetched in (await consumer.fetch(records_max=500, wait_s=FETCH_WAIT_S)).items():
-            finished = self._finished.get(tp, ())
-            records = [record for record in fetched if not any(first <= record.offset < end for first, end in finished)]
+            finished = self._finished.get(tp, offset_metadata.Finished(0))
+            records = [record for record in fetched if not finished.has(record)]
             for start in range(0, len(records), size):
                 results = await self._replayer.call(records[start : start + size])
                 self._replayer.commit(results)

@@ -156,7 +156,7 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
             if isinstance(target, datetime.datetime):
                 at_time = await bus.offset_at(partition, round(target.timestamp() * 1000))
             text = texts.get(partition, "")
-            finished = offset_metadata.decode(committed.get(partition, 0), text)
+            finished = offset_metadata.decode(committed.get(partition, 0), text).ranges
             finished_end = max((end for _, end in finished), default=0)
             offsets[partition] = PartitionOffsets(
                 readable,

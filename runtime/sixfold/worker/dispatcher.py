@@ -84,7 +84,7 @@ class Dispatcher:
         self._on_progress = on_progress
         self._on_change = on_change
         self._executor = executor.HandlerExecutor(function, threads_max=function.concurrency)
-        self._queues = queues.QueueSet(
+        self.queue_set = queues.QueueSet(
             "partition" if function.ordering == "time" else function.ordering,  # they arrive sorted
             function.concurrency,
             function.batch,
@@ -127,8 +127,9 @@ class Dispatcher:
             handler_executor=self._executor,
             reads_retry_topic=reads_retry_topic,
             on_partition_idle=self._handler_ended.set,
-            queue_set=self._queues,
+            queue_set=self.queue_set,
             postpone=self._postpone,
+            on_wait=self._separate_keys,
             journal=journal,
             limiter=limiter,
         )
@@ -169,8 +170,14 @@ class Dispatcher:
                 item.arrived_s = now_s
         elif self._function.ordering == "key" and isinstance(self._processor, RecordProcessor):
             self._processor.read_ahead.read_fetched(items)
-        self._queues.add(items)
+        self.queue_set.add(items)
         self._wake()
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether a record of another key would be handled next: no key waits for a slot, or for the breaker."""
+        is_held = self._processor.stopped() or self.breaker not in ("", retry.BreakerState.CLOSED.value)
+        return not (self.queue_set.ready or is_held)
 
     @property
     def running(self) -> int:
@@ -185,7 +192,7 @@ class Dispatcher:
     @property
     def is_busy(self) -> bool:
         """Whether a handler runs or a record waits for one. Waits for a retry or for a permit do not count."""
-        return bool(self.running or (self._queues.ready and self.rate_limited < len(self._slots)))
+        return bool(self.running or (self.queue_set.ready and self.rate_limited < len(self._slots)))
 
     @property
     def busy_share(self) -> float:
@@ -198,13 +205,13 @@ class Dispatcher:
         is_held = (
             self.rate_limited or self.breaker not in ("", retry.BreakerState.CLOSED.value) or self._committer.is_full
         )
-        return bool(self._queues.ready) and not is_held
+        return bool(self.queue_set.ready) and not is_held
 
     def list_ready_records(self) -> list[queues.QueuedRecord]:
         """Returns the records that wait only for a slot; of a queue with one partition number, only the first."""
-        ready = self._queues.ready if self._has_ready_records else ()
+        ready = self.queue_set.ready if self._has_ready_records else ()
         count = None if self._function.ordering in ("key", "none") else 1
-        members = [member for queue in ready for member in self._queues.list_members(queue)]
+        members = [member for queue in ready for member in self.queue_set.list_members(queue)]
         return [item for member in members for item in itertools.islice(member.items, count)]
 
     def list_running_partitions(self) -> set[int]:
@@ -272,7 +279,7 @@ class Dispatcher:
         self.begin_revoke(partition)
         partition.owned = False
         partition.abandon_gap()
-        self._queues.remove(partition)
+        self.queue_set.remove(partition)
 
     def cancel_handlers(self, partitions: Collection[Partition]) -> int:
         """Cancels the handlers that run for `partitions`. Returns their number."""
@@ -302,10 +309,15 @@ class Dispatcher:
         return True
 
     def _wake(self) -> None:
-        for _ in range(min(self._queues.runnable_count, len(self._idle))):
+        for _ in range(min(self.queue_set.runnable_count, len(self._idle))):
             waiter = self._idle.pop()
             if not waiter.done():
                 waiter.set_result(None)
+
+    def _separate_keys(self, queue: queues.RecordQueue) -> None:
+        if queue.running is not None and queue.key_hash is None and self._function.ordering == "key":
+            self.queue_set.separate_keys(queue, queue.running)
+            self._wake()
 
     def _postpone(
         self, queue: queues.RecordQueue, items: Sequence[queues.QueuedRecord], at_s: float
@@ -314,35 +326,36 @@ class Dispatcher:
 
         Returns the queue in which they wait: `queue`, or a new one.
         """
-        postponed = self._queues.delay(queue, items)
+        postponed = self.queue_set.delay(queue, items)
         if postponed.sources:
             postponed.due_s = at_s  # for `_split`
         else:
             self._delayed.add(postponed, at_s)
         self._release_waiting(postponed)
+        self._wake()  # for other keys of the queue
         return postponed
 
     def _split(self, batch_queue: queues.RecordQueue) -> None:
         """Ends a batch of several partitions. Only those with failed records wait for a retry."""
-        for source, items in self._queues.split(batch_queue).items():
+        for source, items in self.queue_set.split(batch_queue).items():
             if items and batch_queue.state is queues.QueueState.WAITING:
                 self._postpone(source, items, batch_queue.due_s)
             else:
-                self._queues.put_back(source, items)
-                self._queues.resume(source)
+                self.queue_set.put_back(source, items)
+                self.queue_set.resume(source)
         self._wake()
 
     def _start_batch_window(self, queue: queues.RecordQueue) -> None:
         """Starts a timer that limits how long `queue` waits for more records to fill a batch."""
         assert self._function.batch is not None
-        arrived_s = min(member.items[0].arrived_s for member in self._queues.list_members(queue))
+        arrived_s = min(member.items[0].arrived_s for member in self.queue_set.list_members(queue))
         self._delayed.add(queue, arrived_s + self._function.batch.window_s)
 
     def _on_batch_full(self, queue: queues.RecordQueue) -> None:
         self._delayed.cancel(queue)
 
     def _release(self, queue: queues.RecordQueue) -> None:
-        self._queues.resume(queue)
+        self.queue_set.resume(queue)
         self._wake()
 
     async def _enforce_timeouts(self) -> None:
@@ -368,7 +381,7 @@ class Dispatcher:
         clock = self._process.clock
         executor.CURRENT_SLOT.set(slot)
         while True:
-            if not self._queues.ready:
+            if not self.queue_set.ready:
                 waiter = asyncio.get_running_loop().create_future()
                 self._idle.append(waiter)
                 await waiter
@@ -379,7 +392,7 @@ class Dispatcher:
             if self._call_lock.is_locked:
                 await self._call_lock.wait_until_unlocked()
                 continue
-            queue = self._queues.next()
+            queue = self.queue_set.next()
             started_s = clock.monotonic()
             try:
                 if queue.starts_with_suspect:
@@ -394,7 +407,7 @@ class Dispatcher:
             if queue.sources:
                 self._split(queue)
             elif queue.state is not queues.QueueState.WAITING:
-                self._queues.resume(queue)
+                self.queue_set.resume(queue)
             self._on_progress()
             self._on_change()
             self._slice_ended.set()
@@ -444,7 +457,7 @@ class Dispatcher:
 
     def _postpone_suspect(self, queue: queues.RecordQueue) -> None:
         batch = self._function.batch
-        items = [queue.items.popleft()] if batch is None else self._queues.take(queue, batch.size)
+        items = [queue.items.popleft()] if batch is None else self.queue_set.take(queue, batch.size)
         self._postpone(queue, items, self._process.clock.monotonic() + _CATCH_UP_S)
 
     async def _handle_exclusively(

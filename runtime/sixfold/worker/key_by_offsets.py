@@ -62,7 +62,7 @@ async def move(process: Process, target: AnyFunction, partitions: Sequence[Topic
                 checkpoint=await takeover.read_checkpoint(consumer, partition.partition),
                 writers=find_writers(target, process, partition.topic),
             )
-            finished = offset_metadata.encode(offset, offset_metadata.decode(offset, metadata))
+            finished = offset_metadata.encode(*offset_metadata.decode(offset, metadata))
             offsets[partition] = offset
             first_count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, count)
             keys = declarations.encode_keys(target, partition.topic)

@@ -67,7 +67,7 @@ async def convert(
         handled = await _list_handled(
             bus, partition, (base, end), lambda record: is_handled(record, stored, old_writers, frontier)
         )
-    finished = offset_metadata.encode(base, _merge([*handled, *offset_metadata.decode(base, metadata)]))
+    finished = offset_metadata.encode(base, _merge([*handled, *offset_metadata.decode(base, metadata).ranges]))
     may_repeat = function.delivery == "at-least-once" and not function.tables
     if len(finished) > LIST_CHARS_MAX and not may_repeat:
         change = "other functions now write it" if function.ordering == "time" else 'it had ordering="time"'

@@ -3,8 +3,9 @@
 Free of I/O and time.
 
 The records of a queue are handled one after another. With ordering "partition", each partition has a queue, and merged
-partitions (`merge.py`) share one. With "key", the hash of the key selects one of many queues, so the records of a key
-stay in order. With "none", all concurrent handler calls share one queue. Queues that have work and are not being
+partitions (`merge.py`) share one. With "key", all keys share one queue until a call waits or fails; each key
+with records then gets its own. So no key waits for another, and a handler that never waits has long runs. Batches of
+keys have one queue for each slot. With "none", all concurrent handler calls share one queue. Queues that have work and are not being
 processed are `ready`, and are served in the order in which they became ready. If the handler takes batches, a queue
 with too few records for a batch waits until the batch's time window ends.
 
@@ -19,8 +20,8 @@ import enum
 import itertools
 import zlib
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Container, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -30,9 +31,6 @@ from sixfold.declaration.functions import Batch, Ordering
 from sixfold.invocation.outputs import Cause
 from sixfold.state.deduplication import Digests
 from sixfold.worker.partition import Partition, PartitionState, estimate_backlog_bytes
-
-QUEUES_PER_SLOT = 16
-"""Queues per slot. With many queues, a key that waits for a retry blocks only a sixteenth of a slot's keys."""
 
 
 class QueuedRecord(msgspec.Struct, eq=False, gc=False):
@@ -48,6 +46,21 @@ class QueuedRecord(msgspec.Struct, eq=False, gc=False):
     """Set when it is decoded, if the function deduplicates events."""
     arrived_s: float = 0.0
     """The monotonic time at which it was queued; set for batches only."""
+
+
+class WaitingKey(NamedTuple):
+    """A key behind whose first unfinished record others wait."""
+
+    record: Record
+    records: int
+    """How many wait behind it in memory. A parked key has more in the log."""
+    attempts: int
+    """The failed attempts of `record`."""
+    is_parked: bool = False
+
+    @classmethod
+    def from_first(cls, item: QueuedRecord, records: int, *, is_parked: bool = False) -> WaitingKey:
+        return cls(item.record, records, item.partition.attempts.get(item.record.offset, 0), is_parked)
 
 
 Submit = Callable[[Sequence[QueuedRecord]], None]
@@ -76,13 +89,15 @@ class QueueState(enum.Enum):
 class RecordQueue:
     """Records to be handled one after another."""
 
-    __slots__ = ("bytes", "chunks", "due_s", "is_closed", "items", "key", "sources", "state")
+    __slots__ = ("bytes", "chunks", "due_s", "is_closed", "items", "key_hash", "running", "sources", "state")
 
-    def __init__(self, key: bytes | None = None, *, is_closed: bool = False) -> None:
+    def __init__(self, key_hash: int | None = None, *, is_closed: bool = False) -> None:
         self.is_closed = is_closed
         """Whether it gets no further records, because it was created for one call."""
-        self.key = key
-        """The key of all its records, if a single key has its own queue."""
+        self.key_hash = key_hash
+        """The CRC-32 of its records' key, if a single key has its own queue. It is negative for a record without one."""
+        self.running: QueuedRecord | None = None
+        """The record that was taken from it, and is in an attempt. Not set for batches."""
         self.items: deque[QueuedRecord] = deque()
         self.bytes = 0
         """Size of its records; counted for batches only."""
@@ -93,6 +108,10 @@ class RecordQueue:
         """For a batch of several partitions: the queue of each. See `QueueSet.split`."""
         self.due_s = 0.0
         """For a batch of several partitions: when its failed records are retried."""
+
+    def __iter__(self) -> Iterator[QueuedRecord]:
+        """Yields its unfinished records, the running one first."""
+        return itertools.chain(filter(None, [self.running]), self.items)
 
     @property
     def starts_with_suspect(self) -> bool:
@@ -137,12 +156,12 @@ class QueueSet:
         self._tables = tables
         self._on_batch_started = on_batch_started
         self._on_batch_full = on_batch_full
-        # With fewer queues, batches fill sooner.
-        queues_per_slot = QUEUES_PER_SLOT if batch is None else 1
-        self._keyed = [RecordQueue() for _ in range(concurrency * queues_per_slot)] if ordering == "key" else []
-        self._keyless = itertools.cycle(self._keyed)
-        self._isolated: dict[bytes, RecordQueue] = {}
-        """Queues of single keys."""
+        self._batch_queues = [RecordQueue() for _ in range(concurrency)] if ordering == "key" and batch else []
+        self._keyless = itertools.count(-1, -1)
+        self._by_key: dict[int, RecordQueue] = {}
+        """The queues of single keys, by their hash."""
+        self._other_keys = RecordQueue()
+        """The records of all keys without a queue of their own."""
         self._shared = RecordQueue()
         """The single queue for ordering "none". Any number of slots process it at once."""
         self._by_partition: dict[Partition | PartitionState, RecordQueue] = defaultdict(RecordQueue)
@@ -153,13 +172,14 @@ class QueueSet:
         if self._ordering == "key":
             changed_queues: dict[RecordQueue, None] = {}
             for item in items:
-                key = item.record.key
-                queue = next(self._keyless) if key is None else self._keyed[zlib.crc32(key) % len(self._keyed)]
-                if self._isolated and key in self._isolated:
-                    queue = self._isolated[key]
-                queue.items.append(item)
-                if self._batch is not None:
+                if self._batch_queues:
+                    queue = self._batch_queues[self._hash_key(item) % len(self._batch_queues)]
                     queue.bytes += estimate_backlog_bytes(item.record)
+                else:
+                    queue = (
+                        self._by_key.get(self._hash_key(item), self._other_keys) if self._by_key else self._other_keys
+                    )
+                queue.items.append(item)
                 changed_queues[queue] = None
             for queue in changed_queues:
                 self._wake(queue)
@@ -274,29 +294,53 @@ class QueueSet:
             queue.state = QueueState.IDLE
         if queue.items:
             self._wake(queue)
-        elif queue.key is not None:
-            self._isolated.pop(queue.key, None)
+        elif queue.key_hash is not None:
+            self._by_key.pop(queue.key_hash, None)
 
-    def isolate(self, queue: RecordQueue, key: bytes | None) -> RecordQueue:
-        """Moves the records with `key` from `queue` to a new queue, so that they do not delay other keys.
-
-        Returns the new queue, which exists until it is empty. Returns `queue` itself if the ordering is not "key", if
-        the handler takes batches, if `key` is None, or if `queue` already belongs to a single key.
-        """
-        if self._ordering != "key" or self._batch is not None or key is None or queue.key is not None:
-            return queue
-        key_queue = self._isolated[key] = RecordQueue(key)
+    def separate_keys(self, queue: RecordQueue, first: QueuedRecord) -> None:
+        """Gives each key in `queue` its own queue, because `first` waits. `queue` becomes that of the key of `first`."""
+        if queue is not self._other_keys:
+            return
+        self._other_keys = RecordQueue()
         items = list(queue.items)
         queue.items.clear()
+        queue.key_hash = self._hash_key(first)
+        self._by_key[queue.key_hash] = queue
         for item in items:
-            (key_queue if item.record.key == key else queue).items.append(item)
-        return key_queue
+            key_hash = self._hash_key(item)
+            if key_hash not in self._by_key:
+                self._by_key[key_hash] = RecordQueue(key_hash)
+                self._mark_ready(self._by_key[key_hash])
+            self._by_key[key_hash].items.append(item)
+
+    def _hash_key(self, item: QueuedRecord) -> int:
+        return next(self._keyless) if item.record.key is None else zlib.crc32(item.record.key)
+
+    def list_key_queues(self, state: PartitionState, *, excluded: Container[int]) -> list[RecordQueue]:
+        """Returns the queues of the keys whose first record belongs to `state`, unless their hash is `excluded`."""
+        return [
+            queue
+            for key_hash, queue in self._by_key.items()
+            if key_hash >= 0 and key_hash not in excluded
+            for first in itertools.islice(queue, 1)
+            if first.partition.state is state
+        ]
+
+    def list_waiting_keys(self) -> list[WaitingKey]:
+        """Returns the first record of each queue that has others behind it, if that record runs or waits for a retry."""
+        waiting_keys = []
+        for queue in (*self._by_key.values(), *self._by_partition.values()):
+            count = len(queue.items) - (queue.running is None)
+            if count > 0 and (queue.running is not None or queue.state is QueueState.WAITING):
+                waiting_keys.append(WaitingKey.from_first(queue.running or queue.items[0], count))
+        return waiting_keys
 
     def delay(self, queue: RecordQueue, items: Sequence[QueuedRecord]) -> RecordQueue:
         """Puts failed records (`items`) back into a queue, to wait for their next attempt. Returns that queue.
 
         If records must stay in order, the queue is `queue`, from which they came. Otherwise a new queue is created.
         """
+        self.separate_keys(queue, items[0])
         delayed_queue = RecordQueue(is_closed=True) if self._ordering == "none" else queue
         self.put_back(delayed_queue, items)
         delayed_queue.state = QueueState.WAITING

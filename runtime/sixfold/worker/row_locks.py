@@ -18,7 +18,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 
 from sixfold.bus.base import Record
-from sixfold.worker.partition import Partition
+from sixfold.worker.partition import Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, Submit
 
 DISTANCE_MAX = 1_000_000
@@ -29,7 +29,9 @@ limit, 500 gaps need at most 2,100 of the list's 2,619 bytes."""
 class RowLocks:
     """Passes the records of one partition number to `submit`, in their order, as soon as they may be handled."""
 
-    def __init__(self, submit: Submit, unfinished_max: int) -> None:
+    def __init__(self, state: PartitionState, submit: Submit, unfinished_max: int) -> None:
+        self._state = state
+        self._is_submitting = False
         self._submit = submit
         self.unfinished_max = unfinished_max
         self._waiting: deque[QueuedRecord] = deque()
@@ -49,6 +51,14 @@ class RowLocks:
         self._submit_waiting()
 
     def _submit_waiting(self) -> None:
+        if self._is_submitting:  # a record of a parked key is released as soon as it is submitted
+            return
+        self._is_submitting = True
+        while items := self._pop_unlocked():
+            self._submit(items)
+        self._is_submitting = False
+
+    def _pop_unlocked(self) -> list[QueuedRecord]:
         items = []
         while self._waiting:
             item = self._waiting[0]
@@ -57,10 +67,11 @@ class RowLocks:
             self._is_last_keyless = item.record.key is None
             self._unfinished[item.partition] += 1
             items.append(self._waiting.popleft())
-        if items:
-            self._submit(items)
+        return items
 
     def _is_locked(self, record: Record) -> bool:
+        if record.key is None and self._state.has_parked_keys:
+            return True
         return (record.key is None or self._is_last_keyless) and self._unfinished.total() > 0
 
     def _is_too_far_ahead(self, item: QueuedRecord) -> bool:
@@ -80,7 +91,7 @@ class LockingPartition(Partition):
         """Gives the partition the locks of its number. Call it for the partitions in the order of their creation."""
         first = self.state.partitions[0]
         assert isinstance(first, LockingPartition)
-        self.locks = RowLocks(submit, unfinished_max) if first is self else first.locks
+        self.locks = RowLocks(self.state, submit, unfinished_max) if first is self else first.locks
         self._is_saturated = False
 
     def track(self, records: Sequence[Record]) -> Sequence[Record]:
@@ -98,8 +109,8 @@ class LockingPartition(Partition):
         """
         return self._is_saturated
 
-    def complete_all(self, records: Sequence[Record]) -> None:
-        super().complete_all(records)
+    def untrack(self, records: Sequence[Record]) -> None:
+        super().untrack(records)
         if self.backlog_records <= self.locks.unfinished_max // 2:
             self._is_saturated = False
         self.locks.release(self, records)

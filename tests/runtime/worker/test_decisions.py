@@ -155,8 +155,7 @@ def test_every_record_runs_once_and_in_order(
             queue, item = running.pop(rng.randrange(len(running)))
             if item.record.offset not in failed and rng.random() < 0.3:
                 failed.add(item.record.offset)
-                key_queue = queues.isolate(queue, item.record.key) if rng.random() < 0.5 else queue
-                postponed = queues.delay(key_queue, [item])
+                postponed = queues.delay(queue, [item])
                 waiting.append(postponed)
                 if postponed is not queue:
                     queues.resume(queue)
@@ -170,15 +169,14 @@ def test_every_record_runs_once_and_in_order(
         assert offsets == sorted(offsets)
 
 
-def test_an_isolated_key_delays_no_other() -> None:
+def test_a_waiting_key_delays_no_other() -> None:
     queues = QueueSet("key", 1)
     owner = partition(0)
     queues.add(to_queued(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)]))
     queue = queues.next()
     first = queue.items.popleft()
     key = first.record.key
-    waiting = queues.delay(queues.isolate(queue, key), [first])
-    queues.resume(queue)
+    waiting = queues.delay(queue, [first])
     queues.add(to_queued(owner, [record(0, 100, key), record(0, 101, b"another")]))
     assert [item.record.key for item in waiting.items] == [key] * 3
     assert sum(len(ready_queue.items) for ready_queue in queues.ready) == 99
@@ -229,7 +227,7 @@ def test_each_commit_notes_the_finished_records_of_earlier_owners_too() -> None:
         owner.add_output([NewRecord("out", b"v")], {}, 1)
         owner.complete_all([tracked_record])
     finished_ranges = [
-        offset_metadata.decode(batch.offsets[tp], batch.metadata.get(tp, "")) for batch in state.pop_batches()
+        offset_metadata.decode(batch.offsets[tp], batch.metadata.get(tp, "")).ranges for batch in state.pop_batches()
     ]
     assert finished_ranges == [[(1, 2), (3, 4), (4, 5), (7, 9)], [(1, 4), (4, 5), (7, 9)]]
 

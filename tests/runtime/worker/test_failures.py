@@ -358,7 +358,7 @@ async def test_a_record_that_blocks_its_partition_is_logged() -> None:
             raise TemporaryError("the warehouse is away")
         handled.append(order.number)
 
-    limits = dataclasses.replace(LIMITS, span_records_max=300, fetch_records_max=50)
+    limits = dataclasses.replace(LIMITS, span_records_max=300, fetch_records_max=50, parked_keys_max=0)
     with capture_logs() as logs:
         async with Harness(stuck, topics=[LARGE], limits=limits, clock=SystemClock()) as harness:
             await harness.publish_records(*(valid_record(number, 0) for number in range(600)))

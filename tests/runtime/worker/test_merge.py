@@ -24,7 +24,7 @@ from sixfold.testing import LIMITS, Harness, ManualClock, simulation
 from sixfold_events import cloudevents
 
 TYPES = (Order, Bill, Payment)
-SMALL = dataclasses.replace(LIMITS, fetch_records_max=5, backlog_records_max=20)
+SMALL = dataclasses.replace(LIMITS, fetch_records_max=5, backlog_records_max=20, parked_bytes_max=4_000)
 SINGLE = [TopicSpec(name=cls.__event__.topic, partitions=1) for cls in TYPES]
 
 

@@ -46,7 +46,7 @@ def test_the_metadata_lists_every_finished_record(step: int) -> None:
         if record.offset // step % 2:
             partition.complete_all([record])
             finished.append((record.offset, record.offset + 1))
-    assert offset_metadata.decode(partition.position, partition.encode_metadata()) == finished
+    assert offset_metadata.decode(partition.position, partition.encode_metadata()).ranges == finished
     assert finished or step > DISTANCE_MAX
 
 

@@ -44,7 +44,7 @@ class Handled:
         self._frontier = self.stored.frontier or checkpoint.frontier
 
     def __contains__(self, record: Record) -> bool:
-        if record.offset < self.start or any(first <= record.offset < end for first, end in self._finished):
+        if self._finished.has(record):
             return True
         writers = self.stored.writers or origins.Writers((), None)
         return record.offset < self._read and progress.is_handled(record, self.stored, writers, self._frontier)

@@ -384,4 +384,4 @@ class _Planner:
 
 def _describe_progress(entry: OffsetAndMetadata) -> object:
     """Returns what says which records are handled. The metadata also has times and failed attempts."""
-    return entry.offset, list(offset_metadata.decode(*entry)), offset_metadata.decode_read(*entry)
+    return offset_metadata.decode(*entry), offset_metadata.decode_read(*entry)

@@ -23,7 +23,7 @@ OFFSETS = strategies.integers(0, 20)
 
 
 def list_handled(position: StoredPosition) -> set[int]:
-    ranges = offset_metadata.decode(position.offset, position.text)
+    ranges = offset_metadata.decode(position.offset, position.text).ranges
     return set(itertools.chain(range(position.offset), *itertools.starmap(range, ranges)))
 
 
