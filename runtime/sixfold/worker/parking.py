@@ -146,8 +146,12 @@ class Parking:
             return False
         by_key = self._parts.dispatcher.queue_set.list_key_queues(self._state, excluded=self.keys)
         if is_blocked:
-            lowest = partition, partition.offset_tracker.lowest
-            by_key = [queue for queue in by_key if lowest in ((item.partition, item.record.offset) for item in queue)]
+            lowest = partition.offset_tracker.lowest
+            by_key = [
+                queue
+                for queue in by_key
+                if any(item.partition is partition and item.record.offset == lowest for item in queue)
+            ]
         queue = max(by_key, key=lambda queue: len(queue.items), default=None)
         if queue is None or len(queue.items) * keys_max < sum(len(other.items) for other in by_key):
             return False  # the backlog has many keys, as in an outage; a pause is right for that
