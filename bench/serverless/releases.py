@@ -171,6 +171,10 @@ class _Run:
     async def drain(self) -> None:
         """Waits for all events, including the redriven ones. What is left afterwards counts as lost."""
         bus = self._process.require_bus()
+        # As an operator does after an incomplete rollback. The canary of the other function stops at a dead letter.
+        async with DeadLetters(bus, create_placeholder("strict", (Entry.__event__.topic,), None)) as letters:
+            skipped = {listed.number async for listed in letters.iter_letters() if listed.letter.skipped}
+            await letters.redrive(skipped, rate_per_s=1000, out_of_order=True)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_TIMEOUT_S):
                 for name in FUNCTION_NAMES:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import types
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -88,5 +89,8 @@ async def test_a_redrive_that_lacks_an_acl_is_not_retried(tmp_path: Path) -> Non
             async with open_bus(f"embedded:{socket}", data_dir=tmp_path / "other") as bus:
                 process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([]), bus=bus)
                 ctx: Any = types.SimpleNamespace(process=process)
+                catalog = types.SimpleNamespace(get_version=lambda *_: version)
+                patch.setattr(STORE, "read", mock.AsyncMock(return_value=catalog))
+                patch.setattr(changes, "map_functions", lambda _: {})
                 with pytest.raises(PermanentError, match=r"lacks a permission: .*count\.dlq"):
                     await steps.redrive(version, ctx)

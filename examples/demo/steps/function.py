@@ -25,12 +25,12 @@ async def run_function(demo: Demo) -> str:
         await _publish(demo, "price.set", "price_cents", {cocoa: 400, juice: 250})
         await _publish(demo, "order.placed", "quantity", {cocoa: 1})
         await _expect_revenue(demo, changes, cocoa, 400)
-        redrive = ("dlq", "redrive", add_revenue.name, str(dead_letters[cocoa]))
+        redrive = ("dlq", "redrive", add_revenue.name, str(dead_letters[cocoa]), "--out-of-order")  # after its price
         demo.log(f"$ sixfold {' '.join(redrive)}")
         await demo.shell.call("--app", str(APP), *redrive)
         await _expect_revenue(demo, changes, cocoa, 1600)
         await demo.shell.stop()
-    return f"the revenue of {cocoa} includes the failed order; redrive that of {juice} in the dashboard"
+    return f"the revenue of {cocoa} includes the failed order; see that of {juice} in the dashboard"
 
 
 async def _publish(demo: Demo, event_type: str, field: str, values: dict[str, int]) -> None:

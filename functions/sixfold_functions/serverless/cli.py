@@ -254,7 +254,7 @@ async def _confirm_redrive(release: client.Release) -> bool:
     """Returns False without a terminal, and at the end of the input."""
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         return False
-    question = f"{client.summarize(release)}.\nRedrive now? They come after later events of their keys. [y/N] "
+    question = f"{client.summarize(release)}.\nRedrive now? Those whose keys have later events stay. [y/N] "
     loop = asyncio.get_running_loop()
     has_input = asyncio.Event()
     with Wait(""):

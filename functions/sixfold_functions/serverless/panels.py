@@ -241,7 +241,7 @@ async def _build_redrive_actions(view: View, application: Application, release: 
         (await view.process.resources.get(panels.Inventory)).dead_letters.clear_counts()
         return f"Dead letters redriven: {ended.redriven - release.redriven}."
 
-    question = f"Redrive the dead letters of version {left.number}? They come after later events of their keys."
+    question = f"Redrive the dead letters of version {left.number}? Those whose keys have later events stay."
     return [view.action("Redrive", redrive, about=release.id, confirm=question)]
 
 

@@ -87,13 +87,16 @@ async def redrive(
     redrives_max: Annotated[
         int, typer.Option(min=1, help="Skip dead letters that were redriven this often.")
     ] = dead_letters.REDRIVES_MAX,
+    out_of_order: Annotated[
+        bool, typer.Option("--out-of-order", help="Also after later events of their keys.")
+    ] = False,
 ) -> Result:
     """Send dead letters back to the function that failed. Other functions do not get them again.
 
     Example:  sixfold dlq redrive pipeline.source --all --rate 20
     """
     offsets = _select_offsets(function, numbers, include_all=include_all)
-    result = await _redrive(ctx, function, offsets, rate=rate, redrives_max=redrives_max)
+    result = await _redrive(ctx, function, offsets, rate=rate, redrives_max=redrives_max, out_of_order=out_of_order)
     data = {"function": function, "redriven": result.sent, "looping": result.looping, "gone": result.missing}
     text = f"dead letters sent back to {function}: {len(result.sent)}"
     if result.looping:
@@ -107,6 +110,8 @@ async def redrive(
             f"; {len(result.missing)} cannot be sent ({preview}): they were too large to store with their value, and "
             f"the original record no longer exists; discard them with `sixfold dlq delete {function}`"
         )
+    if result.sent and not out_of_order:
+        text += f"\n{dead_letters.ORDER_NOTE} `sixfold dlq list {function}` then shows it again."
     return Result(data, text)
 
 
@@ -130,17 +135,13 @@ def _select_offsets(function: str, offsets: list[int] | None, *, include_all: bo
 
 
 async def _redrive(
-    ctx: typer.Context, name: str, offsets: set[int] | None, *, rate: float, redrives_max: int
+    ctx: typer.Context, name: str, offsets: set[int] | None, *, rate: float, redrives_max: int, out_of_order: bool
 ) -> dead_letters.RedriveResult:
     async with contextlib.AsyncExitStack() as stack:
         process = await stack.enter_async_context(base.process(ctx))
         function = await _find_function(ctx, process, name)
         is_mapping = function.dead_letter_topic.startswith(MAPPING_TOPIC_PREFIX)
         is_loaded = name in base.get_catalog(ctx).functions
-        if function.tables:
-            _warn_of_order(f"{name} has tables, so")
-        elif not (is_loaded or is_mapping or function.on):  # its declaration is unknown
-            _warn_of_order(f"If {name} has tables,")
         if not is_loaded and not is_mapping:
             function = await _add_reported_topics(process, function)
         dead_letter_queue = dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock)
@@ -152,15 +153,8 @@ async def _redrive(
                 rate_per_s=rate,
                 redrives_max=redrives_max,
                 progress=lambda count: wait.count(count, unit="sent"),
+                out_of_order=out_of_order,
             )
-
-
-def _warn_of_order(condition: str) -> None:
-    warning = (
-        f"warning: a dead letter is handled after later events of its key. {condition} it can undo their changes; "
-        "check the rows of these keys."
-    )
-    output.errors.print(warning, markup=False, highlight=False, soft_wrap=True)
 
 
 async def _add_reported_topics(process: Process, placeholder: AnyFunction) -> AnyFunction:
@@ -260,6 +254,7 @@ def _build_row(offset: int, letter: dead_letters.DeadLetter, *, handled: bool) -
         "error_type": letter.error_type,
         "error_message": letter.error_message,
         "missing": letter.missing,
+        "skipped": "" if handled else dead_letters.advise_skipped(letter.function, letter.skipped, offset),
         "type": cloudevents.parse_attributes(letter.headers).type,
     }
 
@@ -278,7 +273,8 @@ def _render_table(rows: list[dict[str, Any]]) -> Table | str:
             + (" (value only there)" if row["missing"] else ""),
             output.escape_markup(row["type"]),
             str(row["attempts"]) + (f" (redriven {row['redrives']}x)" if row["redrives"] else ""),
-            output.escape_markup(f"{row['error_type'].removeprefix('builtins.')}: {row['error_message']}"),
+            output.escape_markup(f"{row['error_type'].removeprefix('builtins.')}: {row['error_message']}")
+            + (output.escape_markup(f"; {row['skipped']}") if row["skipped"] else ""),
         )
     return table
 
@@ -297,15 +293,7 @@ async def _read_details(ctx: typer.Context, process: Process, name: str, offset:
     source_record = await dead_letters.read_original(event_bus, letter) if letter.missing else None
     if source_record is not None:
         letter = dead_letters.with_original_record(letter, source_record)
-    original = bus.Record(
-        topic=letter.topic,
-        partition=letter.partition,
-        offset=letter.offset,
-        timestamp_ms=letter.timestamp_ms,
-        key=letter.key,
-        value=letter.value,
-        headers=letter.headers,
-    )
+    original = letter.to_record()
     await schema.load_record_schema(process, original)
     return {
         **row,
@@ -322,10 +310,11 @@ def _render_details(details: dict[str, Any]) -> Markup:
     availability = "which no longer has it, so it cannot be redriven" if details["gone"] else "where it was read"
     note = f"the value is only in {position} (it {details['missing']}), {availability}\n" if details["missing"] else ""
     handled = "it was redriven or discarded since\n" if details["handled"] else ""
+    skipped = details["skipped"] and details["skipped"] + "\n"
     return styled(
         "[bold]{}[/bold] could not handle {} in {} attempts\n{}",
         output.escape_control(details["function"]),
         output.escape_control(position),
         details["attempts"],
-        f"{handled}{note}{event}\n{details['error_stack']}",
+        f"{handled}{skipped}{note}{event}\n{details['error_stack']}",
     )

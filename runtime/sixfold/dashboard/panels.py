@@ -18,7 +18,7 @@ from typing import NamedTuple
 import structlog
 
 from sixfold import errors
-from sixfold.bus.base import Record, TopicSpec
+from sixfold.bus.base import TopicSpec
 from sixfold.catalog import load_functions
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.dashboard import blocks, lag, publishing, records, search, state, workflows
@@ -49,7 +49,7 @@ from sixfold.state import queries
 from sixfold.supervisor import control
 from sixfold.telemetry import logs
 from sixfold.worker import dead_letters
-from sixfold.worker.dead_letters import ListedDeadLetter
+from sixfold.worker.dead_letters import MESSAGE_CHARS_MAX, ORDER_NOTE, ListedDeadLetter, advise_skipped
 from sixfold_events.types.system import FunctionReport
 
 FUNCTIONS_PER_S = 40
@@ -558,7 +558,7 @@ def _build_actions(view: View, function: AnyFunction, numbers: Sequence[int], su
             result = await letters.redrive(numbers)
         skipped = len(result.looping) + len(result.missing)
         note = f" {skipped} failed too often or have lost their data; see `sixfold dlq redrive`." if skipped else ""
-        return f"Sent {len(result.sent)} back to {function.name}.{note}"
+        return f"Sent {len(result.sent)} back to {function.name}.{note} {ORDER_NOTE} It is then listed again."
 
     async def discard(_text: str) -> str:
         async with (await view.process.resources.get(Inventory)).dead_letters.open(function) as letters:
@@ -574,14 +574,10 @@ def _build_actions(view: View, function: AnyFunction, numbers: Sequence[int], su
     ]
 
 
-def _to_original_record(listed: ListedDeadLetter) -> Record:
+def _format_error(listed: ListedDeadLetter, chars_max: int) -> str:
     letter = listed.letter
-    position = (letter.topic, letter.partition, letter.offset, max(letter.timestamp_ms, 0))
-    return Record(*position, letter.key, letter.value, letter.headers)
-
-
-def _format_error(listed: ListedDeadLetter) -> str:
-    return f"{listed.letter.error_type.rpartition('.')[2]}: {listed.letter.error_message}"
+    error = blocks.shorten(f"{letter.error_type.rpartition('.')[2]}: {letter.error_message}", chars_max)
+    return f"{error}; {advise_skipped(letter.function, letter.skipped, listed.number)}" if letter.skipped else error
 
 
 def _link_to_letter(function: AnyFunction, number: int) -> Link:
@@ -607,8 +603,8 @@ async def _build_letters_table(view: View, function: AnyFunction, pending: Seque
         (
             _link_to_letter(function, listed.number),
             None if listed.letter.timestamp_ms < 0 else Time(listed.letter.timestamp_ms),
-            blocks.shorten(_format_error(listed), 300),
-            records.format_data(await records.record_to_json(view.process, _to_original_record(listed))),
+            _format_error(listed, 300),
+            records.format_data(await records.record_to_json(view.process, listed.letter.to_record())),
             records.format_headers(listed.letter.headers),
             listed.letter.attempts,
             records.link_to_trace(function.dead_letter_topic, 0, listed.number),
@@ -633,7 +629,7 @@ async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> P
         trace = link("Trace", "trace", subject=f"{function.dead_letter_topic}:0:{number}")
         return Page(title, [Note(["This dead letter was redriven or discarded.", trace], "good")], trail=trail)
     letter = listed.letter
-    event = await records.record_to_json(view.process, _to_original_record(listed))
+    event = await records.record_to_json(view.process, listed.letter.to_record())
     facts: dict[str, Cell] = {
         "Source": [_link_to_topic(letter.topic), f"partition {letter.partition}, offset {letter.offset}"],
         "Published": None if letter.timestamp_ms < 0 else Time(letter.timestamp_ms),
@@ -645,7 +641,10 @@ async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> P
         "Headers": Code(records.format_headers(letter.headers).text),
         "Causes and effects": records.link_to_trace(function.dead_letter_topic, 0, listed.number),
     }
-    page_blocks: list[Block] = [Note(_format_error(listed), "bad"), DescriptionList("Event", facts)]
+    page_blocks: list[Block] = [
+        Note(_format_error(listed, 2 * MESSAGE_CHARS_MAX), "bad"),
+        DescriptionList("Event", facts),
+    ]
     page_blocks.append(blocks.text("Stack trace", letter.error_stack, "log"))
     return Page(title, page_blocks, trail=trail, actions=_build_actions(view, function, [listed.number]))
 

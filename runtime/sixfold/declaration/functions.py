@@ -577,6 +577,11 @@ class Function(Generic[P, R]):
         return self.retry.mode == "topic"
 
     @property
+    def orders_redrives(self) -> bool:
+        """Whether a redrive must not follow a later event of its key. A workflow waits for the redrive of a message."""
+        return self.ordering != "none" and not self.uses_retry_topic and self.extension is None
+
+    @property
     def sources(self) -> tuple[str, ...]:
         """Returns the topics that the function always reads: its input topics, and its retry topic if it uses one."""
         return (*self.topics, self.retry_topic) if self.uses_retry_topic else self.topics

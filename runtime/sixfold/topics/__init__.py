@@ -158,11 +158,12 @@ def _list_framework_uses(function: AnyFunction) -> Iterator[Use]:
         yield Use(function.retry_topic, (*READ, "Write"), "retries", role="retry")
     else:
         yield Use(function.retry_topic, READ, "redriven dead letters", role="redrive")
-    yield Use(function.dead_letter_topic, WRITE, "dead letters", role="dead-letter")
+    letter_access = READ if function.orders_redrives else ()
+    yield Use(function.dead_letter_topic, (*WRITE, *letter_access), "dead letters", role="dead-letter")
     pause = build_pause_spec(function.name)
     handled = build_handled_spec(function.name)
     yield Use(pause.name, READ, "learns of a pause", role="operator", spec=pause, is_state=True)
-    yield Use(handled.name, (), "handled dead letters", role="operator", spec=handled)
+    yield Use(handled.name, letter_access, "handled dead letters", role="operator", spec=handled)
     if filter_user_types((*function.on, *function.reads)) or any(map(plain.has_schemas, function.plain_inputs)):
         yield Use(SCHEMAS.name, READ, "reads schemas of consumed events", spec=SCHEMAS, is_state=True)
     if filter_user_types((*function.emits, *function.replies)):

@@ -90,7 +90,10 @@ class Dispatcher:
             function.batch,
             on_batch_started=self._start_batch_window,
             on_batch_full=self._on_batch_full,
-            tables=bool(function.tables) or function.ordering == "time",
+            # A redriven record must not run beside a new event of its key.
+            tables=bool(function.tables)
+            or function.ordering == "time"
+            or (reads_retry_topic and function.orders_redrives),
             # Rows, ids and exactly-once results are committed for each partition, so a sum must not span several.
             pools_partitions=not function.has_keyed_state,
         )

@@ -24,6 +24,10 @@ from sixfold.state import timers
 from sixfold_events import DecodeError
 
 PREFIX = "sixfold_retry_"
+REQUEST = PREFIX + "request"
+"""Header whose value is the same in all records that were redriven together."""
+OUT_OF_ORDER = (PREFIX + "out-of-order", b"1")
+"""Header of a redriven record that may undo later events of its key."""
 
 
 class RetriedRecord(NamedTuple):

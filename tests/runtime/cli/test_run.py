@@ -184,14 +184,15 @@ def test_dead_letters_of_an_event_source_mapping_can_be_redriven(sixfold: Sixfol
     assert json.loads(sixfold.run_ok("tail", "u-1.retry", "--json"))["partition"] == 2, "in the partition of its number"
 
 
-@pytest.mark.parametrize("tables", [[], ["orders"]])
-def test_a_redrive_warns_of_the_order_if_the_function_has_tables(sixfold: Sixfold, tables: list[str]) -> None:
-    sixfold.rewrite(sixfold.app.read_text().replace("@function(", f"@function(tables={tables}, "))
+def test_a_skipped_letter_is_shown_with_the_command_that_forces_it(sixfold: Sixfold) -> None:
     letter = build_dead_letter(bus.Record("orders", 0, 0, 7, None, b"{}", []), "accept", "accept.dlq")
+    letter = msgspec.structs.replace(letter, headers=[*letter.headers, ("sixfold_dlq_skipped", b"it is late")])
     sixfold.create_topics(bus.TopicSpec(name="accept.dlq", partitions=1), records=[letter])
-    result = sixfold.run("--app", str(sixfold.app), "dlq", "redrive", "accept", "--all")
-    assert result.returncode == 0, result.stderr
-    assert ("after later events" in result.stderr) == bool(tables)
+    command = "dlq redrive accept 0 --out-of-order"
+    assert command in sixfold.json("dlq", "list")[0]["skipped"]
+    shown = " ".join(sixfold.run_ok("dlq", "show", "accept", "0").split())
+    assert f"it is late. To handle it anyway: sixfold {command}" in shown
+    assert sixfold.json("--app", str(sixfold.app), *command.split())["redriven"] == [0]
 
 
 def test_an_invalid_event_class_is_no_internal_error(sixfold: Sixfold, app: list[str]) -> None:

@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from sixfold.capability import Problem
 from sixfold.process import Process
 from sixfold_functions.serverless.build.objects import build_owner
-from sixfold_functions.serverless.catalog import ALIASES, FUNCTIONS, STATUS, STORE, VERSIONS
+from sixfold_functions.serverless.canary.dead_letters import handle_left
+from sixfold_functions.serverless.catalog import ALIASES, FUNCTIONS, RELEASES, STATUS, STORE, VERSIONS, Catalog
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.isolation import variables
 from sixfold_functions.serverless.kubernetes import objects
@@ -39,6 +40,8 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
                 f"the code of version {alias.number} of {alias.application} is not in {process.objects.directory}"
             )
             yield Problem(description, f"release it again, or run `sixfold releases rollback {alias.application}`")
+    async for problem in _find_incomplete_rollbacks(process, catalog):
+        yield problem
     workloads = list_workloads(catalog)
     for problem in find_problems(workloads, (await STATUS.read(process))[FUNCTIONS], catalog.controller):
         yield problem
@@ -49,6 +52,21 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
             f"set {GROUP_DELAY}=0 on the brokers, or keep one worker with workers=(1, …)",
             is_warning=True,
         )
+
+
+async def _find_incomplete_rollbacks(process: Process, catalog: Catalog) -> AsyncIterator[Problem]:
+    last_releases = {
+        (release.application, release.number): release
+        for release in sorted(catalog[RELEASES].values(), key=lambda release: release.started_at_ms)
+    }
+    for (name, number), release in last_releases.items():
+        if number and release.has_failed and not release.is_rollback and catalog.get_version(name, number):
+            _, left = await handle_left(process, catalog, name, number, should_redrive=False)
+            for function, count in left.counts.items() if left else ():
+                fix = f"see `sixfold dlq list {function}`; redrive them with --out-of-order, or delete them"
+                yield Problem(
+                    f"the rollback of {name} is incomplete: version {number} has left {count:,} dead letters", fix
+                )
 
 
 def find_problems(

@@ -441,26 +441,27 @@ async def wait_for_old_workers(plan: Plan, ctx: StepContext) -> None:
 
 @step(retry=Retry(attempts_max=30), timeout_s=CHECKS_TIMEOUT_S)
 async def redrive(version: Version, ctx: StepContext) -> int:
-    """Returns the dead letters of a version to their functions. Returns their number."""
-    from sixfold_functions.serverless.canary.dead_letters import redrive
-
-    with _without_retry_of_rejections():
-        return await redrive(ctx.process, version)
+    """Returns the dead letters of a version to their functions. Returns how many no longer wait."""
+    return await _handle_left(version.application, version.number, ctx, should_redrive=True)
 
 
 @step(retry=Retry(attempts_max=5), timeout_s=CHECKS_TIMEOUT_S)
 async def handle_left_letters(plan: Plan, ctx: StepContext) -> int:
     """Counts or redrives the dead letters of the version that a rollback has replaced. Returns how many it has redriven."""
-    from sixfold_functions.serverless.canary.dead_letters import handle_left
-
     alias = plan.previous
     if alias is None:
         return 0
     is_canary = alias.canary is not None and alias.number == plan.candidate.number  # of a run that was terminated
     number = alias.canary.number if alias.canary and is_canary else alias.number
-    catalog = await STORE.read(ctx.process)
+    return await _handle_left(alias.application, number, ctx, should_redrive=plan.redrive)
+
+
+async def _handle_left(application: str, number: int, ctx: StepContext, *, should_redrive: bool) -> int:
+    from sixfold_functions.serverless.canary.dead_letters import handle_left
+
     with _without_retry_of_rejections():
-        redriven, left = await handle_left(ctx.process, catalog, alias.application, number, should_redrive=plan.redrive)
+        catalog = await STORE.read(ctx.process)
+        redriven, left = await handle_left(ctx.process, catalog, application, number, should_redrive=should_redrive)
     await _update(ctx, left_letters=left)
     return redriven
 

@@ -25,6 +25,8 @@ def summarize(release: Release) -> str:
     if release.is_canary_widened:
         turn += " on all partitions (its first one got no event)"
     redriven = _describe_redrive(release)
+    if release.left_letters:
+        redriven += f"; the rollback is incomplete{_describe_left_letters(release)}"
     room = ", and waiting for a pod to finish its calls and make room" if release.needs_room else ""
     kind = "rollback" if release.is_rollback else "release"
     return {

@@ -110,7 +110,7 @@ def advise_redrive(release: Release) -> list[View]:
     if release.left_letters is None:
         return []
     commands = [f"  sixfold dlq redrive {name} --all" for name in release.left_letters.counts]
-    return ["To redrive them, with any older dead letters of the function:", *commands]
+    return ["To redrive them, with any older ones (add --out-of-order if their keys have later events):", *commands]
 
 
 def format_applications(descriptions: Sequence[Description], health: Mapping[str, Sequence[Health]]) -> View:

@@ -77,7 +77,7 @@ async def _undo(plan: Plan, run: Run, state: ReleaseState, reason: str) -> Endin
         if not plan.release.is_rollback and failed.number != plan.release.previous_number:
             redriven = await run.step(steps.redrive, failed)
     except StepError as error:
-        reason = f"{reason}. Its dead letters were not redriven ({error.error_message}); see `sixfold dlq list`"
+        reason = f"{reason}. The rollback is incomplete: its dead letters were not redriven ({error.error_message}); see `sixfold dlq list`"
     return Ending(state, reason, redriven)
 
 

@@ -1,0 +1,215 @@
+"""A redrive never undoes a later event of its key, unless the operator says so."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+from tests.support.waiting import wait_until_equal
+
+from sixfold import Batch, Context, Event, PermanentError, Retry, function
+from sixfold.bus.base import BusUnavailableError, TopicPartition, TopicSpec
+from sixfold.clock import SystemClock
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.testing import Harness
+from sixfold.testing.harness import LIMITS
+from sixfold.worker import redrive_order
+from sixfold.worker.dead_letters import DeadLetter, DeadLetters
+
+
+class Moved(Event, type="home.moved", key="person"):
+    person: str
+    number: int
+    is_test: bool = False
+
+
+class Renamed(Event, type="home.renamed", key="person"):
+    person: str
+    number: int
+    is_test: bool = False
+
+
+class Registry:
+    """A function that writes to an outside database, and fails for the numbers in `broken`."""
+
+    def __init__(self, **options: Any) -> None:
+        self.broken: set[int] = set()
+        self.handled: list[int] = []
+
+        async def handle(event: Moved | Renamed, ctx: Context) -> None:
+            if event.number in self.broken:
+                raise PermanentError(f"broken {event.number}")
+            self.handled.append(event.number)
+
+        async def handle_batch(events: Any, ctx: Any) -> None:
+            for index, event in enumerate(events):
+                try:
+                    await handle(event, ctx)
+                except PermanentError as error:
+                    ctx.fail(index, error)
+
+        declare = function(name="register", on=(Moved, Renamed), filter={"value": {"is_test": [False]}}, **options)
+        self.function: AnyFunction = declare(handle_batch if "batch" in options else handle)
+        self.harness = Harness(
+            self.function,
+            topics=[TopicSpec(name=name, partitions=2) for name in ("home.moved", "home.renamed")],
+            limits=dataclasses.replace(LIMITS, topics_s=0.02),
+            clock=SystemClock(),
+            allow_dead_letters=True,
+        )
+
+    async def publish(self, *events: Event) -> None:
+        for event in events:
+            await self.harness.publish(event)
+        await self.harness.until_idle()
+
+    async def list_waiting(self, target: AnyFunction | None = None) -> dict[int, DeadLetter]:
+        async with DeadLetters(self.harness.bus, target or self.function) as letters:
+            return {listed.number: listed.letter async for listed in letters.iter_letters()}
+
+    async def redrive(self, numbers: Any = None, target: AnyFunction | None = None, **options: Any) -> Sequence[int]:
+        target = target or self.function
+        bus = self.harness.bus
+        async with DeadLetters(bus, target) as letters:
+            result = await letters.redrive(numbers, **({"rate_per_s": 1000} | options))
+
+        async def read_lag() -> int:
+            return sum((await bus.lag(target.name, [target.retry_topic])).values())
+
+        await wait_until_equal(read_lag, 0)
+        await self.harness.until_idle()
+        return result.sent
+
+
+def get_number(letter: DeadLetter) -> int:
+    return int(letter.error_message.split()[-1])
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"ordering": "key", "concurrency": 4}, {"batch": Batch(size=5, window_s=0.01)}, {"ordering": "time"}],
+    ids=str,
+)
+async def test_a_letter_is_handled_unless_a_later_event_of_its_key_was(options: dict[str, Any], seed: int) -> None:
+    rng = random.Random(seed)
+    registry = Registry(**options)
+    people: dict[int, str] = {}
+    expected: list[int] = []
+    async with registry.harness:
+        for first in range(0, 32, 8):
+            classes: list[type[Moved | Renamed]] = [Moved, Renamed]
+            events = [
+                rng.choice(classes)(person=rng.choice("abcde"), number=number, is_test=rng.random() < 0.2)
+                for number in range(first, first + 8)
+            ]
+            people |= {event.number: event.person for event in events if not event.is_test}
+            registry.broken = {event.number for event in events if rng.random() < 0.7}
+            await registry.publish(*events)
+            expected += [event.number for event in events if event.number in people.keys() - registry.broken]
+
+            registry.broken = set()
+            waiting = await registry.list_waiting()
+            selected = {number: get_number(letter) for number, letter in waiting.items() if rng.random() < 0.7}
+            await registry.redrive(selected, redrives_max=1)
+            for number in sorted(selected.values()):
+                if not any(other > number and people[other] == people[number] for other in expected):
+                    expected.append(number)
+            assert sorted(registry.handled) == sorted(expected)
+            assert set(map(get_number, (await registry.list_waiting()).values())) == people.keys() - expected
+    for person in "abcde":
+        numbers = [number for number in registry.handled if people[number] == person]
+        assert numbers == sorted(numbers)
+
+
+async def test_a_skipped_letter_keeps_its_error_and_can_be_forced() -> None:
+    registry = Registry()
+    registry.broken = {0}
+    async with registry.harness:
+        await registry.publish(Moved(person="a", number=0), Renamed(person="a", number=1))
+        (before,) = (await registry.list_waiting()).values()
+        registry.broken = set()
+        with capture_logs() as logs:
+            await registry.redrive()
+        (after,) = (await registry.list_waiting()).values()
+        assert (after.error_type, after.error_stack, after.attempts) == (before.error_type, before.error_stack, 1)
+        assert "later event home.renamed:" in after.skipped
+        assert any("--out-of-order" in log["event"] for log in logs if log.get("action") == "redrive.skipped")
+        await registry.redrive(out_of_order=True, redrives_max=1)
+        assert (registry.handled, await registry.list_waiting()) == ([1, 0], {})
+
+
+@pytest.mark.parametrize("options", [{"ordering": "none"}, {"retry": Retry(mode="topic")}], ids=["none", "topic"])
+async def test_a_function_without_an_order_handles_each_letter(options: dict[str, Any]) -> None:
+    registry = Registry(**options)
+    registry.broken = {0}
+    async with registry.harness:
+        await registry.publish(Moved(person="a", number=0), Moved(person="a", number=1))
+        registry.broken = set()
+        await registry.redrive()
+    assert registry.handled == [1, 0]
+
+
+@pytest.mark.parametrize("topic", ["home.moved", "home.renamed"])
+async def test_a_letter_stays_if_later_records_were_deleted(topic: str) -> None:
+    registry = Registry()
+    registry.broken = {0}
+    async with registry.harness as harness:
+        later = {"home.moved": Moved(person="a", number=1), "home.renamed": Renamed(person="a", number=1)}[topic]
+        await registry.publish(Moved(person="a", number=0), later)
+        for partition in (TopicPartition(topic, 0), TopicPartition(topic, 1)):
+            await harness.bus.delete_records(partition, (await harness.bus.offsets(partition)).end)
+        registry.broken = set()
+        await registry.redrive()
+        (letter,) = (await registry.list_waiting()).values()
+    assert f"unknown, because {topic} has deleted records" in letter.skipped
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": Batch(size=5, window_s=0.01)}], ids=str)
+async def test_the_log_is_read_once_and_an_outage_costs_no_attempt(
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registry = Registry(retry=Retry(attempts_max=1, backoff_s=0.001), **options)
+    registry.broken = set(range(100))
+    read_new = redrive_order.RedriveOrder._read_new
+    outages = [BusUnavailableError("down")] * 3
+    topics: list[str] = []
+
+    async def read_and_count(*arguments: Any) -> Any:
+        if outages:
+            raise outages.pop()
+        async for record in read_new(*arguments):
+            topics.append(record.topic)
+            yield record
+
+    monkeypatch.setattr(redrive_order.RedriveOrder, "_read_new", read_and_count)
+    async with registry.harness:
+        await registry.publish(*(Moved(person=str(number % 7), number=number) for number in range(100)))
+        registry.broken = set()
+        await registry.redrive(rate_per_s=300)
+    assert sorted(registry.handled) == list(range(100))
+    assert topics.count("home.moved") == 100
+
+
+async def test_a_letter_of_key_by_is_compared_with_the_events_of_its_new_key() -> None:
+    broken = {0, 2}
+
+    def find_street(event: Any) -> str:
+        if event.number in broken:
+            raise ValueError(event.number)
+        return "north" if event.number < 2 else "south"
+
+    registry = Registry(key_by={Moved: find_street, Renamed: find_street}, ordering="partition")
+    _, copier = key_by.expand([registry.function])
+    async with registry.harness:
+        await registry.publish(*(Moved(person=str(number), number=number) for number in range(3)))
+        broken.clear()
+        await registry.redrive(target=copier)
+        (letter,) = (await registry.list_waiting(copier)).values()
+    assert (registry.handled, letter.key) == ([1, 2], b"0")
+    assert "later event register.by-key:" in letter.skipped
