@@ -121,7 +121,7 @@ async def test_the_button_of_a_canary_that_has_taken_over_does_nothing(system: S
     assert "not tested, because the canary got no event" in page
 
 
-async def test_pages_show_dead_letters_and_commits_and_redrive_what_a_rollback_has_left(system: System) -> None:
+async def test_pages_show_dead_letters_and_commits(system: System) -> None:
     operator = sign_token(system)
     entries = await STORE.read(system.process)
     bus = system.process.require_bus()
@@ -153,12 +153,6 @@ async def test_pages_show_dead_letters_and_commits_and_redrive_what_a_rollback_h
     assert [text for text in ("charge: 3 dead letters", "on demand", "no mapping") if text not in listed] == []
     content = await fetch_page(system, PAGE, operator)
     assert [text for text in ("3 dead letters", "Needs attention", "0123abcd") if text not in str(content)] == []
-
-    (
-        await send(system, "POST", f"pages/{PAGE}", operator, {"action": find_actions(content)["Redrive"]})
-    ).raise_for_status()
-    content = await fetch_page(system, PAGE, operator)
-    assert ("1 dead letter" in str(content), "Redrive" in find_actions(content)) == (True, False)
 
 
 @pytest.mark.slow

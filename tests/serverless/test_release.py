@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import os
 import signal
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -150,17 +148,6 @@ def test_commands_know_a_released_function_and_a_rollback_offers_its_dead_letter
     desk.call("rewind", "desk-count", "--to", "earliest", "--tables", "empty")
     desk.call("resume", "desk-count")
     assert [result["total"] for result in desk.read_results(4)] == [1, 2, 1, 2]
-
-    desk.call("releases", "rollback", "desk", "--force", "--to", "2")
-    desk.add("ada")
-    eventually_sync(lambda: sixfold.json("dlq", "list", "desk-count"), "there is another dead letter")
-    keyboard, terminal = os.openpty()
-    with open(keyboard, "wb", 0) as keys, open(terminal, "rb") as device:
-        keys.write(b"y\n")
-        command = [*sixfold.command, "releases", "rollback", "desk", "--force"]
-        output = subprocess.check_output(command, stdin=device, stderr=device, env=sixfold.environment, text=True)
-    assert "dead letters redriven: 1" in " ".join(output.split())
-    assert desk.read_results(5)[-1]["total"] == 3
 
 
 def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_path: Path) -> None:

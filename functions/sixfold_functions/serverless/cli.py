@@ -229,9 +229,7 @@ async def rollback(
     name: NameArgument,
     to: Annotated[int | None, typer.Option(metavar="VERSION", help="Return to this version.")] = None,
     force: Annotated[bool, typer.Option("--force", help="Skip the checks.")] = False,
-    redrive: Annotated[
-        bool | None, typer.Option(help="Redrive the dead letters of the replaced version.", show_default="ask")
-    ] = None,
+    redrive: Annotated[bool, typer.Option(help="Redrive the dead letters of the replaced version.")] = False,
     no_wait: base.NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
@@ -242,30 +240,10 @@ async def rollback(
     Example:  sixfold releases rollback shop
     """
     async with _open_call(ctx, "UpdateAlias", name) as call:
-        started = await client.start_rollback(call, name, number=to, force=force, redrive=bool(redrive))
+        started = await client.start_rollback(call, name, number=to, force=force, redrive=redrive)
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
-        if ended.left_letters and redrive is None and not as_json and await _confirm_redrive(ended):
-            ended = await client.redrive_left_letters(call, ended.application, ended.id)
     has_failed = ended.has_failed if ended.is_rollback else ended.state is client.ReleaseState.RELEASED
     return Result(ended, [view.format_result(ended), *view.advise_redrive(ended)], exit_code=int(has_failed))
-
-
-async def _confirm_redrive(release: client.Release) -> bool:
-    """Returns False without a terminal, and at the end of the input."""
-    if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        return False
-    question = f"{client.summarize(release)}.\nRedrive now? Those whose keys have later events stay. [y/N] "
-    loop = asyncio.get_running_loop()
-    has_input = asyncio.Event()
-    with Wait(""):
-        output.errors.print(question, end="", markup=False, highlight=False, soft_wrap=True)
-        loop.add_reader(sys.stdin.fileno(), has_input.set)  # a blocking read would ignore Ctrl-C
-        try:
-            await has_input.wait()
-        finally:
-            loop.remove_reader(sys.stdin.fileno())
-            os.set_blocking(sys.stdin.fileno(), True)  # uvloop changes that, also for the output to this terminal
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 @command(app)

@@ -82,7 +82,6 @@ __all__ = [
     "promote",
     "read_release",
     "read_tags",
-    "redrive_left_letters",
     "require_system",
     "start_configuration",
     "start_release",
@@ -311,26 +310,6 @@ def _select_rollback_target(catalog: Catalog, name: str, alias: Alias | None, nu
         numbers = ", ".join(str(version.number) for version in changes.list_versions(catalog, name))
         raise errors.UnknownNameError(f"{name} has no version {number}; expected one of {numbers}")
     return version
-
-
-async def redrive_left_letters(call: iam.ApiCall, name: str, release_id: str) -> Release:
-    """Redrives the dead letters that a finished rollback has left, and returns it. Needs lambda:UpdateAlias."""
-    from sixfold_functions.serverless.canary import dead_letters
-
-    process = call.process
-    await _authorize(call, await STORE.read(process), name, "UpdateAlias")
-    async with _audit_rejection(call, name):
-        catalog = await STORE.read(process)
-        plans.require_no_open_release(catalog, name)
-        release = requests.get_release(catalog, release_id)
-        alias = catalog.get_alias(name, LIVE)
-        left = release.left_letters if release.application == name else None
-        if left is None or alias is None or alias.number == left.number:
-            raise errors.UsageError(f"expected a rollback of {name} that has left dead letters; see `sixfold dlq list`")
-        await call.record(details={"release": release.id, "redrive": str(left.number)}, resource=format_arn(name))
-        count, left = await dead_letters.handle_left(process, catalog, name, left.number, should_redrive=True)
-    await requests.submit(process, requests.NoteRedrive(release.id, release.redriven + count, left))
-    return await _read_known_release(process, release_id)
 
 
 async def abort(process: Process, release_id: str, reason: str) -> Release:

@@ -224,25 +224,7 @@ async def _render_application(view: View, catalog: Catalog, application: Applica
     if not plan.find_open_release(catalog, name) and any(cell.tone == "bad" for cell in summary):
         status = Status("Needs attention", "bad")
     actions = await _build_rollback_actions(view, catalog, application)
-    if releases and any(entry.dead_letters for entry in entries.values()):
-        actions += await _build_redrive_actions(view, application, releases[0])
     return Page(name, page_blocks, status, [link("Releases", NAME)], actions=actions, refresh_s=1.0)
-
-
-async def _build_redrive_actions(view: View, application: Application, release: Release) -> list[Action]:
-    """Returns a button that redrives the dead letters which the rollback `release` has left."""
-    name = application.name
-    left = release.left_letters
-    if left is None or not release.finished_at_ms or not await _is_allowed(view, "lambda:UpdateAlias", application):
-        return []
-
-    async def redrive(_text: str) -> str:
-        ended = await client.redrive_left_letters(await _open_call(view, name), name, release.id)
-        (await view.process.resources.get(panels.Inventory)).dead_letters.clear_counts()
-        return f"Dead letters redriven: {ended.redriven - release.redriven}."
-
-    question = f"Redrive the dead letters of version {left.number}? Those whose keys have later events stay."
-    return [view.action("Redrive", redrive, about=release.id, confirm=question)]
 
 
 async def _open_call(view: View, name: str) -> iam.ApiCall:

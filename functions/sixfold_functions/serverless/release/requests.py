@@ -27,7 +27,7 @@ from sixfold.publisher import Publisher
 from sixfold_events.types.serverless import ReleaseRequested
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE, Catalog, find_controller
-from sixfold_functions.serverless.model import Controller, LeftLetters, Release, ReleaseState
+from sixfold_functions.serverless.model import Controller, Release, ReleaseState
 from sixfold_functions.serverless.release import latest
 from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release.plan import ConflictError, Plan
@@ -61,14 +61,6 @@ class Close(msgspec.Struct, frozen=True, tag=True):
     reason: str
 
 
-class NoteRedrive(msgspec.Struct, frozen=True, tag=True):
-    """Stores the result of a redrive in the rollback that had left the dead letters."""
-
-    release_id: str
-    redriven: int
-    left_letters: LeftLetters | None
-
-
 class Delete(msgspec.Struct, frozen=True, tag=True):
     """Deletes an application."""
 
@@ -76,7 +68,7 @@ class Delete(msgspec.Struct, frozen=True, tag=True):
     application_id: str
 
 
-Request = Start | Decide | Close | NoteRedrive | Delete
+Request = Start | Decide | Close | Delete
 
 
 class Call(msgspec.Struct, frozen=True, tag=True):
@@ -151,9 +143,7 @@ def list_changes(catalog: Catalog, request: Request, now_ms: int) -> list[Change
     return [] if changed == release else [RELEASES.put(release.id, changed)]
 
 
-def _change_release(release: Release, request: Decide | Close | NoteRedrive, now_ms: int) -> Release:
-    if isinstance(request, NoteRedrive):
-        return replace(release, redriven=request.redriven, left_letters=request.left_letters)
+def _change_release(release: Release, request: Decide | Close, now_ms: int) -> Release:
     if isinstance(request, Decide) and request.decision == "promote":
         if release.decision != "promote" and not is_promotable(release):
             raise no_canary_error(release.application)
