@@ -395,24 +395,24 @@ def test_a_rollback_redrives_only_the_dead_letters_of_the_canary(sixfold: Sixfol
 @pytest.mark.long
 @pytest.mark.integrity
 def test_a_rollback_that_cannot_keep_the_order_is_incomplete(sixfold: Sixfold, tmp_path: Path) -> None:
-    post = Project(sixfold, tmp_path / "post")
-    post.write("one", f'if added.key == "invalid": {FAIL}')
-    post.release()
-    post.add("invalid")
-    eventually_sync(lambda: sixfold.json("dlq", "list", "post-count"), "the live version has a dead letter")
-    post.write("two", f'if globals().setdefault("first", ctx.event_id) == ctx.event_id: {FAIL}')
-    post.release("--canary", "1h", "--no-wait")
-    wait_for_canary(post)
-    post.add(*KEYS, *KEYS)
-    post.read_results(47)
-    sixfold.run("releases", "rollback", "post")  # unless it has rolled back by itself
-    eventually_sync(lambda: post.describe()["releases"][0]["finished_at_ms"], "the rollback has ended")
-    assert post.describe()["releases"][0]["left_letters"] == {"number": 2, "counts": {"post-count": 1}}
-    assert "the rollback of post is incomplete" in " ".join(sixfold.run("doctor").stdout.split())
-    (letter,) = [letter for letter in sixfold.json("dlq", "list", "post-count") if letter["skipped"]]
-    sixfold.run_ok("dlq", "redrive", "post-count", str(letter["offset"]), "--out-of-order")
-    assert sorted(result["total"] for result in post.read_results(48)) == [1] * 24 + [2] * 24
-    assert "incomplete" not in sixfold.run("doctor").stdout
+    parcel = Project(sixfold, tmp_path / "parcel")
+    parcel.write("one", f'if added.key == "invalid": {FAIL}')
+    parcel.release()
+    parcel.add("invalid")
+    eventually_sync(lambda: sixfold.json("dlq", "list", "parcel-count"), "the live version has a dead letter")
+    parcel.write("two", f'if globals().setdefault("first", ctx.event_id) == ctx.event_id: {FAIL}')
+    parcel.release("--canary", "1h", "--no-wait")
+    wait_for_canary(parcel)
+    parcel.add(*KEYS, *KEYS)
+    parcel.read_results(47)
+    sixfold.run("releases", "rollback", "parcel")  # unless it has rolled back by itself
+    eventually_sync(lambda: parcel.describe()["releases"][0]["finished_at_ms"], "the rollback has ended")
+    assert parcel.describe()["releases"][0]["left_letters"] == {"number": 2, "counts": {"parcel-count": 1}}
+    assert "the rollback of parcel is incomplete" in " ".join(sixfold.run("doctor").stdout.split())
+    (letter,) = [letter for letter in sixfold.json("dlq", "list", "parcel-count") if letter["skipped"]]
+    sixfold.run_ok("dlq", "redrive", "parcel-count", str(letter["offset"]), "--out-of-order")
+    assert sorted(result["total"] for result in parcel.read_results(48)) == [1] * 24 + [2] * 24
+    assert "of parcel is incomplete" not in sixfold.run("doctor").stdout
 
 
 @pytest.mark.long

@@ -52,6 +52,7 @@ def get_specific_grants(*declared: Any, **options: Any) -> dict[str, set[str]]:
         "system.replies",
         "system.schemas",
         "f.dlq",
+        "f.dlq-handled",
         "f.sixfold-pause",
     )
     common = {("group", "f"), *(("topic", name) for name in topics_of_all)}
@@ -75,7 +76,7 @@ def test_a_function_can_pause_nothing_and_mark_no_dead_letter() -> None:
     operator_topics = {
         grant.name: set(grant.operations) for grant in grants if grant.name.endswith(("pause", "handled"))
     }
-    assert operator_topics == {"f.sixfold-pause": READ}
+    assert operator_topics == {"f.sixfold-pause": READ, "f.dlq-handled": READ}
 
 
 def test_a_function_gets_what_it_declares_and_no_more() -> None:
@@ -107,7 +108,9 @@ def get_grants(*, key_topics: tuple[str, str] | None = None, **declared: Any) ->
 
 def test_every_function_may_write_dead_letters_and_reports() -> None:
     operations = get_grants(on=In, retry=Retry(on_failure="failed"))
-    assert operations["failed"] == operations["system.processes"] == WRITE
+    assert operations["failed"] == READ | WRITE, "a redrive must know which later events have failed"
+    assert operations["system.processes"] == WRITE
+    assert get_grants(on=In, ordering="none")["f.dlq"] == WRITE
     assert operations["f"] == {"Read", "Describe"}
     assert "system.schedule" not in operations
     assert operations["f.retry"] == READ, "what `sixfold dlq redrive` sends back to it"
