@@ -154,7 +154,7 @@ def continue_application(system: System, contents: Contents) -> None:
     with system.run_application():
         price = ("--app", APP, "tables", "get", "add-revenue", "prices", "cocoa")
         eventually_sync(lambda: system.run(*price).returncode == 0, "the new price is stored", every_s=0.5)
-        system.run_ok("--app", APP, "dlq", "redrive", "add-revenue", "--all")
+        system.run_ok("--app", APP, "dlq", "redrive", "add-revenue", "--all", "--out-of-order")
         for work, report in NEW_REPORTS.items():
             eventually_sync(functools.partial(has_report, report), f"{work} leads to {report!r}", every_s=0.5)
     assert system.read_reports() == expected
