@@ -116,6 +116,7 @@ bench.soak = bench.soak --minutes $(MINUTES) --seed $(SEED)
 bench.day = bench.day --minutes $(MINUTES) --seed $(SEED)
 bench.event-time = bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$(ONLY)
 bench.stateful = bench.stateful --only=$(ONLY) --sides=$(SIDES) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(CHECKOUT),--checkout $(CHECKOUT))
+bench.hot-keys = bench.hot_keys $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.footprint = bench.footprint --only=$(ONLY) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.workflows = bench.workflows
 bench.outbox = bench.outbox --only=$(ONLY)
