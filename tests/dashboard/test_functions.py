@@ -18,13 +18,13 @@ from tests.support.records import create_topic
 from tests.support.system import run_workers
 from tests.support.waiting import eventually
 
-from sixfold import Context, Event, PermanentError, Publisher, TimeOrder, Tumbling, function
+from sixfold import Context, Event, PermanentError, Publisher, Retry, TimeOrder, Tumbling, function
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
 from sixfold.dashboard import panels, records
 from sixfold.declaration.topology import Topology
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
-from sixfold.worker import runner
+from sixfold.worker import blockers, runner
 from sixfold.worker.event_time import coordinator
 from sixfold_events.type_registry import TypeRegistry
 
@@ -122,6 +122,29 @@ async def test_open_windows_and_the_awaited_function_are_shown(tmp_path: Path, m
             cause = "for function book, which has committed dashboard.sold:"
             await eventually(lambda: shows("overview", cause), "the overview names the cause", 60)
             assert await shows("functions?name=total", f"stands still. It waits {cause}")
+
+
+@pytest.mark.slow
+async def test_the_key_that_events_wait_behind_is_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    @function(on=Sold, ordering="key", concurrency=4, retry=Retry(backoff_s=600, backoff_max_s=600))
+    async def deliver(sold: Sold, ctx: Context) -> None:
+        raise ConnectionError
+
+    monkeypatch.setattr(blockers, "WAIT_S", 0.0)
+    monkeypatch.setattr(panels, "CACHE_TTL_S", 0.1)
+    location = buses.BusLocation("embedded:", tmp_path)
+    async with run_kms(location) as system, buses.open_bus(location) as bus:
+        await runner.create_topics(bus, [deliver])
+        own = Process(name="deliver", data_dir=tmp_path, registry=TypeRegistry([Sold]), bus=bus)
+        token = sign_token(system)
+
+        async def shows_key(page: str) -> bool:
+            return "events wait behind the key 'north'" in str(await fetch_page(system, page, token))
+
+        async with run_workers(own, [deliver]):
+            await Publisher(bus, source="/test").publish(Sold(shop="north"), Sold(shop="north"))
+            await eventually(lambda: shows_key("overview"), "the overview names the key", 60)
+            assert await shows_key("functions?name=deliver")
 
 
 @pytest.mark.slow

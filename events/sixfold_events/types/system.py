@@ -7,6 +7,17 @@ import msgspec
 from sixfold_events.event import Event
 
 
+class Blocker(msgspec.Struct, frozen=True, kw_only=True, order=True):
+    """A key that events wait behind, or a step that runs wait behind. The greater of two is more urgent."""
+
+    is_near_deletion: bool = False
+    """Whether the key's first unfinished record has used half of its topic's retention."""
+    is_parked: bool = False
+    age_s: int
+    name: str
+    description: str
+
+
 class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """Counters of one function in one process, since the process started."""
 
@@ -80,6 +91,10 @@ class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """Only for an event source mapping: why its last batch has failed, or why a batch waits."""
     is_waiting: bool = False
     """Whether its worker waits as declared: for a handler, a retry, a permit, a batch or the time of an event."""
+    blockers: list[Blocker] = msgspec.field(default_factory=list)
+    parked_keys: int = 0
+    parked_age_s: int = 0
+    """Age of the oldest record of a parked key."""
 
 
 class CountReport(msgspec.Struct, frozen=True, kw_only=True):

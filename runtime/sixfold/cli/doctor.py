@@ -382,6 +382,9 @@ class _SystemChecks:
         process = Process(name="cli", data_dir=self._settings.data_dir, registry=TypeRegistry(()), bus=self._bus)
         for name in await functions.list_paused(process, self._topics or ()):
             yield Problem(f"{name} is paused", f"sixfold resume {name}", is_warning=True)
+        for name, reports in (await functions.read_latest_reports(process)).items():
+            for blocker in (blocker for report in reports for blocker in report.blockers):
+                yield Problem(f"{name}: {blocker.description}", "see its log", is_warning=not blocker.is_near_deletion)
         for function in self._catalog.user_functions:
             for warning in await truncated_inputs.list_warnings(self._bus, function):
                 yield Problem(f"{function.name}: {warning}", truncated_inputs.ADVICE, is_warning=True)

@@ -36,7 +36,7 @@ from sixfold.process import Process
 from sixfold.worker.pause import PauseReader
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
+from sixfold_events.types.system import Blocker, FunctionReport, ProcessMetricsReported
 
 if TYPE_CHECKING:
     import httpx
@@ -111,6 +111,10 @@ def _format_status(function: FunctionStatus | RunningFunction) -> str:
         text += ", at its rate limit"
     if function.stragglers:
         text += f", [yellow]stragglers: {function.stragglers:,}[/yellow]"
+    if function.parked_keys:
+        text += f", [yellow]parked keys: {function.parked_keys:,}[/yellow]"
+    for blocker in function.blockers:
+        text += f"\n[yellow]{escape(blocker.description)}[/yellow]"
     return text
 
 
@@ -150,6 +154,8 @@ class RunningFunction(msgspec.Struct, frozen=True):
     retrying: int = 0
     rate_limited: int = 0
     stragglers: int = 0
+    blockers: tuple[Blocker, ...] = ()
+    parked_keys: int = 0
 
 
 class _FunctionsResponse(msgspec.Struct):
@@ -283,17 +289,22 @@ async def _summarize_pause(process: Process, name: str, running: RunningFunction
 
 
 async def _summarize(process: Process, name: str, reports: Sequence[FunctionReport]) -> RunningFunction:
-    from sixfold.gateway.function_status import summarize_reports
+    from sixfold.gateway.function_status import select_blockers, summarize_reports
 
     lag = None
     with contextlib.suppress(errors.SixfoldError):
         lag = sum((await process.require_bus().lag(name, reports[-1].topics)).values())
     status, reason = summarize_reports(reports)
-    retrying = sum(report.retrying for report in reports)
-    stragglers = sum(report.stragglers for report in reports)
-    rate_limited = sum(report.rate_limited for report in reports)
     return RunningFunction(
-        name, status, lag, reason=reason, retrying=retrying, rate_limited=rate_limited, stragglers=stragglers
+        name,
+        status,
+        lag,
+        reason=reason,
+        retrying=sum(report.retrying for report in reports),
+        rate_limited=sum(report.rate_limited for report in reports),
+        stragglers=sum(report.stragglers for report in reports),
+        blockers=select_blockers(reports),
+        parked_keys=sum(report.parked_keys for report in reports),
     )
 
 

@@ -423,7 +423,9 @@ async def _show_function(
     ]
     if status.stragglers:
         tiles.append(Tile("Stragglers", status.stragglers, "warning"))
-    page_blocks: list[Block] = []
+    if status.parked_keys:
+        tiles.append(Tile("Parked keys", status.parked_keys, "warning"))
+    page_blocks: list[Block] = [Note(blocker.description, "warning") for blocker in status.blockers]
     if status.status == "waiting":
         page_blocks.append(Note(f"Its event time stands still. It waits {status.reason}.", "warning"))
     elif status.status == "paused":
@@ -468,9 +470,10 @@ async def _collect_descriptions(view: View, function: str) -> list[Note]:
 async def _list_function_notices(view: View) -> list[Sequence[Cell]]:
     statuses = [entry.status for entry in (await read_inventory(view))[1].entries.values()]
     return [
-        (blocks.status(status.status), _link_to_function(status.name), status.reason, "")
+        (blocks.status(status.status), _link_to_function(status.name), text, "")
         for status in statuses
-        if status.needs_attention
+        for text in (status.reason, *(blocker.description for blocker in status.blockers[:1]))
+        if text and status.needs_attention
     ]
 
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from sixfold.telemetry import metrics
-from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
+from sixfold_events.types.system import Blocker, FunctionReport, ProcessMetricsReported
 
 STALL_TIMEOUT_S = 60.0
 """A function with unhandled records counts as stalled after this time without progress. Workers detect that they are
@@ -63,6 +63,8 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     p50_s: float | None = None
     """Median duration of the attempts between the last two reports, or else of all; None if there were none."""
     p99_s: float | None = None
+    blockers: tuple[Blocker, ...] = ()
+    parked_keys: int = 0
 
     @property
     def is_healthy(self) -> bool:
@@ -71,8 +73,8 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def needs_attention(self) -> bool:
-        """Whether the function is unhealthy, paused, or waits for another one."""
-        return not self.is_healthy or self.status in ("waiting", "paused")
+        """Whether the function is unhealthy, paused, waits for another one, or has a blocker."""
+        return not self.is_healthy or self.status in ("waiting", "paused") or bool(self.blockers)
 
 
 class FunctionsResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -298,6 +300,12 @@ def summarize_reports(function_reports: Sequence[FunctionReport]) -> tuple[str, 
     return "ok" if function_reports else "idle", ""
 
 
+def select_blockers(function_reports: Sequence[FunctionReport]) -> tuple[Blocker, ...]:
+    """Returns the most urgent blockers of all processes of a function."""
+    blockers = [blocker for report in function_reports for blocker in report.blockers]
+    return tuple(sorted(blockers, reverse=True)[: metrics.BLOCKERS_MAX])
+
+
 def _compute_status(
     name: str,
     instances: list[tuple[ProcessMetricsReported, FunctionReport]],
@@ -343,6 +351,8 @@ def _compute_status(
         rate_limited=sum(function_report.rate_limited for function_report in function_reports),
         stragglers=sum(function_report.stragglers for function_report in function_reports),
         breaker=_get_worst_breaker_state([function_report.breaker for function_report in function_reports]),
+        blockers=select_blockers(function_reports),
+        parked_keys=sum(function_report.parked_keys for function_report in function_reports),
     )
 
 

@@ -659,6 +659,8 @@ class FunctionRunner:
         """Updates the metrics that show the function's current state."""
         if self.worker is None:
             self.counters.is_waiting = False
+            self.counters.blockers = []
+            self.counters.parked_keys = self.counters.parked_age_s = 0
             self.counters.waiting_for = f"input: {self._unmatched}" if self._unmatched else ""
             if self.background is not None:
                 self.background.update_gauges(self.counters)

@@ -56,10 +56,12 @@ class TopicMonitor:
         self._clock = clock
         self._topics_s = topics_s
         self._uses = topics.list_uses(function, process.topology)
+        self.specs: dict[str, TopicSpec] = {}
+        self.watched_sources: set[str] = set()  # only their `specs` are read again after the start
 
     async def start(self) -> dict[str, TopicSpec]:
         """Returns the settings of the function's topics. Raises UnsafeTopicError and BusError."""
-        specs = await self._bus.topics([*topics.list_topic_names(self._uses), *self._sources])
+        self.specs = specs = await self._bus.topics([*topics.list_topic_names(self._uses), *self._sources])
         self._check_settings(specs)
         for problem in await topic_checks.find_truncated(self._bus, self._function, self._process.topology, specs):
             if not problem.is_warning:
@@ -77,6 +79,8 @@ class TopicMonitor:
                 if (specs := await self._bus.topics(names)) != checked:
                     self._check_settings(specs)
                     checked = specs
+                if self.watched_sources:
+                    self.specs = self.specs | await self._bus.topics(sorted(self.watched_sources))
 
     async def wait_for_other_sources(self) -> None:
         """Returns when the function's patterns match other topics, or when its retry topic is created or deleted."""

@@ -155,6 +155,7 @@ class Owner:
         counters.running += self._scheduler.running
         counters.stuck_runs = sum(queue.stuck_runs for queue in self._scheduler.queues.values())
         counters.step_age_s = self._scheduler.measure_step_age_s()
+        counters.blockers += self._scheduler.list_blockers()
         for name in self._workflow.steps:
             counters.completed_steps.setdefault(name, 0)
 
