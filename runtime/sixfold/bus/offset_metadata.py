@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from sixfold import base64url, errors
-from sixfold.bus.base import Record
+from sixfold.bus.base import Bus, Record, TopicPartition
 
 PREFIX = "gaps:"
 ATTEMPTS_PREFIX = "tries:"
@@ -87,11 +87,18 @@ class Finished(NamedTuple):
     ranges: Sequence[Range] = ()
     parked: Sequence[ParkedSpan] = ()
 
-    def has(self, record: Record) -> bool:
+    @property
+    def passed(self) -> int:
+        """The offset below which each record is finished or parked."""
+        return next((end for first, end in self.ranges if first == self.position), self.position)
+
+    def is_parked(self, record: Record) -> bool:
         key_hash = None if record.key is None else zlib.crc32(record.key)
-        if any(span.key_hash == key_hash and span.first <= record.offset < span.end for span in self.parked):
-            return False
-        return record.offset < self.position or any(first <= record.offset < end for first, end in self.ranges)
+        return any(span.key_hash == key_hash and span.first <= record.offset < span.end for span in self.parked)
+
+    def has(self, record: Record) -> bool:
+        is_listed = any(first <= record.offset < end for first, end in self.ranges)
+        return record.offset < self.position or (is_listed and not self.is_parked(record))
 
 
 def encode(position: int, finished: Iterable[Range], parked: Iterable[ParkedSpan] = ()) -> str:
@@ -220,6 +227,16 @@ def decode(position: int, text: str) -> Finished:
         for key_hash, skipped, length in zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True)
     ]
     return Finished(position, _decode_ranges(position, text), parked)
+
+
+async def read_finished(bus: Bus, group: str) -> dict[TopicPartition, Finished]:
+    """Reads which records `group` has finished. It may run meanwhile, so a text counts only if its offset has stayed."""
+    before = await bus.committed(group)
+    texts = await bus.committed_metadata(group)
+    return {
+        partition: decode(offset, texts.get(partition, "") if before.get(partition) == offset else "")
+        for partition, offset in (await bus.committed(group)).items()
+    }
 
 
 def _decode_ranges(position: int, text: str) -> Sequence[Range]:

@@ -55,7 +55,7 @@ class Report:
     skipped: int = 0
     """Records that the new version does not consume."""
     waiting: int = 0
-    """Records that the running version had not handled at the end."""
+    """Records that the running version had parked, or had not handled at the end."""
     differing: int = 0
     """Compared records with differences."""
     differences: list[Difference] = field(default_factory=list)
@@ -158,11 +158,11 @@ class Shadow:
                     await self._handle_records(records)
                 else:
                     await self._process.clock.sleep(FETCH_WAIT_S)
-                handled = await self._bus.committed(self._running.name)
+                handled = await offset_metadata.read_finished(self._bus, self._running.name)
                 if output_partitions:
                     await self._read_outputs(outputs, output_partitions)
                 self._compare(handled, count)
-        self.report.waiting = len(self._pending)
+        self.report.waiting += len(self._pending)
         return self.report
 
     def _has_compared_enough(self, count: int | None) -> bool:
@@ -214,12 +214,16 @@ class Shadow:
         while self._stored_outputs > STORED_OUTPUTS_MAX:  # of records long before the start of the shadow, oldest first
             self._stored_outputs -= len(self._emitted.pop(next(iter(self._emitted))))
 
-    def _compare(self, handled: dict[TopicPartition, int], count: int | None) -> None:
+    def _compare(self, handled: dict[TopicPartition, offset_metadata.Finished], count: int | None) -> None:
         now_s = self._process.clock.monotonic()
         for position, pending in list(self._pending.items()):
             if self._has_compared_enough(count):
                 return
-            if position.offset >= handled.get(TopicPartition(position.topic, position.partition), 0):
+            finished = handled.get(TopicPartition(position.topic, position.partition), offset_metadata.Finished(0))
+            if finished.is_parked(pending.result.record):  # such records would fill the list, and stop the comparison
+                del self._pending[position]
+                self.report.waiting += 1
+            if not finished.has(pending.result.record):
                 continue
             differences = self._find_differences(position, pending.result)
             if differences and pending.since_s is None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, TopicPartition
+from sixfold.bus.offset_metadata import Finished
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.worker.dead_letters import DeadLetters
@@ -19,8 +21,8 @@ class _Original(NamedTuple):
     timestamp_ms: int
 
 
-async def discard(bus: Bus, function: AnyFunction, offsets: Mapping[TopicPartition, int]) -> None:
-    """Marks the waiting letters as handled whose events are at or after `offsets`. Repeating it changes nothing.
+async def discard(bus: Bus, function: AnyFunction, offsets: Mapping[TopicPartition, Finished]) -> None:
+    """Marks the waiting letters as handled whose events are unfinished at `offsets`. Repeating it changes nothing.
 
     A letter stays if its topic no longer has the event. The function must not run. Raises BusError.
     """
@@ -32,19 +34,21 @@ async def discard(bus: Bus, function: AnyFunction, offsets: Mapping[TopicPartiti
             async for listed in letters.iter_letters():
                 letter = listed.letter
                 partition = TopicPartition(letter.topic, letter.partition)
-                if partition in offsets and letter.offset >= offsets[partition]:
+                if partition in offsets and letter.offset >= offsets[partition].position:
                     originals = candidates.setdefault(partition, {})
                     originals.setdefault(_Original(letter.offset, letter.timestamp_ms), []).append(listed.number)
 
             numbers = set[int]()
             for partition, originals in candidates.items():
-                numbers |= await _select_existing(bus, partition, originals)
+                numbers |= await _select_existing(bus, partition, originals, offsets[partition])
             if numbers:
                 await letters.drop(numbers)
 
 
-async def _select_existing(bus: Bus, partition: TopicPartition, originals: Mapping[_Original, list[int]]) -> set[int]:
-    """Returns the numbers of the letters whose original records are in `partition`."""
+async def _select_existing(
+    bus: Bus, partition: TopicPartition, originals: Mapping[_Original, list[int]], finished: Finished
+) -> set[int]:
+    """Returns the numbers of the letters whose original records are in `partition`, and not `finished`."""
     readable = await bus.offsets(partition)
     start = max(readable.start, min(originals).offset)
     end = min(readable.end, max(originals).offset + 1)
@@ -54,6 +58,6 @@ async def _select_existing(bus: Bus, partition: TopicPartition, originals: Mappi
     async with bus.assign([partition]) as consumer:
         await consumer.seek(partition, start)
         async for records in reader.read_to_end(consumer, {partition: end}):
-            for record in records:
+            for record in itertools.filterfalse(finished.has, records):
                 numbers.update(originals.get(_Original(record.offset, record.timestamp_ms), ()))
     return numbers

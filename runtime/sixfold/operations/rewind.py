@@ -9,6 +9,7 @@ changelog, and the operator needs no permission to delete topics. Source: the ap
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import shlex
 from collections.abc import Collection, Mapping, Sequence
@@ -68,8 +69,7 @@ class PartitionOffsets(NamedTuple):
     """Where the function starts without a committed offset."""
     at_time: int | None = None
     """The first offset at or after the target, if that is a time."""
-    finished_end: int = 0
-    """The offset after the last record that has finished beyond the committed offset; 0 if there is none."""
+    finished: offset_metadata.Finished = offset_metadata.Finished(0)
     is_compacted: bool = False
     is_recreated: bool = False
     """Whether a worker has noted that the function had rows before it began to read this topic."""
@@ -87,6 +87,8 @@ class Move(msgspec.Struct, frozen=True, kw_only=True):
     new_offset: int
     start_offset: int
     end_offset: int
+    keeps_finished: bool = False
+    """Whether the records that have finished behind a parked key stay finished. They can be days of traffic."""
 
 
 class StateStep(msgspec.Struct, frozen=True, kw_only=True):
@@ -118,10 +120,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The file that has the state from before the rewind."""
 
     @property
-    def replayed_offsets(self) -> dict[TopicPartition, int]:
+    def replayed_offsets(self) -> dict[TopicPartition, offset_metadata.Finished]:
         """The offsets from which all events are handled, also those with a known id."""
-        moves = [move for move in self.moves if move.partition in self.replayed_partitions]
-        return {TopicPartition(move.topic, move.partition): move.new_offset for move in moves}
+        moves = [move for move in self.moves if move.partition in self.replayed_partitions and not move.keeps_finished]
+        return {TopicPartition(move.topic, move.partition): offset_metadata.Finished(move.new_offset) for move in moves}
 
     @property
     def emptied_partitions(self) -> list[int]:
@@ -156,14 +158,15 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
             if isinstance(target, datetime.datetime):
                 at_time = await bus.offset_at(partition, round(target.timestamp() * 1000))
             text = texts.get(partition, "")
-            finished = offset_metadata.decode(committed.get(partition, 0), text).ranges
-            finished_end = max((end for _, end in finished), default=0)
+            finished = offset_metadata.Finished(0)
+            with contextlib.suppress(errors.DeclarationError):  # a rewind is the cure for a damaged text
+                finished = offset_metadata.decode(committed.get(partition, 0), text)
             offsets[partition] = PartitionOffsets(
                 readable,
                 committed.get(partition),
                 initial,
                 at_time,
-                finished_end,
+                finished,
                 is_compacted=partition.topic in compacted,
                 is_recreated=bool(offset_metadata.get_part(offset_metadata.RECREATED_PREFIX, text)),
                 is_late=bool(offset_metadata.get_part(offset_metadata.LATE_INPUT_PREFIX, text)),
@@ -202,11 +205,13 @@ def build_plan(
     replayed = set[int]()
     for partition in selected:
         entry = offsets[partition]
+        keeps_finished = bool(entry.finished.parked) and request.target != "committed" and request.tables != "empty"
         if partition.topic in inputs or partition.topic == request.topic:
             new_offset = _resolve_target(partition, request.target, entry)
             is_forward = new_offset == entry.readable.end or new_offset > (entry.committed or 0)
             if request.target != "committed" and not is_forward:
                 replayed.add(partition.partition)
+                keeps_finished = False
         else:
             new_offset = _resolve_derived(partition, request, entry)
         moves.append(
@@ -217,6 +222,7 @@ def build_plan(
                 new_offset=new_offset,
                 start_offset=entry.readable.start,
                 end_offset=entry.readable.end,
+                keeps_finished=keeps_finished and new_offset >= entry.finished.position,
             )
         )
     emptied = {partition.partition for partition in selected} if request.tables == "empty" else set()
@@ -488,13 +494,14 @@ def _list_offset_warnings(
 def _list_finished_warnings(
     function: AnyFunction, moves: Sequence[Move], offsets: Mapping[TopicPartition, PartitionOffsets]
 ) -> list[str]:
-    """A rewind deletes the list of finished records, also if it moves forward."""
-    ends = ((move, offsets[TopicPartition(move.topic, move.partition)].finished_end) for move in moves)
+    """A rewind deletes the list of finished records. Only with parked keys does a move forward keep it."""
+    ranges = {move: offsets[TopicPartition(move.topic, move.partition)].finished.ranges for move in moves}
+    ends = {move: max((end for _, end in ranges[move]), default=0) for move in moves}
     return [
         f"Some events of {move.topic}:{move.partition} from offset {move.new_offset} to {end - 1} have finished before "
         f"earlier ones. They are handled again, and may count twice in {', '.join(function.tables)}."
-        for move, end in ends
-        if function.tables and move.new_offset < end
+        for move, end in ends.items()
+        if function.tables and move.new_offset < end and not move.keeps_finished
     ]
 
 
@@ -611,8 +618,11 @@ async def _build_offsets(bus: Bus, plan: Plan) -> dict[TopicPartition, OffsetAnd
     for move in plan.moves:
         partition = TopicPartition(move.topic, move.partition)
         text = "" if move.partition in emptied_partitions else texts.get(partition, "")
-        evidence = ";".join(part for part in text.split(";") if part.startswith(prefixes))
-        offsets[partition] = OffsetAndMetadata(move.new_offset, evidence)
+        if move.keeps_finished:
+            text = offset_metadata.restrict(move.old_offset or 0, text, start=move.new_offset)
+        else:
+            text = ";".join(part for part in text.split(";") if part.startswith(prefixes))
+        offsets[partition] = OffsetAndMetadata(move.new_offset, text)
     return offsets
 
 

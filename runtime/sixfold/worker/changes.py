@@ -2,7 +2,7 @@
 
 A worker calls `check_start` and `check_key_by` before it joins its group, and `TableCheck.check` for each partition number that it gets.
 `sixfold release` calls all for the new code. They change nothing, so the previous version can still continue. Progress
-beyond an offset needs no check, because `worker/progress.py` converts it for each ordering.
+beyond an offset needs no check except for parked keys, because `worker/progress.py` converts it for each ordering.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ async def find_skipped_events(bus: Bus, function: AnyFunction, previous: Sequenc
         if moved is None or any((item.type, item.topic) == (old.type, old.topic) for item in inputs):
             continue
         group = get_group(function.name, old)
-        has_read = any(offset for tp, offset in (await bus.committed(group)).items() if _matches(tp, old))
+        has_read = any(_matches(partition, old) for partition in await read_progress(bus, group))
         if has_read and (count := await count_unread(bus, group, old.topic)):
             return (
                 f"it now reads {old.type} from {moved.topic}, and would skip {format_count(count)} in {old.topic}; "
@@ -142,6 +142,19 @@ async def read_progress(bus: Bus, group: str) -> dict[TopicPartition, int]:
         for partition, offset in (await bus.committed(group)).items()
         if offset or any(offset_metadata.get_part(prefix, texts.get(partition, "")) for prefix in prefixes)
     }
+
+
+def check_parked_keys(process: Process, function: AnyFunction, texts: Mapping[TopicPartition, str]) -> None:
+    """Raises IncompatibleChangeError if `function` cannot finish the parked keys in the metadata `texts`."""
+    if function.ordering in ("key", "partition") and not process.topology.forwards_origin(function.name):
+        return
+    for (topic, number), text in texts.items():
+        if offset_metadata.get_part(offset_metadata.PARKED_PREFIX, text):
+            raise IncompatibleChangeError(
+                f"{function.name}: keys of {topic}:{number} are parked, and this version cannot finish them; run "
+                f'{function.name.removesuffix(key_by.SUFFIX)} with ordering="key", and without a time-ordered function '
+                "behind it, until they have caught up, or skip their events with `sixfold rewind`"
+            )
 
 
 async def check_start(

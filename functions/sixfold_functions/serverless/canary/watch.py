@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import reader
+from sixfold.bus import offset_metadata, reader
 from sixfold.bus.base import Bus, BusError, Start, TopicPartition
 from sixfold.gateway.oldest_records import OldestRecordTimes
 from sixfold.process import Process
@@ -167,14 +167,15 @@ def _list_workers(spec: WorkerSpec, status: FunctionStatus | None) -> list[Worke
 
 
 async def _check_caught_up(bus: Bus, pairs: Sequence[_Pair]) -> bool:
-    """Returns whether the canaries have finished the events that waited at the first call."""
+    """Returns whether the canaries have finished the events that waited at the first call, except for parked ones."""
     for pair in pairs:
         if pair.due_offsets is None:
             waiting = await pair.list_waiting(bus, await _read_lags(bus, pair.canary.declaration))
             pair.due_offsets = {tp: (await bus.offsets(tp)).end for tp in waiting}
         elif pair.due_offsets:
-            committed = await bus.committed(pair.function)
-            pair.due_offsets = {tp: end for tp, end in pair.due_offsets.items() if committed.get(tp, -1) < end}
+            finished = await offset_metadata.read_finished(bus, pair.function)
+            passed = {tp: entry.passed for tp, entry in finished.items()}
+            pair.due_offsets = {tp: end for tp, end in pair.due_offsets.items() if passed.get(tp, -1) < end}
     return not any(pair.due_offsets for pair in pairs)
 
 

@@ -181,8 +181,11 @@ class _Planner:
     async def commit(self) -> None:
         await self.writes.commit(self._bus, self.offsets)
         if self._is_restore:
-            ends = {partition: offset_metadata.find_end(*entry) for partition, entry in self.offsets.items()}
-            await repeated_letters.discard(self._bus, self._function, ends)
+            finished = {  # time order may have handled each record that it has read
+                partition: offset_metadata.decode(*entry)._replace(position=offset_metadata.decode_read(*entry))
+                for partition, entry in self.offsets.items()
+            }
+            await repeated_letters.discard(self._bus, self._function, finished)
 
     async def _collect_writes(self) -> None:
         live = self._live

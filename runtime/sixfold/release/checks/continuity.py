@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 
+from sixfold.bus import offset_metadata
 from sixfold.bus.base import EARLIEST, Start, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import BY_KEY_SUFFIX, TIMERS_TABLE, AnyFunction
@@ -74,6 +75,7 @@ class _Comparison:
             try:
                 for part in key_by.expand([function]):
                     await changes.check_start(self._bus, part, self._new)
+                    changes.check_parked_keys(self._process, part, await self._bus.committed_metadata(part.name))
             except changes.IncompatibleChangeError as error:
                 problems.append(str(error).removeprefix(f"{function.name}: "))
         for problem in filter(None, problems):
@@ -86,7 +88,8 @@ class _Comparison:
         for name, layout in self._removed.items():
             handled: dict[TopicPartition, int] = {}
             for group in sorted({changes.get_group(name, old) for old in layout.inputs}):
-                handled |= await self._bus.committed(group)
+                finished = await offset_metadata.read_finished(self._bus, group)
+                handled |= {partition: entry.passed for partition, entry in finished.items()}
             if count := sum(max(0, handled.get(partition, 0) - start) for partition, start in starts.items()):
                 is_workflow = isinstance(function, WorkflowFunction)
                 old_name = name.removesuffix(inbox.ROUTER_SUFFIX) if is_workflow else name
