@@ -13,11 +13,15 @@ from typing import Any
 
 import msgspec
 import pytest
+from tests.runtime.test_grow import Shop
+from tests.runtime.test_pause import BOTH_BUSES
 from tests.runtime.worker.test_hot_keys import Call, Customers, list_calls, list_others, read_finished
+from tests.support import brokers, buses, naming
+from tests.support.waiting import CLOCK, eventually
 
-from sixfold import Batch, Context, Event, errors, function, publisher
+from sixfold import Batch, Context, Event, Retry, errors, function, publisher
 from sixfold.bus import TopicPartition, TopicSpec, offset_metadata
-from sixfold.bus.base import OFFSET_METADATA_CHARS_MAX, NewRecord
+from sixfold.bus.base import OFFSET_METADATA_CHARS_MAX, Bus, NewRecord
 from sixfold.bus.offset_metadata import ParkedSpan
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
@@ -82,6 +86,11 @@ async def finish(harness: Harness, customers: Customers) -> dict[Any, Any]:
     return dict(await harness.table(customers.function, "counts"))
 
 
+async def plan_rebuild(bus: Bus, declared: AnyFunction) -> rewind.Plan:
+    offsets = await rewind.read_offsets(bus, declared, "earliest")
+    return rewind.build_plan(declared, rewind.Request("earliest", tables="empty"), offsets)
+
+
 async def check_release(harness: Harness, *functions: AnyFunction, live: AnyFunction) -> str:
     process = dataclasses.replace(harness.process, topology=Topology(functions))
     manifests = [Manifest(functions=continuity.describe(version)) for version in (functions, [live])]
@@ -118,9 +127,7 @@ async def test_a_rewind_replaces_a_damaged_list_of_parked_keys(tmp_path: Path) -
     customers = Customers("hot")
     async with open_parked(tmp_path, customers) as harness:
         await harness.bus.reset_offsets("count", {CALLS: 0}, metadata={CALLS: "parked:AA"})
-        offsets = await rewind.read_offsets(harness.bus, customers.function, "earliest")
-        plan = rewind.build_plan(customers.function, rewind.Request("earliest", tables="empty"), offsets)
-        await rewind.apply(harness.bus, plan, harness.clock)
+        await rewind.apply(harness.bus, await plan_rebuild(harness.bus, customers.function), harness.clock)
         assert await finish(harness, customers) == ROWS
 
 
@@ -296,3 +303,35 @@ def test_the_longest_list_fits_an_offset_and_a_truncated_log_cuts_its_spans() ->
 
     cut = offset_metadata.restrict(0, text, start=5, end=10**9 + 1)
     assert offset_metadata.decode(5, cut) == (5, [(5, 10**9 + 1)], [parked[0]._replace(end=10**9 + 1)])
+
+
+@BOTH_BUSES
+async def test_parked_keys_survive_a_rewind_forward_an_import_and_saved_offsets(
+    bus_location: buses.BusLocation, names: naming.Names, tmp_path: Path
+) -> None:
+    async with buses.open_bus(bus_location) as bus:
+        shop = Shop(bus, names, tmp_path)
+        declared = shop.declare(ordering="key", concurrency=4, retry=Retry(attempts_max=10**9, backoff_max_s=1))
+        await bus.create_topics([TopicSpec(name=shop.topic, partitions=1)])
+        sales = [shop.sale(shop="h", number=number) for number in range(600)] + [shop.sale(shop="a", number=0)]
+        await bus.publish([remove_id(publisher.create_record(sale, source="/shop", clock=CLOCK)) for sale in sales])
+        shop.failing_number = 0
+        async with shop.run(declared):
+            await eventually(lambda: "a" in shop.numbers, "the other shop passes")
+
+        offsets = await rewind.read_offsets(bus, declared, 100)
+        await rewind.apply(bus, rewind.build_plan(declared, rewind.Request(100, tables="keep"), offsets), CLOCK)
+        await exporting.export(bus, declared, tmp_path / "export", CLOCK)
+        await rewind.apply(bus, await plan_rebuild(bus, declared), CLOCK)
+        await importing.import_file(bus, declared, tmp_path / "export", CLOCK, on_plan=print, force=True)
+        saved = await bus.save_offsets(shop.name)
+        if bus_location.is_kafka:
+            await brokers.delete_group(bus.url, shop.name)
+        await bus.restore_offsets(shop.name, saved)
+
+        await bus.publish(
+            [remove_id(publisher.create_record(shop.sale(shop="a", number=1), source="/shop", clock=CLOCK))]
+        )
+        async with shop.run(declared):
+            await eventually(lambda: 599 in shop.numbers.get("h", ()) and 1 in shop.numbers["a"], "all are handled")
+        assert shop.numbers == {"h": list(range(100, 600)), "a": [0, 1]}
