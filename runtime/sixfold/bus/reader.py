@@ -133,7 +133,7 @@ async def read_last_records(bus: Bus, ends: Mapping[TopicPartition, int], count:
     """Reads the `count` offsets before each of `ends`."""
     if not ends:
         return []
-    async with bus.assign(list(ends), start=LATEST) as consumer:  # it would otherwise prefetch the oldest records
+    async with bus.assign(list(ends)) as consumer:
         for partition, end in ends.items():
             await consumer.seek(partition, max((await bus.offsets(partition)).start, end - count))
         records = [record async for page in read_to_end(consumer, ends) for record in page]

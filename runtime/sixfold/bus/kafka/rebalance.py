@@ -102,6 +102,8 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         self.changed = asyncio.Event()
         """Set after the first assignment or an error."""
         self.paused: set[TopicPartition] = set()
+        self.is_prefetching = True
+        """Whether partitions are fetched as soon as they are ready."""
         self.failure: BaseException | None = None
         """The error that the next fetch raises, from a listener or a failed takeover."""
 
@@ -164,7 +166,13 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
                 return
         self.ready.set()
         self.changed.set()
-        self._client.resume(*(admin.to_kafka_partition(p) for p in partitions if p not in self.paused))
+        if self.is_prefetching:
+            self.start_fetching()
+
+    def start_fetching(self) -> None:
+        """Resumes the partitions, except for those that the consumer has paused."""
+        self.is_prefetching = True
+        self._client.resume(*(admin.to_kafka_partition(p) for p in self.owned - self.paused))
 
     def _fail(self, error: BaseException) -> None:
         self.failure = error

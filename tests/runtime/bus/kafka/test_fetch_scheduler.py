@@ -6,12 +6,18 @@ import asyncio
 import statistics
 from collections import deque
 from collections.abc import Iterable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from tests.support import naming, waiting
+from tests.support.records import create_topic
 
+from sixfold.bus import open_bus
+from sixfold.bus.base import LATEST, NewRecord, TopicPartition
 from sixfold.bus.kafka import fetch_scheduler
+from sixfold.bus.kafka.fetch_scheduler import FetchScheduler
 from sixfold.testing import simulation
 from sixfold.worker.settings import WorkerSettings
 
@@ -98,3 +104,24 @@ async def test_each_partition_with_a_backlog_gets_a_turn_before_any_gets_a_secon
         topics = [(topic, [(index, 0, 1) for index in range(4)]) for topic in "ab"]
         await scheduler.fetch(1, SimpleNamespace(topics=topics), respond)
     assert len(set(served[:6])) == len(set(served[6:])) == 6
+
+
+async def test_a_consumer_of_fixed_partitions_fetches_nothing_before_its_seek(
+    kafka_bootstrap: str, names: naming.Names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A fetch at the end of a partition would delay the next one for as long as the broker holds it."""
+    offsets: list[int] = []
+    fetch = FetchScheduler.fetch
+
+    async def record_offsets(scheduler: FetchScheduler, broker: int, request: Any, send: Any) -> Any:
+        offsets.extend(offset for _, entries in request.topics for _, offset, _ in entries)
+        return await fetch(scheduler, broker, request, send)
+
+    monkeypatch.setattr(FetchScheduler, "fetch", record_offsets)
+    async with open_bus(f"kafka://{kafka_bootstrap}", data_dir=tmp_path) as bus:
+        partition = TopicPartition(await create_topic(bus, names("t")), 0)
+        await bus.publish([NewRecord(partition.topic, b"value") for _ in range(3)])
+        async with bus.assign([partition], start=LATEST) as consumer:
+            await consumer.seek(partition, (await bus.offsets(partition)).start + 1)
+            await waiting.eventually(consumer.fetch, "a record")
+    assert offsets[0] == 1
