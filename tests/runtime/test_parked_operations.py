@@ -39,6 +39,8 @@ from sixfold_functions.serverless.canary import watch
 
 CALLS = TopicPartition("calls", 0)
 HOT = 1_500
+BACKLOG_S_MAX = 600
+"""In virtual time."""
 OTHERS = {f"other-{number}": 1 for number in range(10)}
 ROWS = {"hot": HOT, **OTHERS}
 
@@ -82,7 +84,7 @@ async def open_parked(directory: Path, customers: Customers) -> AsyncIterator[Ha
 async def finish(harness: Harness, customers: Customers) -> dict[Any, Any]:
     customers.failing.clear()
     harness.start()
-    await harness.until_idle(600)
+    await harness.until_idle(BACKLOG_S_MAX)
     return dict(await harness.table(customers.function, "counts"))
 
 
@@ -195,7 +197,7 @@ async def test_a_shadow_compares_the_events_behind_a_parked_key(
         harness.start()
         await harness.clock.sleep(1)
         await harness.publish(Call(customer="late"))
-        report = await asyncio.wait_for(running, 30)
+        report = await asyncio.wait_for(running, BACKLOG_S_MAX)
         assert (report.compared, report.differing, report.waiting) == (1, 0, HOT)
 
 
@@ -266,7 +268,7 @@ async def test_other_versions_finish_parked_keys(ordering: Any, batch: bool, tmp
     new = function(name="count", on=Call, ordering=ordering, **options)(handler)
     async with Harness(new, clock=simulation.VirtualClock(), data_dir=tmp_path) as harness:
         await harness.publish(Call(customer="hot", number=HOT))
-        await harness.until_idle(600)
+        await harness.until_idle(BACKLOG_S_MAX)
     assert [(call.customer, call.number) for call in calls] == [("hot", number) for number in range(HOT + 1)]
 
 
@@ -284,7 +286,7 @@ async def test_a_growth_keeps_parked_keys(tmp_path: Path) -> None:
             await harness.until_idle()
     grown = Customers(key_by={Call: "customer"})
     async with grown.open_harness(data_dir=tmp_path, topics=[topic]) as harness:
-        await harness.until_idle(600)
+        await harness.until_idle(BACKLOG_S_MAX)
         assert await harness.table(grown.function, "counts") == ROWS
     assert grown.numbers == {"hot": list(range(HOT))}
 

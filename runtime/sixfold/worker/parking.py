@@ -18,7 +18,7 @@ import zlib
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import structlog
 
@@ -34,7 +34,8 @@ from sixfold.worker.queues import QueuedRecord, WaitingKey
 from sixfold.worker.settings import WorkerSettings
 from sixfold_events.cloudevents import get_time_us
 
-PAGE_RECORDS = 1_000
+PAGE_RECORDS = 250
+"""A key with room gets all of its records in a page. The rest of a page would cost a seek, and so a whole fetch."""
 PAGE_WAIT_S = 0.1
 
 
@@ -201,18 +202,15 @@ class Parking:
         reading = {
             key_hash: span
             for key_hash, spans in self.keys.items()
-            if (span := spans.get(partition)) is not None and start <= span.unread < min(end, span.end)
+            if (span := spans.get(partition)) is not None
+            and start <= span.unread < min(end, span.end)
+            and span.loaded_bytes < self._parts.settings.parked_bytes_max
         }
         for record in records:
             key_hash = -1 if record.key is None else zlib.crc32(record.key)
             span = reading.get(key_hash)
-            if span is None or not span.unread <= record.offset < span.end:
-                continue
-            if span.loaded_bytes < self._parts.settings.parked_bytes_max:
+            if span is not None and span.unread <= record.offset < span.end:
                 span.load(record)
-            else:
-                span.unread = record.offset
-                del reading[key_hash]
         for span in reading.values():
             span.unread = min(end, span.end)
         self._advance()
@@ -274,6 +272,10 @@ class Parking:
         return get_time_us(item.record.headers, item.record.timestamp_ms), self._parts.topics.index(item.record.topic)
 
 
+def get_parking(state: PartitionState) -> Parking | None:
+    return cast("Parking | None", state.parking)
+
+
 class Rereader:
     """Reads the records of a worker's parked keys again. The caller must start `run` as a task."""
 
@@ -292,7 +294,7 @@ class Rereader:
                 await self._parts.needs_page.wait()
                 self._parts.needs_page.clear()
                 try:
-                    for parking in dict.fromkeys(partition.state.parking for partition in partitions.values()):
+                    for parking in dict.fromkeys(get_parking(partition.state) for partition in partitions.values()):
                         if parking is not None and (position := parking.find_next_page()) is not None:
                             await self._read_page(parking, *position)
                 except BusUnavailableError:

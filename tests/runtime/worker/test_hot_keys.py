@@ -21,6 +21,10 @@ class Call(Event, topic="calls", key="customer", partitions=1):
     number: int = 0
 
 
+BACKLOG_S_MAX = 600
+"""In virtual time."""
+
+
 class Customers:
     """A function that counts the calls of each customer. Those of a customer in `failing` fail without a limit."""
 
@@ -105,7 +109,7 @@ def test_no_key_is_parked_if_all_are_slow() -> None:
         customers = Customers(call_s=0.1)
         async with customers.open_harness() as harness:
             await harness.publish(*(Call(customer=f"slow-{number % 300}") for number in range(1_500)))
-            await harness.until_idle(600)
+            await harness.until_idle(BACKLOG_S_MAX)
 
     with capture_logs() as logs:
         simulation.run(scenario())
@@ -179,7 +183,7 @@ def test_a_duplicate_is_recognized_however_long_it_has_waited(ordering: str) -> 
             for call in list_others(60):
                 await harness.clock.sleep(30)
                 await harness.publish(call)
-            await harness.until_idle(600)
+            await harness.until_idle(BACKLOG_S_MAX)
             assert customers.numbers["slow"] == list(range(150))
 
     simulation.run(scenario())
