@@ -119,7 +119,7 @@ class Dispatcher:
             create_processor = KeyByProcessor
         elif extension is not None:
             create_processor = functools.partial(ExtensionProcessor, extension=extension)
-        self._processor = create_processor(
+        self.processor = create_processor(
             function,
             process,
             outputs=outputs,
@@ -142,7 +142,7 @@ class Dispatcher:
 
         The tasks start no new record once `stopping` is set. A task that ends before `stopping` is set has failed.
         """
-        self._processor.stopped = stopping.is_set
+        self.processor.stopped = stopping.is_set
         for number, slot in enumerate(self._slots):
             slot.task = asyncio.create_task(self._run(slot), name=f"{self._function.name} runner {number}")
         watch = asyncio.create_task(self._enforce_timeouts(), name=f"{self._function.name} watch")
@@ -171,15 +171,15 @@ class Dispatcher:
             now_s = self._process.clock.monotonic()
             for item in items:
                 item.arrived_s = now_s
-        elif self._function.ordering == "key" and isinstance(self._processor, RecordProcessor):
-            self._processor.read_ahead.read_fetched(items)
+        elif self._function.ordering == "key" and isinstance(self.processor, RecordProcessor):
+            self.processor.read_ahead.read_fetched(items)
         self.queue_set.add(items)
         self._wake()
 
     @property
     def is_starved(self) -> bool:
         """Whether a record of another key would be handled next: no key waits for a slot, or for the breaker."""
-        is_held = self._processor.stopped() or self.breaker not in ("", retry.BreakerState.CLOSED.value)
+        is_held = self.processor.stopped() or self.breaker not in ("", retry.BreakerState.CLOSED.value)
         return not (self.queue_set.ready or is_held)
 
     @property
@@ -229,7 +229,7 @@ class Dispatcher:
     @property
     def breaker(self) -> str:
         """State of the circuit breaker; empty if there is none."""
-        return self._processor.breaker
+        return self.processor.breaker
 
     def list_calls(self) -> Sequence[tuple[float, executor.WorkerSlot]]:
         """Returns each running call of the handler: its start time, and the `WorkerSlot` whose task runs it."""
@@ -402,7 +402,7 @@ class Dispatcher:
                     await self._handle_suspect(slot, queue)
                 else:
                     self._call_lock.add(slot)
-                    await self._processor.process_queue(slot, queue)
+                    await self.processor.process_queue(slot, queue)
             finally:
                 self._call_lock.discard(slot)
                 if self._journal is not None:
@@ -499,7 +499,7 @@ class Dispatcher:
 
         timers = [asyncio.create_task(end_probation())] if is_on_probation else []
         try:
-            await self._processor.process_queue(slot, queue, exclusive=True)
+            await self.processor.process_queue(slot, queue, exclusive=True)
         finally:
             await cancel_and_wait(*timers)
 
@@ -512,7 +512,7 @@ class Dispatcher:
         async with self._call_lock.hold(clock):
             journal.uncounted_from = math.inf
             try:
-                await self._processor.process_queue(slot, queue, exclusive=True)
+                await self.processor.process_queue(slot, queue, exclusive=True)
             finally:
                 journal.uncounted_from = self._isolated_attempt
                 journal.end(slot.number)

@@ -20,7 +20,7 @@ import enum
 import itertools
 import zlib
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -192,6 +192,10 @@ class QueueSet:
         if self._batch is not None:
             queue.bytes += sum(estimate_backlog_bytes(item.record) for item in items)
         self._wake(queue)
+
+    def get_partition_records(self, state: PartitionState) -> Iterable[QueuedRecord]:
+        """Returns the unfinished records of a partition number, for ordering "partition" with tables."""
+        return self._by_partition.get(state, ())
 
     @property
     def runnable_count(self) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import datetime
@@ -20,8 +21,7 @@ from sixfold.workflows.failures import RunNotResumableError
 from sixfold.workflows.history import Entry, Failure
 from sixfold.workflows.store import RunInfo, Status, StoredRun
 from sixfold.workflows.watcher import StatusWatcher, Subscription
-from sixfold_events import AnyEvent, DecodeError, Event, cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import AnyEvent, Event, cloudevents
 
 if TYPE_CHECKING:
     from sixfold.process import Process
@@ -35,7 +35,7 @@ _POLL_S_MIN = 0.005
 _POLL_S_MAX = 1.0
 """Intervals at which a handle checks whether a worker has handled its messages."""
 _WATCH_S_MAX = 0.25
-"""Longest interval at which a handle looks for a reply or a state."""
+"""Longest interval at which a handle looks for a state."""
 _RECHECK_S = 30.0
 """Interval at which `result` reads the run without a notification, because Kafka can lose the last records."""
 _FIRST_READ_S = 5.0
@@ -119,22 +119,25 @@ class WorkflowClient:
         self.name = name
         self.reader = store.RunReader(bus, clock, name)
         self.watcher = StatusWatcher(bus, name)
-        self.status_registry = TypeRegistry([inbox.get_status_class(name)])
         self.around_wait = around_wait
         self._bus = bus
         self._clock = clock
         self._publisher = publisher
 
-    async def send(self, run_id: str, kind: inbox.MessageKind, **fields: Any) -> SentMessage:
-        """Stores a message with the `fields` of `inbox.Message` in the inbox."""
+    async def send(
+        self, run_id: str, kind: inbox.MessageKind, reply_to: Subscription | None = None, **fields: Any
+    ) -> SentMessage:
+        """Stores a message with the `fields` of `inbox.Message` in the inbox. `reply_to` gets its reply."""
         message = inbox.get_message_class(self.name)(run_id=run_id, kind=kind, **fields)
         try:
             record = await self._publisher.record(message)
+            event_id = cloudevents.parse_attributes(record.headers).id
+            if reply_to is not None:
+                reply_to.request_id = event_id
             (position,) = await self._publisher.publish_records(record)
         except UnknownTopicError as error:
             advice = f"Start the workflow {self.name}, or run `sixfold --app FILE topics apply`"
             raise UnknownTopicError(f"{error}. {advice}") from None
-        event_id = cloudevents.parse_attributes(record.headers).id
         return SentMessage(run_id, kind, event_id, position)
 
     async def is_handled(self, message: SentMessage) -> bool:
@@ -453,7 +456,8 @@ class RunHandle(RunControl, Generic[R]):
                 f"{workflow.name} starts with a {workflow.on.__name__}, found {type(event).__name__}"
             )
         handle = cls(client, workflow, workflow.get_run_id(event))
-        handle._subscription = client.watcher.subscribe(handle.id)
+        if client.watcher.is_reading:
+            handle._subscription = client.watcher.subscribe(handle.id)
         handle.sent.start = await handle._send("start", name=event.__event__.type, data=workflow.encode_event(event))
         return handle
 
@@ -474,7 +478,16 @@ class RunHandle(RunControl, Generic[R]):
         `signal_with_start` starts a run instead, unless the last one has failed. If the run ends before it receives the
         signal, `unreceived_signals` has it; `request` reports that too.
         """
-        await self._send_signal(event, is_request=False)
+        fields = self._encode_signal(event)
+        is_handled = self.sent.last is None or await self._client.is_handled(self.sent.last)
+        info = await self._client.reader.read_info(self.id)
+        can_start = type(event) in self._workflow.signal_with_start
+        may_open_run = info is None and (can_start or not is_handled)
+        if not may_open_run:
+            is_outdated = info is not None and info.has_ended and not is_handled
+            async with self._limit_wait(TIMEOUT_S, lambda: None):
+                await self._check_receiver(event, None if is_outdated else info)
+        await self._send("signal", **fields)
 
     @overload
     async def request(self, event: AnyEvent, reply_type: type[T], *, timeout_s: float | None = ...) -> T: ...
@@ -490,25 +503,40 @@ class RunHandle(RunControl, Generic[R]):
         RunTimeoutError, the run may have received the signal or may still receive it, so do not send it again blindly.
         """
         codec = stored_values.get_codec(reply_type)
-        reader = self._client.reader
-        message = await self._send_signal(event, is_request=True)
-        info: RunInfo | None = None
-        checked_restarts = 0
-        async with self._limit_wait(timeout_s, lambda: info, "has not replied to the signal"):
-            for delay_s in _iter_delays_s(_WATCH_S_MAX):
-                await asyncio.sleep(delay_s)
-                is_handled = await self._client.is_handled(message)
-                info = await reader.read_info(self.id)
-                if not is_handled:
-                    continue
-                if (data := await reader.read_reply(self.id, message.event_id)) is not None:
+        fields = self._encode_signal(event)
+        poll_s = _POLL_S_MAX if timeout_s is None else min(_POLL_S_MAX, timeout_s / 2)
+        readings: collections.deque[RunInfo | None] = collections.deque([None], maxlen=1)
+        async with self._limit_wait(timeout_s, lambda: readings[-1], "has not replied to the signal"):
+            with contextlib.suppress(BusUnavailableError, UnknownTopicError):  # sending reports these
+                await self._client.watcher.start()
+            while True:
+                subscription = self._client.watcher.subscribe(self.id)
+                message = await self._send("signal", reply_to=subscription, is_request=True, **fields)
+                data = await self._wait_for_reply(message, subscription, poll_s, readings.append)
+                message.is_handled = True
+                if data != store.NO_OPEN_RUN:
                     return codec.decode(data, f"the reply of {self._label}")
-                if info is None:
-                    continue
+                await self._check_receiver(event, None)
+
+    async def _wait_for_reply(
+        self, message: SentMessage, subscription: Subscription, poll_s: float, on_read: Callable[[RunInfo | None], None]
+    ) -> bytes:
+        """Also reads the table every `poll_s`, because the watcher can miss the reply, and `run.again` reports nothing."""
+        reader = self._client.reader
+        checked_restarts = 0
+        while True:
+            await subscription.wait(poll_s)
+            if subscription.reply is not None:
+                return subscription.reply
+            subscription.changed.clear()
+            is_handled = await self._client.is_handled(message)
+            on_read(info := await reader.read_info(self.id))
+            if (data := await reader.read_reply(self.id, message.event_id)) is not None:
+                return data
+            if is_handled and info is not None:
                 if info.restarts != checked_restarts and await self._check_restart(info, message.event_id):
                     checked_restarts = info.restarts
                 await self._check_may_reply(info, message.event_id)
-        raise AssertionError
 
     async def _check_restart(self, info: RunInfo, event_id: str) -> bool:
         """Raises RunEndedError if only an earlier history had the request. Returns whether the current one has it."""
@@ -538,7 +566,8 @@ class RunHandle(RunControl, Generic[R]):
             for entry in await self._client.reader.read_unreceived_signals(self.id)
         ]
 
-    async def _send_signal(self, event: AnyEvent, *, is_request: bool) -> SentMessage:
+    def _encode_signal(self, event: AnyEvent) -> dict[str, Any]:
+        """Returns the fields of the signal's message. Raises UsageError."""
         signal = cast("Event", event)
         if type(signal) not in self._workflow.signals:
             names = ", ".join(cls.__name__ for cls in self._workflow.signals) or "none"
@@ -548,21 +577,14 @@ class RunHandle(RunControl, Generic[R]):
         if (run_id := self._workflow.get_run_id(signal)) != self.id:
             id_field = self._workflow.by[type(signal)]
             raise errors.UsageError(f"expected {self.id!r} in the signal's field {id_field}, found {run_id!r}")
-        data = self._workflow.encode_event(signal)
-        await self._check_receiver(can_start=type(signal) in self._workflow.signal_with_start)
-        return await self._send("signal", name=signal.__event__.type, data=data, is_request=is_request)
+        return {"name": signal.__event__.type, "data": self._workflow.encode_event(signal)}
 
-    async def _check_receiver(self, *, can_start: bool) -> None:
-        """Raises unless the run is open, or a message that is still on the way may open it."""
-        is_handled = self.sent.last is None or await self._client.is_handled(self.sent.last)
-        info = await self._client.reader.read_info(self.id)
-        if info is None and (can_start or not is_handled):
-            return
-        if info is None or (info.has_ended and not is_handled):
-            async with self._limit_wait(TIMEOUT_S, lambda: None):
-                await self._client.find_run(self.id, self._workflow.on.__event__.topic)
-                info = await self._read_after_sent()
-        if info.has_ended and not info.may_restart and not (can_start and info.status != "failed"):
+    async def _check_receiver(self, event: AnyEvent, info: RunInfo | None) -> None:
+        """Raises unless the run can receive `event`. Without a reading `info`, waits for the starts on their way."""
+        if info is None:
+            await self._client.find_run(self.id, self._workflow.on.__event__.topic)
+            info = await self._read_after_sent()
+        if not info.accepts_signal(can_start=type(event) in self._workflow.signal_with_start):
             raise RunEndedError(f"{self._label} has ended as {info.status}, so the signal was not sent", info)
 
     async def result(self, *, timeout_s: float | None = TIMEOUT_S) -> R:
@@ -579,15 +601,14 @@ class RunHandle(RunControl, Generic[R]):
                 return self._decode_result(data)
             while True:
                 try:
-                    async with self._client.watcher.watch(self.id) as changed:
-                        info = await self._client.reader.read_info(self.id)
-                        if info is not None and info.status != "running":
-                            info = await self._read_after_sent(info)
-                            if info.status != "running":
-                                break
-                        with contextlib.suppress(TimeoutError):
-                            async with asyncio.timeout(_RECHECK_S):
-                                await changed.wait()
+                    subscription = self._client.watcher.subscribe(self.id)
+                    await self._client.watcher.start()
+                    info = await self._client.reader.read_info(self.id)
+                    if info is not None and info.status != "running":
+                        info = await self._read_after_sent(info)
+                        if info.status != "running":
+                            break
+                    await subscription.wait(_RECHECK_S)
                 except (BusUnavailableError, UnknownTopicError):  # the first worker may still create the topic
                     await asyncio.sleep(_POLL_S_MAX)
         if info.status != "completed":
@@ -600,18 +621,10 @@ class RunHandle(RunControl, Generic[R]):
         start = self.sent.start
         if subscription is None or start is None:
             return None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                await subscription.changed.wait()
-        if subscription.record is None:
+        await subscription.wait(within_s)
+        if (report := subscription.report) is None:
             return None
-        try:
-            report = self._client.status_registry.decode(subscription.record.value, subscription.record.headers)
-        except DecodeError:
-            return None  # the table has the result too
-        assert isinstance(report, inbox.StatusChanged)
-        correlation_id = cloudevents.parse_attributes(subscription.record.headers).correlation_id
-        is_own = start.is_start_of(correlation_id, report.start_offset)
+        is_own = start.is_start_of(subscription.correlation_id, report.start_offset)
         return report.data if is_own and report.status == "completed" else None
 
     def _decode_result(self, data: bytes) -> R:

@@ -1,4 +1,4 @@
-"""The two topics of a workflow: `NAME.inbox` has all inputs of its runs, and `NAME.status` reports their ends.
+"""The two topics of a workflow: `NAME.inbox` has all inputs of its runs, and `NAME.status` reports their ends and replies.
 
 Each workflow has its own event classes, because a class names its topic. They need only the workflow's name.
 """
@@ -28,7 +28,7 @@ Ending = Literal["", "completed", "failed", "cancelled", "retryable", "interrupt
 - `released`: its worker gave up the partition, so the step is not at fault.
 - `unrunnable`: the worker's code lacks the step or contradicts its declaration.
 """
-ReportedStatus = Literal["stuck", "completed", "failed", "cancelled", "rejected"]
+ReportedStatus = Literal["stuck", "completed", "failed", "cancelled", "rejected", "replied"]
 
 
 class Parent(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,17 +76,19 @@ class Message(Event, format="avro"):
 
 
 class StatusChanged(Event, format="avro"):
-    """A run has ended or is stuck. `rejected` tells a parent or a client that the id of its start is in use."""
+    """A run has ended, is stuck, or has replied. `rejected` tells a parent or a client that the id of its start is in use."""
 
     run_id: str
     status: ReportedStatus
     parent: Parent | None = None
     data: bytes = b""
-    """The encoded result."""
+    """The encoded result or reply."""
     failure: bytes = b""
     """See `encode_failure`."""
     start_offset: int = -1
     """Offset in the inbox of the message that started the run."""
+    request_id: str = ""
+    """For a reply: the event id of its request."""
 
 
 @functools.cache

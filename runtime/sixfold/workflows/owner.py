@@ -9,19 +9,21 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import BusError
+from sixfold.bus.base import BusError, Record
 from sixfold.invocation.effects import Effects
 from sixfold.worker.executor import WorkerSlot
-from sixfold.worker.extension import Encode, WorkerParts
+from sixfold.worker.extension import WorkerParts
 from sixfold.worker.partition import Partition, PartitionState
 from sixfold.worker.run import Results
 from sixfold.workflows import failures, history, inbox, store
+from sixfold.workflows.attempts import Attempt
 from sixfold.workflows.cache import ExecutionCache
 from sixfold.workflows.declaration import RUN_ID_BYTES_MAX, AnyWorkflow
 from sixfold.workflows.history import Failure
 from sixfold.workflows.inbox import Message
 from sixfold.workflows.scheduler import Scheduler
 from sixfold.workflows.transition import Transition
+from sixfold_events import cloudevents
 
 CRASHES_MAX = 3
 """A run becomes stuck if the process died this often while the run's body handled one message."""
@@ -48,30 +50,75 @@ class Owner:
         self._workflow = workflow
         self._parts = parts
         self._cache = ExecutionCache(parts.settings.cached_runs_max)
-        self._scheduler = Scheduler(workflow, parts)
+        self._scheduler = Scheduler(workflow, parts, self._apply_result)
+        self._result_slot = WorkerSlot(timeout_s=parts.function.timeout_s)
+        """Shows the watchdog a body that never returns from `_apply_result`."""
 
-    async def handle(self, event: Message, effects: Effects, partition: Partition, encode: Encode) -> Results:
+    async def handle(self, event: Message, effects: Effects, partition: Partition) -> Results:
         _check_message(event, effects.record.key)
         async with self._scheduler.lock:
             if event.kind == "continue" and event.failure:
-                return await self._make_stuck(event, effects, partition.state, encode, _MESSAGE_IS_DEAD_LETTER)
+                return await self._make_stuck(event, effects, partition.state, _MESSAGE_IS_DEAD_LETTER)
             if effects.attempt > CRASHES_MAX and effects.record.offset in partition.suspects:
-                return await self._make_stuck(event, effects, partition.state, encode, _BODY_KILLS_PROCESS)
+                return await self._make_stuck(event, effects, partition.state, _BODY_KILLS_PROCESS)
             try:
-                return await self._apply(event, effects, partition.state, encode)
+                return await self._apply(event, effects, partition.state)
             except _WORKER_ERRORS:
                 raise
             except Exception as error:  # for example an event that is too large; a retry would block the partition
                 problem = Failure("StuckError", f"the run's commands cannot be stored: {failures.to_failure(error)}")
             effects = Effects(effects.function, effects.record, effects.process, effects.table_reader, effects.attempt)
-            return await self._make_stuck(event, effects, partition.state, encode, problem)
+            return await self._make_stuck(event, effects, partition.state, problem)
 
-    async def _make_stuck(
-        self, message: Message, effects: Effects, state: PartitionState, encode: Encode, problem: Failure
-    ) -> Results:
+    async def _apply_result(self, attempt: Attempt, message: Message) -> bool:
+        """Applies the end of an attempt without the inbox, so that one commit stores it and records the next steps.
+
+        Returns False if it needs the inbox: it must not overtake a backlog, and only the inbox retries errors and
+        counts the crashes of a body. The caller holds the scheduler's lock.
+        """
+        state = attempt.state
+        has_backlog = any(partition.backlog_records or partition.paused for partition in state.partitions)
+        if has_backlog or self._parts.committer.is_full or attempt.task.interruptions:
+            return False
+        (partition,) = (other for other in state.partitions if other.tp.topic == message.__event__.topic)
+        self._result_slot.task = asyncio.current_task()
+        self._result_slot.started_s = self._parts.process.clock.monotonic()
+        try:
+            effects = self._create_effects(attempt.task, partition)
+            _check_message(message, effects.record.key)
+            results = await self._apply(message, effects, state, ending_attempts=1)
+        except Exception:
+            return False
+        finally:
+            self._result_slot.started_s = None
+
+        def on_stored() -> None:
+            self._scheduler.free(attempt)
+            if results.on_stored is not None:
+                results.on_stored()
+            if not results.outputs:  # Kafka has left the offset out. It follows, unless another step ends first.
+                partition.is_note_outdated = True
+                self._parts.committer.add(partition, 0, records=0)
+
+        if state in self._scheduler.queues:
+            size_bytes = max(1, results.size_bytes)  # even without rows, a commit must free the slot
+            state.add_outputs(results.outputs, results.rows, size_bytes, on_stored)
+            self._parts.committer.add(partition, size_bytes, records=0)
+            self._parts.counters.emitted += len(results.outputs)
+        return True
+
+    def _create_effects(self, task: store.Task, partition: Partition) -> Effects:
+        """Emitted events name the last message of the inbox as their cause. The source makes their ids unique."""
+        process = self._parts.process
+        offset = max(0, partition.position - 1)
+        record = Record(*partition.tp, offset, clocks.now_ms(process.clock), task.run_id.encode(), b"", ())
+        cause = cloudevents.Attributes(id=task.causation_id, type=record.topic, source=f"{task.path}/{task.starts}")
+        return Effects(self._parts.function, record, process, partition.state.tables, _attributes=cause)
+
+    async def _make_stuck(self, message: Message, effects: Effects, state: PartitionState, problem: Failure) -> Results:
         """If even that fails, `message` becomes a dead letter, and a message without its content makes the run stuck."""
         try:
-            return await self._apply(message, effects, state, encode, problem)
+            return await self._apply(message, effects, state, problem)
         except _WORKER_ERRORS:
             raise
         except Exception as error:
@@ -85,7 +132,13 @@ class Owner:
             ) from error
 
     async def _apply(
-        self, message: Message, effects: Effects, state: PartitionState, encode: Encode, problem: Failure | None = None
+        self,
+        message: Message,
+        effects: Effects,
+        state: PartitionState,
+        problem: Failure | None = None,
+        *,
+        ending_attempts: int = 0,
     ) -> Results:
         scheduler = self._scheduler
         transition = Transition(
@@ -93,14 +146,14 @@ class Owner:
             message,
             effects,
             self._cache,
-            free_slots=scheduler.count_free_slots(state),
+            free_slots=scheduler.count_free_slots(state, ending_attempts),
             process=scheduler.process_id,
             rng=self._parts.rng,
         )
         is_stored = False
         try:
             await transition.apply(problem, resumes_manually=problem in (_BODY_KILLS_PROCESS, _MESSAGE_IS_DEAD_LETTER))
-            results = await encode(effects)
+            results = await self._parts.encode(effects)
             is_stored = state in scheduler.queues
         finally:
             transition.close(is_stored=is_stored)
@@ -109,6 +162,8 @@ class Owner:
         scheduler.queues[state].stuck_runs += transition.stuck_change
         self._parts.counters.newly_stuck_runs += transition.stuck_change > 0
         self._parts.counters.failed_runs += transition.has_failed
+        if transition.cancelled_paths:
+            scheduler.cancel(transition.cancelled_paths)
         if transition.queued_ms is not None:
             scheduler.note_queued(state, transition.queued_ms)
         if not transition.started_tasks:
@@ -148,7 +203,9 @@ class Owner:
         return [due_ms / 1000 + offset_s for due_ms in self._scheduler.list_retry_times_ms()]
 
     def list_calls(self) -> Sequence[tuple[float, WorkerSlot]]:
-        return self._scheduler.list_async_calls()
+        calls = self._scheduler.list_async_calls()
+        started_s = self._result_slot.started_s
+        return calls if started_s is None else [*calls, (started_s, self._result_slot)]
 
     def update_gauges(self) -> None:
         counters = self._parts.counters

@@ -52,6 +52,8 @@ RESUME_MANUALLY = b"manual"
 """Value in the index of stuck runs: a new owner must not resume this run, because that may kill the process."""
 REPLY_S = 86400
 """How long a client can read the value of `run.reply`."""
+NO_OPEN_RUN = b""
+"""The reply to a request that no run has got. No encoded value is empty."""
 REASON_CHARS_MAX = 10_000
 EVENT_ID_CHARS_MAX = 500
 SUSPECT_INTERRUPTIONS = 2
@@ -96,12 +98,14 @@ class RunInfo(msgspec.Struct, omit_defaults=True, kw_only=True):
     parent: Parent | None = None
     start_offset: int = -1
     """Offset in the inbox of the message that started the run."""
-    offset: int = -1
-    """Offset in the inbox of the last message that has changed the run. Offsets repeat if the inbox is replaced."""
 
     @property
     def has_ended(self) -> bool:
         return self.status in ENDED
+
+    def accepts_signal(self, *, can_start: bool) -> bool:
+        """Whether this run, or the next one of its id, can receive a signal. `can_start` is for `signal_with_start`."""
+        return not self.has_ended or self.may_restart or (can_start and self.status != "failed")
 
 
 class Backlog(msgspec.Struct, array_like=True):
@@ -471,10 +475,8 @@ class RunReader:
         entries += await _read_backlog(rows, head, None)
         if any(entry.event_id == event_id for entry in entries):
             return True
-        if head.has_leftovers or not head.backlog.is_empty:
-            later = await _read_head(rows, run_id)
-            if later is None or later.info.offset != head.info.offset:
-                return None
+        if (head.has_leftovers or not head.backlog.is_empty) and await _read_head(rows, run_id) != head:
+            return None
         return False
 
     async def read_reply(self, run_id: str, event_id: str) -> bytes | None:

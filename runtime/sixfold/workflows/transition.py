@@ -68,6 +68,8 @@ class Transition:
         """Up to `free_slots` steps are recorded as running in `process`. Others join the queue."""
         self.started_tasks: list[Task] = []
         """The steps to start after the commit."""
+        self.cancelled_paths: set[str] = set()
+        """The recorded steps that the run no longer needs."""
         self.queued_ms: int | None = None
         """When the first step that has joined the queue is due; 0 if one has left it."""
         self.stuck_change = 0
@@ -123,7 +125,6 @@ class Transition:
         self.stuck_change = (info.status == "stuck") - (old_status == "stuck")
         self.has_failed = info.status == "failed" and old_status != "failed"
         info.updated_ms = self._now_ms
-        info.offset = self._effects.record.offset
         if info.has_ended:
             await self._collect_signals()
         await (self._save_ended() if info.has_ended else self._save_open())
@@ -242,8 +243,14 @@ class Transition:
         key = store.format_signal_key(message.run_id, self._effects.event_id)
         if await self._rows.get(key) is not None:
             return False
+        can_start = self._workflow.starts_on_signal(message.name)
+        if message.is_request and not (
+            info.accepts_signal(can_start=can_start) if self._head.has_started else can_start
+        ):
+            self._reply(self._effects.event_id, store.NO_OPEN_RUN)
+            return False
         self._rows.put(key, b"", ttl_s=DUPLICATE_SIGNAL_S)
-        if self._workflow.starts_on_signal(message.name):
+        if can_start:
             info.may_restart = info.status in ("completed", "cancelled")
             if not self._head.has_started:
                 self._begin(self._create_start_for_signal())
@@ -386,6 +393,7 @@ class Transition:
                 self._cancel_timer(command)
             elif command.kind == "step":
                 steps.append(command.name)
+                self.cancelled_paths.add(store.format_step_path(self._head.history_id, command.number))
             elif command.name in child_names:
                 self._send_to_child(command, "cancel")
             else:
@@ -502,8 +510,7 @@ class Transition:
         for action in actions:
             await self._execute(action)
         for event_id, reply in execution.replies.items():
-            store.put_reply(self._rows, self._head.info.id, event_id, reply)
-            self._size_bytes += len(reply)
+            self._reply(event_id, reply)
         if entry.received:
             self._head.awaits_first_signal = False
         if execution.outcome is not None:
@@ -577,6 +584,7 @@ class Transition:
         if (data := await self._rows.get(store.RUNNING + path)) is not None:
             task = store.decode_task(data)
             task.is_cancelled = True
+            self.cancelled_paths.add(path)
             self._rows.put(store.RUNNING + path, store.encode(task))
         elif (data := await self._rows.get(store.WAITING + path)) is not None:
             self._dequeue(store.decode_task(data))
@@ -702,6 +710,14 @@ class Transition:
         self._ctx.emit(
             cls(run_id=run_id, status=status, parent=parent, data=data, failure=encoded, start_offset=offset)
         )
+
+    def _reply(self, request_id: str, data: bytes) -> None:
+        """The row serves a client that has missed the event."""
+        run_id = self._message.run_id
+        store.put_reply(self._rows, run_id, request_id, data)
+        cls = inbox.get_status_class(self._workflow.name)
+        self._ctx.emit(cls(run_id=run_id, status="replied", data=data, request_id=request_id))
+        self._size_bytes += 2 * len(data)
 
     # The rows after the transition.
 

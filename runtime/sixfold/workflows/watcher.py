@@ -4,64 +4,73 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import weakref
-from collections.abc import AsyncIterator
+from collections.abc import Iterable
+from typing import cast
 
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, BusError, Record
-from sixfold.workflows.inbox import STATUS_SUFFIX
+from sixfold.workflows.inbox import STATUS_SUFFIX, StatusChanged, get_status_class
+from sixfold_events import DecodeError, cloudevents
+from sixfold_events.type_registry import TypeRegistry
 
 
 class Subscription:
-    """The latest status change of a run since `StatusWatcher.subscribe`."""
+    """What the topic has reported about a run since the subscription began."""
 
-    def __init__(self) -> None:
-        self.record: Record | None = None
+    def __init__(self, siblings: weakref.WeakKeyDictionary[Subscription, None]) -> None:
+        self.siblings = siblings
+        """All subscriptions of the run. The watcher forgets the run with the last one."""
+        self.request_id = ""
+        """The request whose reply is awaited, if any."""
+        self.reply: bytes | None = None
+        self.report: StatusChanged | None = None
+        """The latest change of the status."""
+        self.correlation_id = ""
+        """That of `report`."""
         self.changed = asyncio.Event()
-        """Set at the first change, and when reading ends."""
+        """Set at a change, at the reply, and when reading ends."""
+
+    async def wait(self, within_s: float) -> None:
+        """Waits for `changed`, or until the time is over."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self.changed.wait()
 
 
 class StatusWatcher:
-    """Reads the status changes of one workflow, from the first `watch` until `close`."""
+    """Reads the status changes and replies of one workflow, from `start` until `close`."""
 
     def __init__(self, bus: Bus, workflow: str) -> None:
         self._bus = bus
         self._topic = workflow + STATUS_SUFFIX
-        self._events: dict[bytes | None, set[asyncio.Event]] = {}
-        self._subscriptions = weakref.WeakValueDictionary[bytes | None, Subscription]()
+        self._registry = TypeRegistry([get_status_class(workflow)])
+        self._subscriptions = weakref.WeakValueDictionary[bytes | None, weakref.WeakKeyDictionary[Subscription, None]]()
         self._task: asyncio.Task[None] | None = None
         self._started: asyncio.Future[BusError | None] | None = None
         self._is_closed = False
 
-    def subscribe(self, run_id: str) -> Subscription | None:
-        """Returns a subscription that lasts while it is referenced, or None if the watcher is not reading."""
-        if self._started is None or not self._started.done():
-            return None
-        return self._subscriptions.setdefault(run_id.encode(), Subscription())
+    @property
+    def is_reading(self) -> bool:
+        return self._started is not None and self._started.done()
 
-    @contextlib.asynccontextmanager
-    async def watch(self, run_id: str) -> AsyncIterator[asyncio.Event]:
-        """Yields an event that is set when the run ends or becomes stuck. Raises BusError.
+    def subscribe(self, run_id: str) -> Subscription:
+        """Returns a subscription that lasts while it is referenced. It gets nothing unless the watcher is reading."""
+        subscription = Subscription(self._subscriptions.setdefault(run_id.encode(), weakref.WeakKeyDictionary()))
+        subscription.siblings[subscription] = None
+        return subscription
 
-        It is also set when reading ends. So watch again, and then read the run, after each wait.
-        """
+    async def start(self) -> None:
+        """Returns when the watcher is reading. Raises BusError."""
         if self._is_closed:
             raise errors.UsageError("the client is closed; wait for a run inside the client's `async with` block")
-        key = run_id.encode()
-        event = asyncio.Event()
-        self._events.setdefault(key, set()).add(event)
-        try:
-            if self._started is None:
-                self._started = asyncio.get_running_loop().create_future()
-                self._task = asyncio.create_task(self._read(self._started), name=self._topic)
-            if (error := await asyncio.shield(self._started)) is not None:
-                raise error
-            yield event
-        finally:
-            self._events[key].remove(event)
-            if not self._events[key]:
-                del self._events[key]
+        if self._started is None:
+            self._started = asyncio.get_running_loop().create_future()
+            self._task = asyncio.create_task(self._read(self._started), name=self._topic)
+        if (error := await asyncio.shield(self._started)) is not None:
+            raise error
 
     async def close(self) -> None:
         """Stops reading, and wakes all callers."""
@@ -78,19 +87,26 @@ class StatusWatcher:
                 started.set_result(None)
                 async for records in reader.follow(consumer):
                     for record in records:
-                        for event in self._events.get(record.key, ()):
-                            event.set()
-                        if (subscription := self._subscriptions.get(record.key)) is not None:
-                            subscription.record = record
-                            subscription.changed.set()
+                        if subscriptions := self._subscriptions.get(record.key):
+                            self._notify(subscriptions, record)
         except BusError as error:
             failure = error
         finally:
             self._started = None
             if not started.done():
                 started.set_result(failure)
-            for subscription in self._subscriptions.values():
+            for subscription in itertools.chain.from_iterable(self._subscriptions.values()):
                 subscription.changed.set()
-            for events in self._events.values():
-                for event in events:
-                    event.set()
+
+    def _notify(self, subscriptions: Iterable[Subscription], record: Record) -> None:
+        report = None
+        with contextlib.suppress(DecodeError):  # the callers then read the table
+            report = cast("StatusChanged", self._registry.decode(record.value, record.headers))
+        for subscription in subscriptions:
+            if report is None or not report.request_id:
+                subscription.report = report
+                subscription.correlation_id = cloudevents.parse_attributes(record.headers).correlation_id
+                subscription.changed.set()
+            elif report.request_id == subscription.request_id:
+                subscription.reply = report.data
+                subscription.changed.set()

@@ -70,6 +70,8 @@ _FRAME_BYTES = 100
 MARKER_WAIT_S = 5.0
 """A marker usually takes milliseconds. In a truncated changelog, it never comes."""
 MARKER_POLL_S = 0.002
+OMITTED_OFFSETS_S_MAX = 1.0
+"""An offset's metadata names the last commit of rows, which reveals their loss. It lags by at most this time."""
 TOPIC_DELETED_CHECK_S = 1.0
 """If committing offsets takes longer, their topic may have been deleted. aiokafka would retry forever, but there is
 nothing to commit."""
@@ -151,6 +153,7 @@ class Transactions:
         except BaseException:
             await stop(producer)
             raise
+        aiokafka_internals.retry_concurrent_transactions(producer)
         return producer
 
     async def fit_timeout(self, partition: TopicPartition, size_bytes: int) -> None:
@@ -356,8 +359,8 @@ async def _gather_all(coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
 # writes of earlier owners. The first row of a group is an exception, because nobody knew that there would be tables.
 # Its producer is opened at that moment, which also fences all others. Afterwards, the code checks whether another
 # member was faster.
-# This costs one transaction per commit for each input partition with rows, all run concurrently: about 12 ms for single
-# commits, 40 ms for consecutive ones, regardless of their size. Outputs are written before and not delayed.
+# This costs one transaction per commit for each input partition with rows, all run concurrently. Outputs are written
+# before and not delayed.
 
 
 class ClientContext(NamedTuple):
@@ -421,6 +424,8 @@ class CommitCoordinator:
         """Increases whenever partitions are taken over or released."""
         self._last_writers: dict[TopicPartition, TopicPartition] = {}
         """By changelog partition: the input partition whose producer has last committed rows to it."""
+        self._omitted_s: dict[TopicPartition, float] = {}
+        """By partition: since when commits have left its offset out, because only rows have changed."""
         self._outbox = Outbox(context.publisher)
         self._unfinished: _UnfinishedCommit | None = None
         self.sending_count = 0
@@ -455,6 +460,7 @@ class CommitCoordinator:
         self._outdated.clear()
         self._unchecked.clear()
         self._positions.clear()
+        self._omitted_s.clear()
         try:
             evidence = await self._restore(client, partitions, fence=fence)
         except PositionError:  # the previous owner may have just created a table, or its last markers are not written
@@ -595,8 +601,11 @@ class CommitCoordinator:
         metadata = {partition: position.encode() for partition, position in stored.items()}
         if writes:
             await self.tables.prepare(writes, offsets)
-        if atomic and offsets:
-            await self._commit_atomically(client, records, writes, offsets, metadata, check_owned)
+        has_news = bool(records) or not all(map(self._is_unchanged, stored, stored.values()))
+        omits_offsets = atomic and bool(writes) and not has_news and all(map(self._may_omit, offsets))
+        is_note = not (writes or has_news) and self._omitted_s.keys() >= offsets.keys()
+        if atomic and offsets and not is_note:
+            await self._commit_atomically(client, records, writes, offsets, metadata, check_owned, omits_offsets)
         else:
             await self._commit_in_steps(
                 client,
@@ -611,6 +620,15 @@ class CommitCoordinator:
         self._unfinished = None
         self._committed.update(offsets)
         self._positions.update(stored)
+        for partition in () if omits_offsets else offsets:
+            self._omitted_s.pop(partition, None)
+
+    def _is_unchanged(self, partition: TopicPartition, position: positions.StoredPosition) -> bool:
+        old = self._positions.get(partition)
+        return old is not None and (old.log, old.offset, old.text) == (position.log, position.offset, position.text)
+
+    def _may_omit(self, partition: TopicPartition) -> bool:
+        return _now_s() - self._omitted_s.setdefault(partition, _now_s()) < OMITTED_OFFSETS_S_MAX
 
     def _plan_commit(
         self, state: State, offsets: Mapping[TopicPartition, int], metadata: Mapping[TopicPartition, str]
@@ -651,6 +669,7 @@ class CommitCoordinator:
         offsets: Mapping[TopicPartition, int],
         metadata: Mapping[TopicPartition, str],
         check_owned: OwnershipCheck,
+        omits_offsets: bool,
     ) -> None:
         publisher = self._context.publisher
         # otherwise the publish would wait for a deleted topic
@@ -660,7 +679,8 @@ class CommitCoordinator:
         await self._fence(client, offsets, writes)
         check_owned()
         with self._count_sending():
-            await self._store(sorted(offsets), outputs, writes, offsets, committing=(offsets, metadata))
+            committing = ({} if omits_offsets else offsets, metadata)
+            await self._store(sorted(offsets), outputs, writes, offsets, committing=committing)
 
     async def _commit_in_steps(
         self,
