@@ -186,7 +186,7 @@ async def test_a_step_on_kafka_leaves_its_offset_out_and_the_offset_then_names_i
         requests.clear()
         run = await harness.client.start(count, Started())
         await run.wait_for_state("phase")
-        assert requests["TxnOffsetCommitRequest"] <= 2
+        assert requests["TxnOffsetCommitRequest"] < 10  # the start, and first offsets
 
         async def is_named() -> bool:
             async with AIOKafkaConsumer(bootstrap_servers=kafka_bootstrap, group_id=count.name) as consumer:

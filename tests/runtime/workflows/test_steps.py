@@ -199,7 +199,7 @@ async def test_a_stop_waits_for_a_step_or_repeats_it_without_an_attempt(*, ends_
 async def crash(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ends the workers so that running attempts leave no result, and starts them as another process."""
     with monkeypatch.context() as patch:
-        patch.setattr(scheduler.Scheduler, "_report", lambda *arguments: None)
+        patch.setattr(scheduler.Scheduler, "send", lambda *arguments: None)
         await harness.stop()
     (await harness.process.resources.get(scheduler.ProcessSteps)).id += 1
     harness.start()
