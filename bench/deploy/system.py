@@ -155,6 +155,6 @@ async def running(
 
 
 def memory_mb(pid: int, name: str) -> float:
-    """Returns `Pss` of a process, or `VmHWM`: the most resident memory that it ever had (proc(5))."""
-    text = Path(f"/proc/{pid}/{'smaps_rollup' if name == 'Pss' else 'status'}").read_text()
+    """Returns `Pss` of a process, a part such as `Pss_Anon`, or `VmHWM`: its peak of resident memory (proc(5))."""
+    text = Path(f"/proc/{pid}/{'smaps_rollup' if name.startswith('Pss') else 'status'}").read_text()
     return int(text.split(f"\n{name}:")[1].split()[0]) / 1024

@@ -131,10 +131,14 @@ async def check_crashes(broker: Broker, size: Scale) -> Outcome:
 
 
 async def measure_sleeping(broker: Broker | None, size: Scale) -> Outcome:
-    """Measures by how much all processes of `sixfold run` grow from one sleeping run to `SLEEPING_RUNS`."""
+    """Measures by how much all processes of `sixfold run` grow from one sleeping run to `SLEEPING_RUNS`.
+
+    The details have each process's growth in anonymous memory, and in pages of files, which the kernel can reclaim.
+    """
     name = "sleeping_100k_mb" if broker is None else "kafka_sleeping_100k_mb"
     runs = size.records(SLEEPING_RUNS, 100)
-    processes_mb = []
+    fields = {"total_mb": "Pss", "anonymous_mb": "Pss_Anon", "file_mb": "Pss_File"}
+    samples = []
     async with create_log(broker) as place, ours.run_workers("remind", place) as workers:
         for first, end in ((0, 1), (1, runs)):
             for batch in range(first, end, PUBLISH_BATCH):
@@ -143,10 +147,16 @@ async def measure_sleeping(broker: Broker | None, size: Scale) -> Outcome:
             asleep = len(await ours.read_results(place, end))
             if asleep != end:
                 raise SideError(f"expected {end} sleeping runs, found {asleep}")
-            processes_mb.append([round(memory_mb(pid, "Pss"), 1) for pid in load.list_descendants(workers.pid)])
-    idle_mb, asleep_mb = processes_mb
-    outcome = Outcome(details={name: {"runs": runs, "idle_mb": idle_mb, "asleep_mb": asleep_mb}})
-    outcome.add(name, rounds.figure([sum(asleep_mb) - sum(idle_mb)]))
+            pids = load.list_descendants(workers.pid)
+            samples.append({key: [memory_mb(pid, field) for pid in pids] for key, field in fields.items()})
+    before, after = samples
+    growth = {}
+    for key in fields:
+        sizes_mb = zip(before[key], after[key], strict=True)
+        growth[key] = [round(after_mb - before_mb, 1) for before_mb, after_mb in sizes_mb]
+    idle_mb = [round(size_mb, 1) for size_mb in before["total_mb"]]
+    outcome = Outcome(details={name: {"runs": runs, "idle_mb": idle_mb, "growth": growth}})
+    outcome.add(name, rounds.figure([sum(growth["total_mb"])]))
     return outcome
 
 
