@@ -118,7 +118,7 @@ bench.event-time = bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$
 bench.stateful = bench.stateful --only=$(ONLY) --sides=$(SIDES) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.hot-keys = bench.hot_keys $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.footprint = bench.footprint --only=$(ONLY) $(if $(CHECKOUT),--checkout $(CHECKOUT))
-bench.workflows = bench.workflows
+bench.workflows = bench.workflows --only=$(ONLY) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.outbox = bench.outbox --only=$(ONLY)
 bench.connect = bench.connect --only=$(ONLY) --seed $(SEED)
 bench.serverless = bench.serverless

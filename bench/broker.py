@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import subprocess
 import tempfile
@@ -16,10 +17,16 @@ from bench.runtime.sides import ROOT
 
 
 class Broker:
-    """A Kafka broker that nobody else uses, so that its CPU time can be counted and it can be killed."""
+    """A Kafka broker that nobody else uses, so that its CPU time can be counted and it can be killed.
 
-    def __init__(self, directory: Path) -> None:
+    With a `count` of 3 it is a cluster, whose topics have three replicas by default. `pid` and `log` are of node 1.
+    """
+
+    def __init__(self, directory: Path, count: int = 1) -> None:
         self.url = ""
+        self.log = directory / "broker-1" / "log"
+        self._count = count
+        self._nodes = itertools.cycle(range(1, count + 1))
         self._directory = directory
 
     @property
@@ -29,12 +36,17 @@ class Broker:
     async def start(self) -> None:
         """Starts it unless it runs. `brokers.start_local` would turn off Java's optimizing compiler."""
         command = [str(brokers.LOCAL), "start", str(self._directory), "--parent", str(os.getpid())]
+        command += ["--brokers", str(self._count)]
         started = await asyncio.to_thread(subprocess.run, command, stdout=subprocess.PIPE, text=True, check=True)
         self.url = f"kafka://{started.stdout.split()[-1]}"
 
+    async def kill(self) -> None:
+        """Sends SIGKILL to one node, each in turn. `start` starts it again."""
+        await asyncio.to_thread(brokers.kill_local, self._directory, next(self._nodes))
+
     async def crash(self) -> None:
         """Sends it SIGKILL, and starts it again."""
-        await asyncio.to_thread(brokers.kill_local, self._directory)
+        await self.kill()
         await self.start()
 
 

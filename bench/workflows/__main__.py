@@ -5,8 +5,10 @@ The exit code is 1 if a run was lost or broke a guarantee.
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import itertools
 import json
@@ -14,8 +16,9 @@ import logging
 import os
 import platform
 import random
+import statistics
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 
 import structlog
@@ -27,11 +30,15 @@ from bench.deploy.system import memory_mb
 from bench.runtime import rounds, scale
 from bench.runtime.outcome import Outcome
 from bench.runtime.scale import Scale
-from bench.runtime.sides import SideError
-from bench.workflows import app, checker, crashes, load, ours, sides
+from bench.runtime.sides import ROOT, SideError, start_process
+from bench.workflows import app, checker, crashes, load, ours, probes, request_log, sides
 
 ROUNDS = 3
 CRASH_RUNS = 1_000
+CALLS = 200
+"""Single runs, or requests, of a side in each round."""
+COUNTED_RUNS = 10
+OVERRUN_RUNS = 50
 SLEEPING_RUNS = 100_000
 PUBLISH_BATCH = 5_000
 BROKER_WARM_UP_SHARE = 6
@@ -45,8 +52,16 @@ RATIOS = {
     "kafka_step_latency_vs_dbos": ("latency_ms", "kafka", DBOS),
     "step_cpu_vs_tuned_dbos": ("cpu_ms", "embedded", ("dbos_4_threads",)),
     "step_cpu_vs_tuned_restate": ("cpu_ms", "embedded", ("restate_1_partition",)),
+    "step_cpu_vs_checkout": ("cpu_ms", "embedded", ("embedded_checkout",)),
+    "kafka_step_cpu_vs_checkout": ("cpu_ms", "kafka", ("kafka_checkout",)),
 }
 """For each result: the field of `Cost`, our side, and the peers. In each round, the cheapest peer counts."""
+LATENCIES = {name: (f"kafka_{name}_ms", f"kafka_{name}_vs_checkout") for name in ("run", "request")}
+"""For each probe, the keys of our time and of the ratio."""
+OVERRUNS = {name: (f"kafka_{name}_overrun", f"kafka_{name}_overrun_ms") for name in ("cancel", "timeout")}
+"""For each probe, the keys of the steps and of the time."""
+CRASH_CASES = {"crashes_embedded": 0, "crashes_kafka": 1, "crashes_cluster": 3}
+"""The number of brokers in each case."""
 
 
 @contextlib.asynccontextmanager
@@ -62,14 +77,16 @@ async def create_log(broker: Broker | None) -> AsyncIterator[BusLocation]:
         await naming.delete_topics(place, lambda topic: app.PREFIX in topic)
 
 
-async def measure_ours(broker: Broker | None, size: Scale) -> sides.Cost:
+async def measure_ours(broker: Broker | None, size: Scale, checkout: Path = ROOT) -> sides.Cost:
     """Sixfold as `sixfold run` starts it, and a client in another process."""
-    async with create_log(broker) as place, ours.run_workers("count", place) as workers:
+    environment = ours.build_environment(checkout)
+    async with create_log(broker) as place, ours.run_workers("count", place, environment=environment) as workers:
         pids = {"workers": workers.pid} | ({} if broker is None else {"broker": broker.pid})
-        return await sides.run_client([sys.executable, "-m", ours.__name__, str(place.data_dir)], place.url, pids, size)
+        command = [sys.executable, "-m", ours.__name__, str(place.data_dir)]
+        return await sides.run_client(command, place.url, pids, size, environment)
 
 
-async def compare_steps(broker: Broker, size: Scale) -> Outcome:
+async def compare_steps(broker: Broker, size: Scale, checkout: Path | None) -> Outcome:
     """Measures the sides of the wanted `RATIOS` in turns."""
 
     async def measure_peer(measure: Callable[[Path, Scale], Awaitable[sides.Cost]]) -> sides.Cost:
@@ -88,9 +105,12 @@ async def compare_steps(broker: Broker, size: Scale) -> Outcome:
         ),
     }
     ratios = {name: ratio for name, ratio in RATIOS.items() if size.wants(name)}
+    if checkout is None:
+        ratios = {name: ratio for name, ratio in ratios.items() if not name.endswith("_checkout")}
+    else:
+        measurements["embedded_checkout"] = functools.partial(measure_ours, None, size, checkout)
+        measurements["kafka_checkout"] = functools.partial(measure_ours, broker, size, checkout)
     costs: dict[str, list[sides.Cost]] = {side: [] for _, our, peers in ratios.values() for side in (our, *peers)}
-    if "kafka" in costs:
-        await measure_ours(broker, Scale(share=size.share * BROKER_WARM_UP_SHARE))
     for index, side in itertools.product(range(size.rounds), costs):
         cost = await measurements[side]()
         costs[side].append(cost)
@@ -104,21 +124,101 @@ async def compare_steps(broker: Broker, size: Scale) -> Outcome:
     return outcome
 
 
-async def check_crashes(broker: Broker, size: Scale) -> Outcome:
-    """Adds up the violations on both buses, with and without the cache of coroutines."""
+async def run_probe(name: str, broker: Broker, count: int, checkout: Path = ROOT) -> probes.Samples:
+    """Returns what the client `name` of `probes` reports. It and its workers run the Sixfold of `checkout`."""
+    async with create_log(broker) as place:
+        environment = ours.build_environment(checkout) | {app.CALLS_VARIABLE: str(place.data_dir / "calls")}
+        command = [sys.executable, "-m", probes.__name__, name, place.url, str(place.data_dir), str(count)]
+        async with (
+            ours.run_workers(probes.PROBES[name].workflow, place, environment=environment),
+            start_process(command, environment) as client,
+        ):
+            return await client.read_report()
+
+
+async def compare_latencies(name: str, broker: Broker, size: Scale, checkout: Path | None) -> Outcome:
+    """Runs the probe `name` with our code and that of `checkout`, in turns. The details are over all rounds."""
+    time_key, ratio_key = LATENCIES[name]
+    checkouts = {"ours": ROOT} | ({} if checkout is None else {"checkout": checkout})
+    durations_ms: dict[str, list[float]] = {side: [] for side in checkouts}
+
+    async def measure_median(side: str) -> float:
+        samples = await run_probe(name, broker, size.records(CALLS, 10), checkouts[side])
+        durations_ms[side] += samples["ms"]
+        return statistics.median(samples["ms"])
+
+    measurements = {side: functools.partial(measure_median, side) for side in checkouts}
+    medians_ms = await rounds.interleaved(measurements, size.rounds)
+    outcome = Outcome(details={time_key: {side: summarize(values) for side, values in durations_ms.items()}})
+    outcome.add(time_key, rounds.figure(medians_ms["ours"]))
+    if checkout is not None:
+        outcome.add(ratio_key, rounds.ratio(medians_ms["ours"], medians_ms["checkout"]))
+    return outcome
+
+
+def summarize(values: list[float]) -> dict[str, float]:
+    """Returns the median, the 99th percentile and the highest value."""
+    p99 = statistics.quantiles(values, n=100, method="inclusive")[-1]
+    return {"median": round(statistics.median(values), 2), "p99": round(p99, 2), "worst": round(max(values), 2)}
+
+
+async def measure_overrun(name: str, broker: Broker, size: Scale) -> Outcome:
+    """Runs the probe `name`. The spread of a result is that of the runs, so it ends with the worst."""
+    steps_key, time_key = OVERRUNS[name]
+    samples = await run_probe(name, broker, size.records(OVERRUN_RUNS, 5))
+    outcome = Outcome()
+    outcome.add(steps_key, rounds.figure(samples["steps"]))
+    outcome.add(time_key, rounds.figure(samples["ms"]))
+    return outcome
+
+
+async def count_step_requests(broker: Broker, size: Scale) -> Outcome:
+    """Divides the further requests of long runs by their further steps."""
+    runs = size.records(COUNTED_RUNS, 2)
+    await broker.start()
+    async with request_log.enable(broker):
+        periods = await run_probe("lengths", broker, runs)
+    log = broker.log.read_text()
+    counts = request_log.count_requests(log, *periods["long"])
+    if not counts:
+        raise SideError("expected requests in the broker's log, found none")
+    counts.subtract(request_log.count_requests(log, *periods["short"]))
+    steps = runs * (probes.LONG_STEPS - probes.SHORT_STEPS)
+    by_type = {name: round(count / steps, 3) for name, count in counts.most_common()}
+    total = sum(count for name, count in counts.items() if name not in request_log.UNCOUNTED)
+    outcome = Outcome(details={"kafka_step_requests": by_type})
+    outcome.add("kafka_step_requests", rounds.figure([total / steps]))
+    return outcome
+
+
+@contextlib.contextmanager
+def create_brokers(count: int) -> Iterator[Broker | None]:
+    """Yields a Kafka with so many brokers, which has not started yet; None for 0."""
+    with create_directory() as directory:
+        try:
+            yield Broker(directory, count) if count else None
+        finally:
+            brokers.destroy(directory)
+
+
+async def check_crashes(size: Scale) -> Outcome:
+    """Adds up the violations of the wanted `CRASH_CASES`, with and without the cache of coroutines."""
     outcome = Outcome()
     reports = []
     runs = max(round(CRASH_RUNS * size.share), 3 * len(crashes.KILLS))
-    for bus, has_cache in itertools.product(("embedded", "kafka"), (True, False)):
-        async with create_log(broker if bus == "kafka" else None) as place:
-            report = await crashes.measure(
-                place,
-                runs,
-                random.Random(),
-                environment={} if has_cache else crashes.NO_CACHE,
-                crash_broker=broker.crash if bus == "kafka" else None,
-            )
-        name = f"crashes_{bus}{'' if has_cache else '_no_cache'}"
+    cases = [case for case in CRASH_CASES if size.wants(case, *checker.VIOLATIONS)]
+    for case, has_cache in itertools.product(cases, (True, False)):
+        with create_brokers(CRASH_CASES[case]) as broker:
+            async with create_log(broker) as place:
+                report = await crashes.measure(
+                    place,
+                    runs,
+                    random.Random(),
+                    kills=crashes.CLUSTER_KILLS if CRASH_CASES[case] > 1 else crashes.KILLS,
+                    environment={} if has_cache else crashes.NO_CACHE,
+                    broker=broker,
+                )
+        name = case if has_cache else f"{case}_no_cache"
         print(f"  {name} {report}", flush=True)
         if not all(report.in_flight):
             raise SideError(f"{name}: expected runs in flight at each kill, found {report.in_flight}")
@@ -160,15 +260,31 @@ async def measure_sleeping(broker: Broker | None, size: Scale) -> Outcome:
     return outcome
 
 
-async def measure(size: Scale) -> Outcome:
+async def measure_speed(broker: Broker, size: Scale, checkout: Path | None) -> Outcome:
+    """Returns the wanted results that depend on the broker's speed, after it has warmed up."""
+    latencies = [name for name, keys in LATENCIES.items() if size.wants(*keys)]
+    overruns = [name for name, keys in OVERRUNS.items() if size.wants(*keys)]
+    if latencies or overruns or size.wants(*(name for name in RATIOS if name.startswith("kafka_"))):
+        await measure_ours(broker, Scale(share=size.share * BROKER_WARM_UP_SHARE))
+    outcome = await compare_steps(broker, size, checkout)
+    for name in latencies:
+        outcome.merge(await compare_latencies(name, broker, size, checkout))
+    for name in overruns:
+        outcome.merge(await measure_overrun(name, broker, size))
+    return outcome
+
+
+async def measure(size: Scale, checkout: Path | None) -> Outcome:
     """Returns every result that `size` asks for."""
     outcome = Outcome()
     with create_directory() as directory:
         broker = Broker(directory)
         try:
-            outcome.merge(await compare_steps(broker, size))
-            if size.wants(*checker.VIOLATIONS):
-                outcome.merge(await check_crashes(broker, size))
+            outcome.merge(await measure_speed(broker, size, checkout))
+            if size.wants("kafka_step_requests"):
+                outcome.merge(await count_step_requests(broker, size))
+            if size.wants(*CRASH_CASES, *checker.VIOLATIONS):
+                outcome.merge(await check_crashes(size))
             if size.wants("sleeping_100k_mb"):
                 outcome.merge(await measure_sleeping(None, size))
             if size.wants("kafka_sleeping_100k_mb"):
@@ -178,10 +294,25 @@ async def measure(size: Scale) -> Outcome:
     return outcome
 
 
+def parse_checkout(text: str) -> Path:
+    """Rejects a directory without Sixfold, because Python would then import ours."""
+    checkout = Path(text).resolve()
+    if not (checkout / "runtime" / "sixfold").is_dir():
+        raise argparse.ArgumentTypeError(f"expected a checkout of Sixfold, found no runtime/sixfold in {checkout}")
+    return checkout
+
+
 def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", default="", help="keys with commas between, instead of SIXFOLD_BENCH_ONLY")
+    parser.add_argument("--checkout", type=parse_checkout, help="another version, for the keys …_vs_checkout")
+    arguments = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
+    logging.getLogger("aiokafka").setLevel(logging.ERROR)  # it warns at each attempt to reach a killed broker
     size = scale.from_environment(rounds=ROUNDS)
-    outcome = asyncio.run(measure(size))
+    if arguments.only:
+        size = dataclasses.replace(size, only=tuple(arguments.only.split(",")))
+    outcome = asyncio.run(measure(size, arguments.checkout))
     peers = {**sides.PINNED, "postgresql": sides.POSTGRESQL, "restate-server": sides.RESTATE_SERVER}
     outcome.details["versions"] = {"python": platform.python_version(), "peers": peers}
     outcome.details |= {"rounds": size.rounds, "share": size.share, "cores": os.cpu_count()}

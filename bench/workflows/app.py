@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import random
 import time
@@ -13,7 +14,7 @@ from sixfold import Event, Run, StepContext, workflow
 
 PREFIX = os.environ.setdefault("BENCH_PREFIX", f"bench-{os.urandom(4).hex()}.")
 CALLS_VARIABLE = "BENCH_CALLS"
-"""Names the file to which each call of `perform` appends a line."""
+"""Names the file to which each call of `perform` and `record_call` appends a line."""
 STEP_S_MAX = 0.05
 MONTH_S = 30 * 86_400
 
@@ -31,6 +32,17 @@ class Reported(Event, key="run_id", topic=f"{PREFIX}reported"):
     receipts: list[str]
 
 
+class Asked(Event, key="run_id", topic=f"{PREFIX}asked"):
+    run_id: str
+    number: int
+
+
+class ChainStarted(Event, key="run_id", topic=f"{PREFIX}chain-started"):
+    run_id: str
+    steps: int
+    timeout_s: float | None = None
+
+
 async def increment(number: int) -> int:
     return number + 1
 
@@ -44,10 +56,34 @@ async def count(event: Started, run: Run) -> int:
     return number
 
 
-async def perform(action: str, ctx: StepContext) -> str:
-    """Records its call in a file, which `kill -9` does not undo, and takes a moment."""
+@workflow(on=Started, signals=[Asked], name=f"{PREFIX}echo")
+async def echo(event: Started, run: Run) -> None:
+    """Replies to each signal with its number."""
+    while True:
+        signal = await run.receive(Asked)
+        run.reply(signal, signal.number)
+
+
+async def record_call(action: str, ctx: StepContext) -> None:
+    """Records its call in a file, which `kill -9` does not undo."""
     call = checker.Call(ctx.run_id, action, ctx.event_id, time.time(), os.getpid())
     checker.append_call(Path(os.environ[CALLS_VARIABLE]), call)
+
+
+@workflow(on=ChainStarted, steps=[record_call], name=f"{PREFIX}chain")
+async def chain(event: ChainStarted, run: Run) -> float | None:
+    """Calls one step after another. Returns the Unix time of its deadline, if it has a timeout."""
+    started_s = run.now().timestamp()
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(event.timeout_s):
+            for _ in range(event.steps):
+                await run.step(record_call, "link")
+    return None if event.timeout_s is None else started_s + event.timeout_s
+
+
+async def perform(action: str, ctx: StepContext) -> str:
+    """Records its call, and takes a moment."""
+    await record_call(action, ctx)
     await asyncio.sleep(random.uniform(0, STEP_S_MAX))
     return checker.format_receipt(ctx.run_id, action)
 

@@ -6,17 +6,20 @@ import os
 import random
 import signal
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from tests.support.buses import BusLocation
 from tests.support.waiting import eventually
 
+from bench.broker import Broker
 from bench.workflows import app, checker, load, ours
 
 WORKERS = 2
 KILLS = ("step", "any", "step", "any", "all") * 3
 """What is killed: the worker that has started the latest step, a random worker or router, or every process."""
+CLUSTER_KILLS = ("broker", "step", "any") * 5
+"""The workers outlive the kill of a broker. It stays down until after the next kill, so other brokers must take over."""
 PROGRESS_S = 120.0
 NO_CACHE = {"SIXFOLD_CACHED_RUNS": "0"}
 
@@ -74,9 +77,9 @@ async def measure(
     *,
     kills: Sequence[str] = KILLS,
     environment: Mapping[str, str] | None = None,
-    crash_broker: Callable[[], Awaitable[None]] | None = None,
+    broker: Broker | None = None,
 ) -> Report:
-    """Checks `runs` runs. `crash_broker` kills Kafka and starts it again; the embedded log dies with the workers.
+    """Checks `runs` runs. `broker` is the Kafka of `place`, if it may be killed; the embedded log dies with the workers.
 
     A third of the runs get their signal right after the kill, a third after the next kill, and a third never.
     """
@@ -90,16 +93,21 @@ async def measure(
             await scenario.start_batch(batch)
             if target == "all":
                 await workers.kill()
+            elif target == "broker":
+                assert broker is not None
+                await broker.kill()
             else:
                 scenario.kill_worker(target, workers.pid)
             in_flight.append(scenario.count_in_flight())
-            if target == "all" and crash_broker is not None:
-                await crash_broker()
+            if target == "all" and broker is not None:
+                await broker.crash()
             await scenario.approve(batch[0::3])
             if target == "all":
                 await workers.start()
             if index:
                 await scenario.approve(run_ids[index - 1 :: len(kills)][1::3])
+            if broker is not None and index and kills[index - 1] == "broker":
+                await broker.start()
         results = await ours.read_results(place, runs)
     calls = checker.read_calls(scenario.calls_path)
     return Report(

@@ -84,6 +84,15 @@ async def run_workers(
         await workers.kill()
 
 
+def build_environment(checkout: Path) -> dict[str, str]:
+    """Returns the variables with which workers and their client run the Sixfold of `checkout`, with this benchmark.
+
+    They get names of their own, so that no side inherits the groups and transactional ids of another.
+    """
+    paths = [str(checkout / name) for name in ("runtime", "events", "functions")]
+    return {"PYTHONPATH": os.pathsep.join(paths), "BENCH_PREFIX": f"{app.PREFIX}{os.urandom(2).hex()}."}
+
+
 async def publish(place: BusLocation, events: Sequence[Event]) -> None:
     """Publishes through a bus of its own, so that this process does not go on to own the embedded log."""
     async with open_bus(place.url, data_dir=place.data_dir) as bus:

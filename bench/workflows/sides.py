@@ -67,7 +67,9 @@ def install_restate() -> Path:
     return npm.package(f"@restatedev/restate-server-linux-{architecture}", RESTATE_SERVER) / "bin" / "restate-server"
 
 
-async def run_client(command: list[str], address: str, pids: dict[str, int], scale: Scale) -> Cost:
+async def run_client(
+    command: list[str], address: str, pids: dict[str, int], scale: Scale, environment: dict[str, str] | None = None
+) -> Cost:
     """Runs `command` with a `load.Job` as its last argument. `pids` are the other parts of the side."""
     job = load.Job(
         address=address,
@@ -76,7 +78,7 @@ async def run_client(command: list[str], address: str, pids: dict[str, int], sca
         single_runs=min(scale.records(SINGLE_RUNS, 5), SINGLE_RUNS),
         pids=list(pids.values()),
     )
-    async with start_process([*command, json.dumps(job)]) as client:
+    async with start_process([*command, json.dumps(job)], environment) as client:
         report = await client.read_report()
     parts = dict(zip(["client", *pids], report["cpu_ms"], strict=True))
     return Cost(sum(parts.values()), report["per_s"], report["latency_ms"], parts)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import datetime
+import json
 import random
 from collections.abc import Sequence
 
 import pytest
-from bench.workflows import app, checker, crashes
+from bench.workflows import app, checker, crashes, probes, request_log
 from tests.support import buses, naming
 
 SHIPPED = "reserve pick authorize pack charge ship"
@@ -60,6 +62,28 @@ def test_checker_reports_each_violation_and_allows_the_repeat_of_an_open_step(
 
 def test_checker_reports_a_key_that_two_runs_share() -> None:
     assert list_violations([*to_calls(SHIPPED), *to_calls("reserve", run_id="2")], ["ship"], 0) == ["keys_wrong"]
+
+
+def test_overrun_counts_only_the_later_steps_of_the_same_run() -> None:
+    calls = [*to_calls("a b c d"), *to_calls("a b", run_id="2")]
+    assert probes.compute_overruns(calls, {"1": 1.5, "2": 1.5}) == {"steps": [2, 0], "ms": [1500, 0]}
+
+
+def test_request_log_sets_refusals_apart_and_ignores_the_broker_and_other_times() -> None:
+    def format_line(at_s: float, name: str, client_id: str, error_code: int = 0) -> str:
+        header = {"requestApiKeyName": name, "clientId": client_id}
+        entry = json.dumps({"requestHeader": header, "response": {"errorCode": error_code}}, separators=(",", ":"))
+        moment = datetime.datetime.fromtimestamp(at_s, datetime.UTC).astimezone()
+        return f"{moment:%Y-%m-%dT%H:%M:%S},000 DEBUG Completed request:{entry} (logger)"
+
+    lines = [
+        format_line(9, "FETCH", "sixfold"),
+        format_line(10, "ADD_OFFSETS_TO_TXN", "sixfold", error_code=51),
+        format_line(11, "ADD_OFFSETS_TO_TXN", "sixfold"),
+        format_line(12, "WRITE_TXN_MARKERS", "broker-1-txn-marker-sender"),
+        format_line(20, "FETCH", "sixfold"),
+    ]
+    assert request_log.count_requests("\n".join(lines), 10, 20) == {request_log.REFUSED: 1, "ADD_OFFSETS_TO_TXN": 1}
 
 
 @pytest.mark.slow
