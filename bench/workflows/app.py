@@ -32,7 +32,7 @@ class Reported(Event, key="run_id", topic=f"{PREFIX}reported"):
     receipts: list[str]
 
 
-class Asked(Event, key="run_id", topic=f"{PREFIX}asked"):
+class Question(Event, key="run_id", topic=f"{PREFIX}question"):
     run_id: str
     number: int
 
@@ -56,11 +56,11 @@ async def count(event: Started, run: Run) -> int:
     return number
 
 
-@workflow(on=Started, signals=[Asked], name=f"{PREFIX}echo")
+@workflow(on=Started, signals=[Question], name=f"{PREFIX}echo")
 async def echo(event: Started, run: Run) -> None:
     """Replies to each signal with its number."""
     while True:
-        signal = await run.receive(Asked)
+        signal = await run.receive(Question)
         run.reply(signal, signal.number)
 
 

@@ -47,7 +47,7 @@ async def time_requests(client: Client, count: int) -> Samples:
     durations_ms = []
     for number in range(WARM_UP_CALLS + count):
         started_s = time.perf_counter()
-        reply = await client.get_run(app.echo, entity.id).request(app.Asked(run_id=entity.id, number=number))
+        reply = await client.get_run(app.echo, entity.id).request(app.Question(run_id=entity.id, number=number))
         durations_ms.append(1000 * (time.perf_counter() - started_s))
         if reply != number:
             raise ValueError(f"expected the reply {number}, found {reply!r}")

@@ -15,10 +15,10 @@ from tests.support import brokers
 
 from bench.broker import Broker
 
-REFUSED = "CONCURRENT_TRANSACTIONS"
-UNCOUNTED = ("HEARTBEAT", "METADATA", REFUSED)
+REJECTED = "CONCURRENT_TRANSACTIONS"
+UNCOUNTED = ("HEARTBEAT", "METADATA", REJECTED)
 _LINE = re.compile(r"^(\S+) DEBUG Completed request:(\{.*\}) \(\S+\)$", re.MULTILINE)
-_REFUSAL = re.compile(r'[eE]rrorCode":51\b')
+_REJECTION = re.compile(r'[eE]rrorCode":51\b')
 _BROKER_CLIENT_ID = re.compile(r"\d+|broker-\d+-.*|raft-client-\d+|AddPartitionsManager.*")
 
 
@@ -40,11 +40,11 @@ async def enable(broker: Broker) -> AsyncIterator[None]:
 
 
 def count_requests(log: str, start_s: float, end_s: float) -> collections.Counter[str]:
-    """Counts by type the requests that ended between two Unix times. Those that must be repeated count as `REFUSED`."""
+    """Counts by type the requests that ended between two Unix times. Those that must be repeated count as `REJECTED`."""
     counts: collections.Counter[str] = collections.Counter()
     for timestamp, entry in _LINE.findall(log):
         if start_s <= datetime.datetime.fromisoformat(timestamp).timestamp() < end_s:
             header = json.loads(entry)["requestHeader"]
             if not _BROKER_CLIENT_ID.fullmatch(header["clientId"]):
-                counts[REFUSED if _REFUSAL.search(entry) else header["requestApiKeyName"]] += 1
+                counts[REJECTED if _REJECTION.search(entry) else header["requestApiKeyName"]] += 1
     return counts

@@ -69,7 +69,7 @@ def test_overrun_counts_only_the_later_steps_of_the_same_run() -> None:
     assert probes.compute_overruns(calls, {"1": 1.5, "2": 1.5}) == {"steps": [2, 0], "ms": [1500, 0]}
 
 
-def test_request_log_sets_refusals_apart_and_ignores_the_broker_and_other_times() -> None:
+def test_request_log_sets_rejections_apart_and_ignores_the_broker_and_other_times() -> None:
     def format_line(at_s: float, name: str, client_id: str, error_code: int = 0) -> str:
         header = {"requestApiKeyName": name, "clientId": client_id}
         entry = json.dumps({"requestHeader": header, "response": {"errorCode": error_code}}, separators=(",", ":"))
@@ -83,7 +83,7 @@ def test_request_log_sets_refusals_apart_and_ignores_the_broker_and_other_times(
         format_line(12, "WRITE_TXN_MARKERS", "broker-1-txn-marker-sender"),
         format_line(20, "FETCH", "sixfold"),
     ]
-    assert request_log.count_requests("\n".join(lines), 10, 20) == {request_log.REFUSED: 1, "ADD_OFFSETS_TO_TXN": 1}
+    assert request_log.count_requests("\n".join(lines), 10, 20) == {request_log.REJECTED: 1, "ADD_OFFSETS_TO_TXN": 1}
 
 
 @pytest.mark.slow

@@ -141,7 +141,9 @@ def _to_message(workflow: AnyWorkflow, event: Event, source_ms: int) -> inbox.Me
             source_ms=source_ms,
         )
     assert isinstance(event, inbox.StatusChanged)
-    if event.parent is None or event.parent.workflow != workflow.name or event.status in ("stuck", "replied"):
+    if event.parent is None or event.parent.workflow != workflow.name:
+        return None
+    if event.status == "stuck" or event.status == "replied":
         return None
     return message_class(
         run_id=event.parent.run_id,

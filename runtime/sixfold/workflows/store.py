@@ -98,6 +98,8 @@ class RunInfo(msgspec.Struct, omit_defaults=True, kw_only=True):
     parent: Parent | None = None
     start_offset: int = -1
     """Offset in the inbox of the message that started the run."""
+    offset: int = -1
+    """Offset in the inbox of the last handled message when the run last changed. Offsets repeat in a new inbox."""
 
     @property
     def has_ended(self) -> bool:

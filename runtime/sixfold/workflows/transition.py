@@ -125,6 +125,7 @@ class Transition:
         self.stuck_change = (info.status == "stuck") - (old_status == "stuck")
         self.has_failed = info.status == "failed" and old_status != "failed"
         info.updated_ms = self._now_ms
+        info.offset = self._effects.record.offset
         if info.has_ended:
             await self._collect_signals()
         await (self._save_ended() if info.has_ended else self._save_open())

@@ -31,7 +31,7 @@ class Opened(Event, key="id", topic="latency.opened"):
     id: str = "a"
 
 
-class Asked(Event, key="id", topic="latency.asked"):
+class Question(Event, key="id", topic="latency.question"):
     id: str = "a"
     number: int = 0
 
@@ -40,10 +40,10 @@ async def increment(number: int) -> int:
     return number + 1
 
 
-@workflow(signals=[Asked])
+@workflow(signals=[Question])
 async def double(event: Opened, run: Run) -> None:
-    while (asked := await run.receive(Asked)).number >= 0:
-        run.reply(asked, 2 * asked.number)
+    while (question := await run.receive(Question)).number >= 0:
+        run.reply(question, 2 * question.number)
 
 
 @pytest.mark.parametrize("concurrency", [1, 100])
@@ -118,7 +118,7 @@ def test_a_request_reads_no_table(monkeypatch: pytest.MonkeyPatch) -> None:
         async with Harness(double, clock=simulation.VirtualClock()) as harness:
             await harness.client.start(double, Opened())
             monkeypatch.delattr(store.RunReader, "_open_partition")
-            requests = [harness.client.get_run(double, "a").request(Asked(number=number)) for number in range(20)]
+            requests = [harness.client.get_run(double, "a").request(Question(number=number)) for number in range(20)]
             assert await asyncio.gather(*requests) == list(range(0, 40, 2))
 
     simulation.run(scenario())
@@ -134,19 +134,21 @@ def test_a_request_outlasts_its_worker_and_never_reaches_a_later_run(
     async def scenario() -> None:
         async with Harness(double, clock=simulation.VirtualClock()) as harness:
             run = harness.client.get_run(double, "a")
-            for error in await asyncio.gather(*(run.request(Asked(number=-1)) for _ in "abc"), return_exceptions=True):
+            for error in await asyncio.gather(
+                *(run.request(Question(number=-1)) for _ in "abc"), return_exceptions=True
+            ):
                 assert isinstance(error, RunNotFoundError)
 
             await harness.stop()
             await harness.publish(Opened())  # the request overtakes it, because the router is stopped
-            request = asyncio.create_task(run.request(Asked(number=2)))
+            request = asyncio.create_task(run.request(Question(number=2)))
             await asyncio.sleep(5)
             harness.start()
             assert await request == 4
 
-            await run.signal(Asked(number=-1))
+            await run.signal(Question(number=-1))
             with pytest.raises(RunEndedError, match="has ended as completed, so the signal was not sent"):
-                await run.request(Asked())
+                await run.request(Question())
             assert await run.unreceived_signals() == []
 
     simulation.run(scenario())
