@@ -92,10 +92,15 @@ class Owner:
         finally:
             self._result_slot.started_s = None
 
+        start_steps = results.on_stored
+        if start_steps is not None:
+            self._scheduler.free(attempt)  # a next step has its slot, and starts only after the same commit
+
         def on_stored() -> None:
-            self._scheduler.free(attempt)
-            if results.on_stored is not None:
-                results.on_stored()
+            if start_steps is None:
+                self._scheduler.free(attempt)
+            else:
+                start_steps()
             if not results.outputs:  # Kafka has left the offset out. It follows, unless another step ends first.
                 partition.is_note_outdated = True
                 self._parts.committer.add(partition, 0, records=0)

@@ -67,6 +67,41 @@ async def test_a_step_is_one_commit_and_no_message(concurrency: int, monkeypatch
         assert len(await harness.emitted(inbox.get_message_class(count.name))) == 1
 
 
+def test_the_next_steps_of_as_many_runs_as_slots_share_their_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A step takes the slot of the one before it. A detour through the queue would cost a further commit."""
+    barrier = asyncio.Barrier(9)
+
+    async def pause() -> None:
+        await barrier.wait()
+
+    @workflow(steps=[pause], concurrency=8)
+    async def chain(event: Opened, run: Run) -> None:
+        for _ in range(10):
+            await run.step(pause)
+
+    row_commits: list[object] = []
+    send = Committer._send
+
+    async def count_commits(committer: Committer, batches: Sequence[CommitBatch]) -> None:
+        if any(batch.state for batch in batches):
+            row_commits.append(batches)
+        await send(committer, batches)
+
+    async def scenario() -> None:
+        async with Harness(chain, clock=simulation.VirtualClock()) as harness:
+            runs = [await harness.client.start(chain, Opened(id=str(number))) for number in range(8)]
+            await asyncio.sleep(1)
+            row_commits.clear()
+            for _ in range(10):
+                await barrier.wait()
+            for run in runs:
+                await run.result()
+            assert len(row_commits) == 10
+
+    monkeypatch.setattr(Committer, "_send", count_commits)
+    simulation.run(scenario())
+
+
 @pytest.mark.parametrize("is_handled", [True, False])
 @pytest.mark.parametrize("kind", ["cancel", "terminate"])
 def test_no_step_starts_after_its_cancellation_was_fetched(
