@@ -37,6 +37,7 @@ _ATTEMPTS_MAX = 5
 _COLORS = {
     "stuck": "red",
     "failed": "red",
+    "queued": "yellow",
     "retrying": "yellow",
     "pending": "yellow",
     "unreceived": "yellow",

@@ -31,7 +31,7 @@ _STATUSES: tuple[store.Status, ...] = get_args(store.Status)
 _TONES: dict[str, Tone] = {
     **dict.fromkeys(("completed", "received", "emitted", "fired"), "good"),
     **dict.fromkeys(("running", "waiting"), "busy"),
-    **dict.fromkeys(("retrying", "cancelling", "pending", "unreceived"), "warning"),
+    **dict.fromkeys(("queued", "retrying", "cancelling", "pending", "unreceived"), "warning"),
     **dict.fromkeys(("stuck", "failed"), "bad"),
 }
 

@@ -530,7 +530,8 @@ class RunHandle(RunControl, Generic[R]):
                 return subscription.reply
             subscription.changed.clear()
             is_handled = await self._client.is_handled(message)
-            on_read(info := await reader.read_info(self.id))
+            info = await reader.read_info(self.id)
+            on_read(info if is_handled else None)  # otherwise it waits for a worker, whatever the run waits for
             if (data := await reader.read_reply(self.id, message.event_id)) is not None:
                 return data
             if is_handled and info is not None:

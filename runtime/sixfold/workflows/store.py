@@ -396,6 +396,8 @@ class StoredRun(msgspec.Struct, frozen=True):
     """The signals and ends of children that wait for an earlier timer."""
     backlog: list[Entry] = []
     """The first `BACKLOG_SIGNALS_MAX` signals that wait in the table. They follow the unreceived ones of `entries`."""
+    queued_steps: list[int] = []
+    """The numbers of the steps of `info.waiting` that wait for a slot or for a retry."""
 
 
 async def list_workflows(bus: Bus) -> list[str]:
@@ -438,7 +440,9 @@ class RunReader:
                 held_entries = await _read_entries(rows, head, _list_held_keys(head))
                 pending = await _read_entries(rows, head, _list_pending_keys(head))
                 backlog = await _read_backlog(rows, head, BACKLOG_SIGNALS_MAX)
-                return StoredRun(head.info, head.history_id, entries, pending, held_entries, backlog)
+                steps = [command.number for command in head.info.waiting.commands if command.kind == "step"]
+                queued = [step for step in steps if await rows.get(WAITING + format_step_path(head.history_id, step))]
+                return StoredRun(head.info, head.history_id, entries, pending, held_entries, backlog, queued)
             history_id, head = head.history_id, await _read_head(rows, run_id)  # `run.again` has deleted the pages
             if head is not None and head.history_id == history_id:
                 break  # they have expired

@@ -71,6 +71,7 @@ def build_spans(run: StoredRun) -> list[Span]:
             _update_span(open_spans[entry.number], entry)
         elif entry.kind in ("start", "signal", "cancel"):
             spans.append(_to_input_span(entry, "pending"))
+    _mark_queued(run.queued_steps, open_spans)
     info = run.info
     spans += [_to_input_span(signal, waiting_status) for signal in run.backlog]
     _add_held([] if info.has_ended else run.held_entries, spans, open_spans)
@@ -88,6 +89,12 @@ def build_spans(run: StoredRun) -> list[Span]:
 def _format_unfinished_steps(entries: list[Entry]) -> str:
     names = dict.fromkeys(name for entry in entries for name in entry.unfinished_steps)
     return f"it ended while steps were in progress: {', '.join(names)}" if names else ""
+
+
+def _mark_queued(numbers: list[int], open_spans: dict[int, Span]) -> None:
+    for number, span in open_spans.items():
+        if number in numbers and span.status == "running":
+            span.status = "queued"
 
 
 def _add_held(entries: list[Entry], spans: list[Span], open_spans: dict[int, Span]) -> None:

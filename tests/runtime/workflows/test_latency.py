@@ -20,7 +20,7 @@ from sixfold.bus.kafka.state import changelog
 from sixfold.testing import Harness, simulation
 from sixfold.worker.committer import Committer
 from sixfold.worker.partition import CommitBatch
-from sixfold.workflows import inbox, store
+from sixfold.workflows import inbox, store, timeline
 from sixfold.workflows.owner import Owner
 from sixfold.workflows.watcher import StatusWatcher
 
@@ -99,6 +99,28 @@ def test_the_next_steps_of_as_many_runs_as_slots_share_their_commits(monkeypatch
             assert len(row_commits) == 10
 
     monkeypatch.setattr(Committer, "_send", count_commits)
+    simulation.run(scenario())
+
+
+def test_a_step_that_waits_for_a_slot_is_shown_as_queued() -> None:
+    async def block() -> None:
+        await asyncio.sleep(5)
+
+    @workflow(steps=[block], concurrency=1)
+    async def single(event: Opened, run: Run) -> None:
+        await run.step(block)
+
+    async def scenario() -> None:
+        async with Harness(single, clock=simulation.VirtualClock()) as harness:
+            statuses = []
+            for run_id in "ab":
+                handle = await harness.client.start(single, Opened(id=run_id))
+                await asyncio.sleep(1)
+                stored = await handle._client.reader.read_run(run_id)
+                assert stored is not None
+                statuses += [span.status for span in timeline.build_spans(stored) if span.kind == "step"]
+            assert statuses == ["running", "queued"]
+
     simulation.run(scenario())
 
 

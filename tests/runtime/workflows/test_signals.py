@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import dataclasses
 import datetime
 import decimal
@@ -161,6 +162,17 @@ async def test_a_request_gets_the_reply_to_its_own_signal() -> None:
         with pytest.raises(RunEndedError, match="does not reach the state 'other'"):
             await handle.wait_for_state("other")
         assert await handle.request(Deposit()) == decimal.Decimal("0.01")
+
+
+async def test_a_reply_to_a_copy_of_its_signal_is_logged() -> None:
+    @workflow(signal_with_start=[Deposit])
+    async def copy_and_reply(account: Account, run: Run) -> None:
+        run.reply(copy.copy(await run.receive(Deposit)))
+
+    async with Harness(copy_and_reply) as harness:
+        with capture_logs() as logs, pytest.raises(RunEndedError, match="without a reply"):
+            await harness.client.get_run(copy_and_reply, "a").request(Deposit())
+    assert [log["run_id"] for log in logs if log.get("action") == "reply.dropped"] == ["a"]
 
 
 @pytest.mark.parametrize("calls_again", [False, True])
