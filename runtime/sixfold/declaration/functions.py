@@ -582,6 +582,11 @@ class Function(Generic[P, R]):
         return self.ordering != "none" and not self.uses_retry_topic and self.extension is None
 
     @property
+    def checks_redrives(self) -> bool:
+        """Whether a worker searches the log before a redrive, for a later event or for a duplicate."""
+        return self.orders_redrives or (self.skips_duplicates and self.extension is None)
+
+    @property
     def sources(self) -> tuple[str, ...]:
         """Returns the topics that the function always reads: its input topics, and its retry topic if it uses one."""
         return (*self.topics, self.retry_topic) if self.uses_retry_topic else self.topics

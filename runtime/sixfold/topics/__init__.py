@@ -158,7 +158,7 @@ def _list_framework_uses(function: AnyFunction) -> Iterator[Use]:
         yield Use(function.retry_topic, (*READ, "Write"), "retries", role="retry")
     else:
         yield Use(function.retry_topic, READ, "redriven dead letters", role="redrive")
-    letter_access = READ if function.orders_redrives else ()
+    letter_access = READ if function.checks_redrives else ()
     yield Use(function.dead_letter_topic, (*WRITE, *letter_access), "dead letters", role="dead-letter")
     pause = build_pause_spec(function.name)
     handled = build_handled_spec(function.name)

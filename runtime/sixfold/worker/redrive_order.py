@@ -2,6 +2,7 @@
 
 Each later event that the function consumes counts, also one that is not handled yet. So the result does not depend on
 which topic the worker fetches first. Only an event that has failed, and is not redriven before the record, does not count.
+The same holds for another delivery of the record's event, because a dead letter waits longer than ids are remembered.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from sixfold.bus.base import LATEST, BusError, BusRejectedError, Record, TopicPa
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
+from sixfold.state.deduplication import Digests, compute_identity_digests
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import dead_letters, decoder, retry
 from sixfold.worker.queues import QueuedRecord
@@ -40,6 +42,10 @@ class _Event(NamedTuple):
     time_us: int
     key: bytes | None
 
+    @property
+    def position(self) -> str:
+        return f"{self.partition.topic}:{self.partition.partition}:{self.offset}"
+
 
 @dataclass
 class _Scan:
@@ -49,10 +55,20 @@ class _Scan:
     """For each failed event: its offset in the retry topic, or infinity while its dead letter waits."""
     events: dict[bytes | None, dict[_Event | TopicPartition, _Event]] = field(default_factory=dict)
     """For each key of a failed event: those events, and the last other event of each partition."""
+    deliveries: dict[Digests, list[_Event]] = field(default_factory=dict)
+    """For the id of each failed event, if the function skips duplicates: the records that have it."""
     next_offsets: dict[TopicPartition, int] = field(default_factory=dict)
     partition_counts: dict[str, int] = field(default_factory=dict)
     request: bytes | None = None
     expires_s: float = 0.0
+
+
+def _find_duplicate(scan: _Scan, item: QueuedRecord, failed: _Event, digests: Digests) -> str:
+    """Returns why `failed` may have been handled in another delivery; empty if it was not."""
+    for event in scan.deliveries.get(digests, ()):
+        if event != failed and scan.redrive_offsets.get(event, -1) < item.record.offset:
+            return f"{event.position} has the same id; unless that has failed too, delete this duplicate"
+    return ""
 
 
 class RedriveOrder:
@@ -73,12 +89,17 @@ class RedriveOrder:
         record, _, redrives = retry.parse_retry_record(item.record)
         failed = self._identify_failed(record)
         is_timer = record.offset < 0
-        if retry.OUT_OF_ORDER in item.record.headers or not redrives or is_timer or failed.key is None:
+        if retry.OUT_OF_ORDER in item.record.headers or not redrives or is_timer:
+            return
+        digests = self._compute_digests(record)
+        is_ordered = self._function.orders_redrives and failed.key is not None
+        if not (is_ordered or digests):
             return
         try:
             async with self._lock:
                 scan = await self._pop_scan(item, failed)  # after an error, it is not used again
-                reason = await self._find_obstacle(scan, item, failed)
+                later_event = await self._find_later_event(scan, item, failed)
+                reason = _find_duplicate(scan, item, failed, digests) or (later_event if is_ordered else "")
                 scan.expires_s = self._monotonic() + IDLE_S_MAX
                 self._scans[item.record.partition] = scan
         except (BusRejectedError, UnknownTopicError) as error:
@@ -100,17 +121,26 @@ class RedriveOrder:
             async with dead_letters.DeadLetters(self._bus, self._function) as letters:
                 async for listed in letters.iter_letters():
                     if listed.letter.partition == failed.partition.partition:
-                        scan.redrive_offsets[self._identify_failed(listed.letter.to_record())] = math.inf
+                        self._add_failed(scan, listed.letter.to_record(), math.inf)
         async for record in self._read_new(scan, item, item.partition.tp):
-            event = self._identify_failed(retry.parse_retry_record(record).record)
-            if is_new or event in scan.redrive_offsets:
-                scan.redrive_offsets[event] = min(record.offset, scan.redrive_offsets.get(event, math.inf))
+            original = retry.parse_retry_record(record).record
+            if is_new or self._identify_failed(original) in scan.redrive_offsets:
+                self._add_failed(scan, original, record.offset)
         if is_new:
             scan.events = {event.key: {} for event in scan.redrive_offsets}
         return scan
 
-    async def _find_obstacle(self, scan: _Scan, item: QueuedRecord, failed: _Event) -> str:
-        """Returns why `failed` must not be handled; empty if it may."""
+    def _add_failed(self, scan: _Scan, record: Record, redrive_offset: float) -> None:
+        event = self._identify_failed(record)
+        scan.redrive_offsets[event] = min(redrive_offset, scan.redrive_offsets.get(event, math.inf))
+        if digests := self._compute_digests(record):
+            scan.deliveries.setdefault(digests, [])
+
+    def _compute_digests(self, record: Record) -> Digests:
+        return compute_identity_digests(record) if self._function.skips_duplicates else ()
+
+    async def _find_later_event(self, scan: _Scan, item: QueuedRecord, failed: _Event) -> str:
+        """Reads the new records into `scan`. Returns why `failed` may undo one of them; empty if it cannot."""
         events = scan.events[failed.key]
         for partition in self._list_partitions(scan.partition_counts, failed):
             await self._read_events(scan, item, partition)
@@ -126,7 +156,7 @@ class RedriveOrder:
             if event.partition == failed.partition:
                 is_later = event.offset > failed.offset
             if is_later and scan.redrive_offsets.get(event, -1) < item.record.offset:
-                return f"its key has the later event {event.partition.topic}:{event.partition.partition}:{event.offset}"
+                return f"its key has the later event {event.position}"
         return ""
 
     def _list_partitions(self, counts: dict[str, int], failed: _Event) -> list[TopicPartition]:
@@ -142,16 +172,19 @@ class RedriveOrder:
     async def _read_events(self, scan: _Scan, item: QueuedRecord, partition: TopicPartition) -> None:
         if partition not in scan.next_offsets:
             first_ms = min(event.time_us for event in scan.redrive_offsets) // 1000
+            if scan.deliveries:
+                first_ms = max(0, first_ms - round(self._function.dedupe_s * 1000))
             offsets = [event.offset for event in scan.redrive_offsets if event.partition == partition]
             scan.next_offsets[partition] = min([await self._bus.offset_at(partition, first_ms), *offsets])
         async for record in self._read_new(scan, item, partition):
-            if record.key is None or record.key not in scan.events:
+            if record.key not in scan.events:
                 continue
             with contextlib.suppress(Exception):  # a record that cannot be decoded here may have been handled
                 if isinstance(self._decode(record), SkipReason):
                     continue
             event = self._identify(record, record.key)
             scan.events[record.key][event if event in scan.redrive_offsets else partition] = event
+            scan.deliveries.get(self._compute_digests(record), []).append(event)
 
     async def _read_new(self, scan: _Scan, item: QueuedRecord, partition: TopicPartition) -> AsyncIterator[Record]:
         start, end = (await self._bus.written_offsets([partition]))[partition]

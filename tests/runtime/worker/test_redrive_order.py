@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import random
 from collections.abc import Sequence
@@ -11,12 +12,12 @@ import pytest
 from structlog.testing import capture_logs
 from tests.support.waiting import wait_until_equal
 
-from sixfold import Batch, Context, Event, PermanentError, Retry, function
+from sixfold import Batch, Context, EffectivelyOnce, Event, PermanentError, Retry, function
 from sixfold.bus.base import BusUnavailableError, TopicPartition, TopicSpec
 from sixfold.clock import SystemClock
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
-from sixfold.testing import Harness
+from sixfold.testing import Harness, simulation
 from sixfold.testing.harness import LIMITS
 from sixfold.worker import redrive_order
 from sixfold.worker.dead_letters import DeadLetter, DeadLetters
@@ -213,3 +214,36 @@ async def test_a_letter_of_key_by_is_compared_with_the_events_of_its_new_key() -
         (letter,) = (await registry.list_waiting(copier)).values()
     assert (registry.handled, letter.key) == ([1, 2], b"0")
     assert "later event register.by-key:" in letter.skipped
+
+
+@pytest.mark.parametrize("retry", [Retry(), Retry(mode="topic")])
+@pytest.mark.parametrize("failure_count", [1, 2])
+def test_a_redrive_does_not_count_an_event_again_whose_id_has_expired(failure_count: int, retry: Retry) -> None:
+    """The event is delivered twice, and the first or both deliveries fail."""
+    counted: list[int] = []
+    failures = [PermanentError("down")] * failure_count
+
+    @function(delivery=EffectivelyOnce(dedupe_s=3), retry=retry)
+    async def count(event: Moved) -> None:
+        if event.number and failures:
+            raise failures.pop()
+        counted.append(event.number)
+
+    async def scenario() -> None:
+        topics = [TopicSpec(name="home.moved", partitions=1)]
+        async with Harness(count, topics=topics, clock=simulation.VirtualClock(), allow_dead_letters=True) as harness:
+            for _ in range(2):
+                await harness.client.publish(Moved(person="ada", number=1), event_id="move-1")
+            for number in range(failure_count):
+                for _ in range(100):
+                    await asyncio.sleep(1)
+                    await harness.publish(Moved(person="bob", number=0))
+                async with DeadLetters(harness.bus, count) as letters:
+                    await letters.redrive({number}, rate_per_s=1000)
+            await asyncio.sleep(60)
+            assert sum(counted) == 1
+            async with DeadLetters(harness.bus, count) as letters:
+                (letter,) = [listed.letter async for listed in letters.iter_letters()]
+            assert "has the same id" in letter.skipped
+
+    simulation.run(scenario())
