@@ -326,8 +326,8 @@ class Incident:
         wrong_keys |= {f"{output.name} of {output.account}" for output in (wrong | missing) - past}
 
         differences = self._reports[-1].outputs
-        listed_wrong = {Output(**event["data"]) for difference in differences for event in difference.sent}
-        listed_missing = {Output(**event["data"]) for difference in differences for event in difference.corrected}
+        listed_wrong = {Output(**difference.sent["data"]) for difference in differences if difference.sent}
+        listed_missing = {Output(**difference.corrected["data"]) for difference in differences if difference.corrected}
         return Mistakes(
             wrong_rows=sorted(wrong_keys),
             sent_again=await self._count_sent_again(sent),

@@ -45,6 +45,7 @@ from sixfold.bus.base import Bus, TopicPartition
 from sixfold.clock import now_ms
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools.repair import session
+from sixfold.devtools.repair.output_files import OutputDifference
 from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.operations import rewind
 from sixfold.operations.tables import exporting, kept_exports
@@ -124,6 +125,10 @@ async def open_incident(
         yield incident
 
 
+def list_cents(output: OutputDifference) -> list[int]:
+    return [event["data"]["cents"] for event in (output.sent, output.corrected) if event]
+
+
 async def test_rows_and_waiting_timers_are_corrected_and_outputs_are_only_listed() -> None:
     async def charge(pay: Pay, ctx: Context, factor: int) -> None:
         ctx.emit(Fee(cents=factor))
@@ -131,7 +136,7 @@ async def test_rows_and_waiting_timers_are_corrected_and_outputs_are_only_listed
 
     async with open_incident(charge) as incident:
         (output,) = (await incident.repair()).outputs
-        assert [event["data"]["cents"] for event in (*output.sent, *output.corrected)] == [2, 1]
+        assert list_cents(output) == [2, 1]
         assert await incident.read() == {"ada": 2}
         assert not (await incident.repair()).rows
         incident.harness.start()
@@ -313,7 +318,7 @@ async def test_an_idle_window_that_is_due_after_the_last_checkpoint_is_closed() 
         await deliver(harness, Pay())
         await harness.advance(3600)
         (output,) = (await incident.repair()).outputs
-        assert [event["data"]["cents"] for event in (*output.sent, *output.corrected)] == [1, 2]
+        assert list_cents(output) == [1, 2]
 
 
 async def test_a_duplicate_shares_the_dead_letter_of_its_batch_unless_it_was_published_later() -> None:
@@ -440,7 +445,7 @@ async def test_a_function_of_plain_records_is_repaired() -> None:
         await harness.publish({"account": "ada"}, topic="payments")
         await harness.advance(datetime.timedelta(minutes=1))
         (output,) = (await incident.repair()).outputs
-        assert [event["data"]["cents"] for event in (*output.sent, *output.corrected)] == [3, 2]
+        assert list_cents(output) == [3, 2]
         assert await incident.read() == {"ada": 2}
         harness.start()
         await harness.advance(datetime.timedelta(days=2))

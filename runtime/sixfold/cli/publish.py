@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import uuid
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Annotated, Any, Self
@@ -26,6 +25,7 @@ from sixfold.bus import binding
 from sixfold.cli import base, completion, output, schema
 from sixfold.cli.command import Result, Verbatim, command, table
 from sixfold.concurrency.waits import Wait
+from sixfold.devtools.repair import output_files
 from sixfold.devtools.samples import build_sample
 from sixfold.errors import SixfoldError, UnknownNameError, UsageError, unknown_name_error
 from sixfold.process import Process
@@ -82,7 +82,7 @@ def publish(
     ] = None,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Publish events of one type, or raw records.
+    """Publish events of one type, raw records, or with only --file the missing outputs of `tables repair`.
 
     Events are checked first, in parts of 50,000 or 64 MiB. If one is invalid, none of its part is stored.
 
@@ -90,6 +90,9 @@ def publish(
 
     Example:  sixfold publish --topic orders --key o-1 --data '{"id": "o-1"}'
     """
+    if file is not None and count == 1 and not any((event_type, topic, data, key, delete, header)):
+        base.run(_publish_missing(ctx, file, as_json=as_json))
+        return
     if (event_type is None) == (topic is None):
         raise UsageError("expected an event type or --topic TOPIC; `sixfold events list` lists the types")
     if delete and (key is None or data is not None or file is not None):
@@ -119,6 +122,28 @@ def _parse_headers(options: Sequence[str]) -> dict[str, str]:
     return headers
 
 
+async def _publish_missing(ctx: typer.Context, file: str, *, as_json: bool) -> None:
+    chunks = _read_records(file, output_files.decode_record)
+    ahead = [await anext(chunks, [])]
+    async with base.process(ctx, ()) as process:
+        with _PublishTracker(as_json=as_json) as tracker:
+            await _store(process, ahead, chunks, tracker)
+
+
+async def _read_records(file: str, decode: Callable[[bytes], bus.NewRecord]) -> AsyncIterator[RecordChunk]:
+    """Raises InputError if `decode` raises ValueError for a line."""
+    chunk: RecordChunk = []
+    for line_number, line in _read_lines(file):
+        try:
+            chunk.append((line_number, decode(line.rstrip(b"\r\n"))))
+        except ValueError as error:
+            raise InputError(f"{file} line {line_number}: {error}") from error
+        if len(chunk) >= CHECKED_EVENTS_MAX:
+            yield chunk
+            chunk = []
+    yield chunk
+
+
 async def _publish_raw(
     ctx: typer.Context,
     topic: str,
@@ -138,16 +163,9 @@ async def _publish_raw(
     def record(value: bytes | None) -> bus.NewRecord:
         return bus.NewRecord(topic=topic, value=value, key=None if key is None else key.encode(), headers=encoded)
 
-    async def read_chunks(file: str) -> AsyncIterator[RecordChunk]:
-        lines = ((line_number, line.rstrip(b"\r\n")) for line_number, line in _read_lines(file))
-        while chunk := [
-            (line_number, record(line)) for line_number, line in itertools.islice(lines, CHECKED_EVENTS_MAX)
-        ]:
-            yield chunk
-
     data, file = source or (None, None)
     if file is not None:
-        chunks = read_chunks(file)
+        chunks = _read_records(file, record)
     else:
         chunks = _repeat(record(None if data is None else data.encode(errors="surrogateescape")), count)
     async with base.process(ctx) as process:

@@ -16,7 +16,8 @@ from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, Verbatim, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
-from sixfold.devtools.repair import session
+from sixfold.declaration.functions import AnyFunction
+from sixfold.devtools.repair import next_steps, session
 from sixfold.devtools.repair.corrections import LISTED_MAX
 from sixfold.operations.tables import exporting, importing, kept_exports, writer
 from sixfold.process import Process
@@ -229,7 +230,9 @@ async def repair_state(
 ) -> Result:
     """Replay the events since an export with the corrected code in --app, and show the rows and outputs that differ.
 
-    It moves no offset and sends no event. A function with resources is rejected. Repeat it after a failure.
+    It moves no offset and sends no event. With --apply, it lists missing, surplus and changed outputs in files beside FILE.
+
+    A function with resources is rejected. Repeat it after a failure.
 
     Example:  sixfold --app app.py tables repair bill bill.jsonl --allow-side-effects --apply
     """
@@ -245,7 +248,9 @@ async def repair_state(
             "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "
             "its own requests and files are real. Check that they may happen again, and add --allow-side-effects"
         )
+    neighbors: dict[str, AnyFunction] = {}
     for application in await released.list_applications(process, catalog):
+        neighbors |= {neighbor.name: neighbor for neighbor in application.load_functions()}
         if function in application.function_names and application.has_open_release:
             raise errors.UsageError(
                 f"a release of {application.name} is open, so the bug may still run; wait for its end"
@@ -262,14 +267,11 @@ async def repair_state(
     async with lock, _mention_pause(process, function):
         await session.repair(process, declared, file, apply=apply, on_report=on_report, force=force)
         is_paused = await pause.read(process.require_bus(), function) is not None
-    advice = f"; continue with `sixfold resume {function}`" if is_paused else ""
-    if not apply:
-        outcome = "nothing was changed; --apply writes the rows"
-    elif reports[-1].corrected_rows:
-        outcome = f"{function} was repaired, and stays right only if its workers run this code{advice}"
-    else:
-        outcome = f"no row of {function} was changed{advice}"
-    return Result({**msgspec.structs.asdict(reports[-1]), "applied": apply, "paused": is_paused}, outcome)
+    report = reports[-1]
+    neighbors |= process.topology.functions
+    advice = next_steps.advise(declared, report, file, list(neighbors.values()), is_applied=apply, is_paused=is_paused)
+    data = {**msgspec.structs.asdict(report), **advice._asdict(), "applied": apply, "paused": is_paused}
+    return Result(data, _render_advice(report, advice, is_applied=apply))
 
 
 @contextlib.asynccontextmanager
@@ -287,6 +289,9 @@ async def _mention_pause(process: Process, function: str) -> AsyncIterator[None]
 def _render_report(report: session.Report) -> list[View]:
     def format_corrected(difference: Any) -> str:
         return _format_value(difference.corrected) if difference.is_reproducible else "(differs between replays)"
+
+    def format_data(fields: Mapping[str, Any] | None) -> str:
+        return "" if fields is None else _format_value(fields.get("data", fields))
 
     views: list[View] = []
     if report.rows:
@@ -306,19 +311,54 @@ def _render_report(report: session.Report) -> list[View]:
         views.append(
             table(
                 report.outputs[:SHOWN_DIFFERENCES_MAX],
-                {"Cause": "cause", "Sent": lambda entry: _format_value(entry.sent), "Corrected": format_corrected},
+                {
+                    "Output": "kind",
+                    "Cause": "cause",
+                    "Sent": lambda entry: format_data(entry.sent),
+                    "Corrected": lambda entry: format_data(entry.corrected),
+                },
             )
         )
+        columns = {
+            "Missing": "missing",
+            "Surplus": "surplus",
+            "Changed": "changed",
+            "Not reproducible": "unreproducible",
+        }
+        views.append(table(report.output_counts, {"Outputs": "name", **columns}))
     views += [
         f"Events replayed: {report.events:,}. Dead letters left out: {report.dead_letters:,}.",
         f"Rows to correct: {report.corrected_rows:,}. Not reproducible, and left alone: {report.unreproducible_rows:,}.",
-        f"Events and windows with other outputs, which are not sent: {report.differing_outputs:,}.",
     ]
+    if report.moved_outputs:
+        views.append(f"Right outputs that were sent for another event, and are not listed: {report.moved_outputs:,}.")
     if max(len(report.rows), len(report.outputs)) > SHOWN_DIFFERENCES_MAX:
         views.append(f"The tables show the first {SHOWN_DIFFERENCES_MAX}; --json lists up to {LISTED_MAX:,}.")
     if report.export:
         views.append(f"The old rows are kept for a week in {report.export}.")
     return [*views, *report.warnings]
+
+
+def _render_advice(report: session.Report, advice: next_steps.Advice, *, is_applied: bool) -> list[View]:
+    name = report.function
+    lines = [
+        f"{output_name} reaches {', '.join(consumers) or 'no function in --app or in a release'}."
+        for output_name, consumers in advice.consumers.items()
+    ]
+    if advice.writers:
+        lines.append(
+            f"The replay takes the events of {', '.join(advice.writers)} as they were sent, so it finds no row that is wrong "
+            f"because of them. For those, repair the function that had the bug, and see {next_steps.GUIDE}."
+        )
+    if not is_applied:
+        lines.append("nothing was changed; --apply writes the rows, and lists the outputs in files")
+    elif not report.corrected_rows:
+        lines.append(f"no row of {name} was changed")
+    else:
+        outcome = f"the rows of {name} were corrected" if advice.next_steps else f"{name} was repaired"
+        lines.append(f"{outcome}; its workers must run this code")
+    lines += [f"To do: {step}" for step in advice.next_steps]
+    return [*lines]
 
 
 def _render_plan(plan: importing.Plan) -> list[View]:

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from sixfold import clock as clocks
-from sixfold import encryption, origin, publisher
+from sixfold import encryption, origin
 from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record
 from sixfold.concurrency.context_variables import copy_context
 from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.window_specs import WINDOW_END_HEADER
 from sixfold.devtools import dry_run, recording
 from sixfold.invocation.context import Context
 from sixfold.invocation.effects import Effects
@@ -22,7 +23,6 @@ from sixfold.state.overlay import TableReader
 from sixfold.state.window_store import WindowChanges, open_store
 from sixfold.worker import retry
 from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP, format_window_id
-from sixfold_events import is_event
 
 
 class RecordClock:
@@ -117,20 +117,23 @@ class Replayer:
         for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
             record = None
             if (event := copy_context().run(spec.result, window)) is not None:
-                record = self._encode_result(event, window, number)
+                record = await self._encode_result(event, spec, window, number)
             results.append(WindowResult(format_window_id(spec, number, window), record))
         self._rows.apply_writes(changes.encode())
         return results
 
-    def _encode_result(self, result: object, window: windows.ClosedWindow, number: int) -> NewRecord:
-        cause = Record("", number, -1, 0, window.key.encode(), None, ())
-        effects = Effects(self._function, cause, self._process, self._rows, keeps_objects=True)
-        Context(effects).emit(result)
-        (output,) = effects.emitted
-        event = encryption.redact(output.event) if is_event(output.event) else output.event
-        return publisher.create_record(
-            event, source="/replay", clock=self._process.clock, key=effects.select_key(output)
-        )
+    async def _encode_result(
+        self, result: object, spec: windows.Spec, window: windows.ClosedWindow, number: int
+    ) -> NewRecord:
+        """Returns the record that a worker sends, with its id."""
+        headers = [("ce_id", format_window_id(spec, number, window).encode())]
+        cause = Record(spec.name, number, -1, 0, window.key.encode(), None, headers)
+        effects = Effects(self._function, cause, self._process, self._rows)
+        Context(effects).emit(result, headers={WINDOW_END_HEADER: str(window.end_ms)})
+        if encryption.emits_encrypted_fields(self._function):
+            await effects.encrypt()
+        (record,) = effects.encode_outputs()
+        return record
 
 
 def _compute_digests(record: Record) -> deduplication.Digests:

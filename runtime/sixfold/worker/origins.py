@@ -116,7 +116,7 @@ class OriginReader:
         name = writer.decode(errors="replace")
         if writer in self.writers.names:
             cause = (
-                "it comes from a timer, or its function did not know this one when it wrote it; if that function still "
+                "it comes from a timer or a repair, or its function did not know this one when it wrote it; if that function still "
                 "runs without this one in its application, restart it with --app"
             )
         elif name not in self._topology.functions and name != self._function.name:

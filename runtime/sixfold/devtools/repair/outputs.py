@@ -8,8 +8,8 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 import apsw
 import msgspec
@@ -31,21 +31,42 @@ from sixfold_events import DecodeError, cloudevents
 
 _UNSENT_TIMERS_MAX = 100
 """How many more indexes of derived ids are tried than a cause has outputs."""
+ID_SEPARATOR = "-"
+"""It precedes the number that a missing output gets if another output has its id."""
+REPAIR_HEADER = "sixfold-repair"
+"""In a missing output that a user has published: a time in the period in which it was due, in Unix milliseconds."""
 
 
-class OutputDifference(msgspec.Struct, frozen=True, kw_only=True):
-    """The outputs of one event or window that the corrected code would not have sent, and those that it would have."""
+class Output(NamedTuple):
+    event_id: str = ""
+    content: bytes = b""
+    """The result of `Outputs.describe`."""
+    record: bytes = b""
+    """A `NewRecord` as MessagePack."""
+    position: int = 0
+    """Of a replayed output: it ascends in the order of the replay."""
+
+
+class Comparison(NamedTuple):
+    """All outputs of an event or a window for which the first replay has other ones than were sent."""
 
     cause: str
-    """The id of the event, or WINDOWS/PARTITION/START_MS/KEY."""
-    sent: list[dict[str, Any]]
-    corrected: list[dict[str, Any]]
-    is_reproducible: bool
+    sent: list[Output]
+    first: list[Output]
+    second: list[bytes]
+    """Only their content."""
+
+    def list_only_sent(self) -> list[Output]:
+        return list(_subtract(self.sent, self.first))
+
+    def list_only_corrected(self) -> list[Output]:
+        return list(_subtract(self.first, self.sent))
 
 
 class _Sent(NamedTuple):
     event_id: str
     content: bytes
+    record: bytes
     timestamp_ms: int
     window_end_ms: int | None
 
@@ -61,8 +82,8 @@ class Outputs:
         self._function = function
         self._positions: dict[TopicPartition, int] = {}
         self._execute(
-            "CREATE TABLE sent (cause, id, content, type, timestamp_ms, window_end_ms, UNIQUE (cause, id, content));"
-            "CREATE TABLE replayed (replay, cause, id, content, is_provisional, UNIQUE (replay, cause, id, content));"
+            "CREATE TABLE sent (cause, id, content, type, timestamp_ms, window_end_ms, record, UNIQUE (cause, id, content));"
+            "CREATE TABLE replayed (replay, cause, id, content, is_provisional, record, UNIQUE (replay, cause, id, content));"
             "CREATE TABLE causes (cause, source_key, UNIQUE (cause, source_key));"
             "CREATE TABLE exported_timers (id PRIMARY KEY); CREATE TABLE waiting_timers (id PRIMARY KEY)"
         )
@@ -106,10 +127,11 @@ class Outputs:
             attributes.id,
             await self.describe(record),
             attributes.type,
-            record.timestamp_ms,
+            int(dict(record.headers).get(REPAIR_HEADER) or record.timestamp_ms),
             end_ms,
+            _encode(record),
         )
-        self._execute("INSERT OR IGNORE INTO sent VALUES (?, ?, ?, ?, ?, ?)", row)
+        self._execute("INSERT OR IGNORE INTO sent VALUES (?, ?, ?, ?, ?, ?, ?)", row)
 
     def add_event(self, event_id: str, record: Record) -> None:
         """Notes a replayed event."""
@@ -121,17 +143,15 @@ class Outputs:
         """Notes a window that a replay has closed, with its result."""
         self._execute("INSERT OR IGNORE INTO causes VALUES (?, x'')", (cause,))
         if record is not None:
-            self._execute(
-                "INSERT OR IGNORE INTO replayed VALUES (?, ?, '', ?, 0)", (replay, cause, await self.describe(record))
-            )
+            await self.add_replayed(replay, record)
 
     async def add_replayed(self, replay: int, record: NewRecord, *, is_provisional: bool = False) -> None:
         """Notes an output of a replay. A provisional one counts until the next `read_sent`."""
         attributes = cloudevents.parse_attributes(record.headers, 0, record.value)
         row = replay, attributes.causation_id, attributes.id, await self.describe(record), is_provisional
         self._execute(
-            "INSERT INTO replayed VALUES (?, ?, ?, ?, ?5) ON CONFLICT DO UPDATE SET is_provisional = is_provisional AND ?5",
-            row,
+            "INSERT INTO replayed VALUES (?, ?, ?, ?, ?5, ?) ON CONFLICT DO UPDATE SET is_provisional = is_provisional AND ?5",
+            (*row, None if replay else _encode(record, record.partition)),
         )
 
     def add_exported_timer(self, record: NewRecord) -> None:
@@ -161,29 +181,30 @@ class Outputs:
         ).get
         return count
 
-    def compare(self, live: RowStore, corrected: RowStore, period_ms: range) -> Iterator[OutputDifference]:
+    def compare(self, live: RowStore, corrected: RowStore, period_ms: range) -> Iterator[Comparison]:
         """`period_ms` lasts from the export to the snapshot `live`. Raises UsageError if a window would close again."""
         for (cause,) in self._execute(
             "SELECT DISTINCT cause FROM (SELECT cause, content, 1 AS count FROM sent UNION ALL"
             " SELECT cause, content, -1 FROM replayed WHERE replay = 0) GROUP BY cause, content HAVING sum(count) ORDER BY cause"
         ):
-            sent = collections.Counter(self._select_sent(cause, live, corrected, period_ms))
-            first = self._count_replayed(0, cause)
-            if sent != first:
-                yield OutputDifference(
-                    cause=cause,
-                    sent=list(map(msgspec.json.decode, (sent - first).elements())),
-                    corrected=list(map(msgspec.json.decode, (first - sent).elements())),
-                    is_reproducible=first == self._count_replayed(1, cause),
-                )
+            sent = [
+                Output(output.event_id, output.content, output.record)
+                for output in self._select_sent(cause, live, corrected, period_ms)
+            ]
+            first = self._list_replayed(0, cause)
+            if sorted(output.content for output in sent) != sorted(output.content for output in first):
+                yield Comparison(cause, sent, first, [output.content for output in self._list_replayed(1, cause)])
 
-    def _count_replayed(self, replay: int, cause: str) -> collections.Counter[bytes]:
-        rows = self._execute("SELECT content FROM replayed WHERE replay = ? AND cause = ?", (replay, cause))
-        return collections.Counter(content for (content,) in rows)
+    def _list_replayed(self, replay: int, cause: str) -> list[Output]:
+        query = "SELECT id, content, record, rowid FROM replayed WHERE replay = ? AND cause = ? ORDER BY rowid"
+        return list(map(Output._make, self._execute(query, (replay, cause))))
 
-    def _select_sent(self, cause: str, live: RowStore, corrected: RowStore, period_ms: range) -> Iterator[bytes]:
+    def _select_sent(self, cause: str, live: RowStore, corrected: RowStore, period_ms: range) -> Iterator[_Sent]:
         """Omits what was sent before the export or after the snapshot, also for another event with this id."""
-        query = "SELECT id, content, timestamp_ms, window_end_ms FROM sent WHERE cause = ? AND id NOT IN waiting_timers"
+        query = (
+            "SELECT id, content, record, timestamp_ms, window_end_ms FROM sent"
+            " WHERE cause = ? AND id NOT IN waiting_timers ORDER BY rowid"
+        )
         outputs = list(map(_Sent._make, self._execute(query, (cause,))))
         source_keys = [
             key.decode() for (key,) in self._execute("SELECT source_key FROM causes WHERE cause = ?", (cause,))
@@ -192,10 +213,12 @@ class Outputs:
         own_ids = {
             cloudevents.derive_event_id(self._function.name, key, index) for key in source_keys for index in indexes
         }
+        own_ids.update(output.event_id for output in self._list_replayed(0, cause))  # a user may have published them
         for output in outputs:
             if output.window_end_ms is None:
-                if output.event_id in own_ids or self._execute("SELECT ? IN exported_timers", (output.event_id,)).get:
-                    yield output.content
+                event_id, _, _ = output.event_id.partition(ID_SEPARATOR)
+                if event_id in own_ids or self._execute("SELECT ? IN exported_timers", (event_id,)).get:
+                    yield output
                 continue
             table, number, start_ms, key = cause.split("/", 3)
             row = table, int(number), windows.format_window_key(key, int(start_ms), output.window_end_ms)
@@ -207,7 +230,19 @@ class Outputs:
                     "repeat the repair when later events would have closed it"
                 )
             if source_keys or output.timestamp_ms in period_ms:
-                yield output.content
+                yield output
+
+
+def _encode(record: NewRecord | Record, partition: int | None = None) -> bytes:
+    return msgspec.msgpack.encode(NewRecord(record.topic, record.value, record.key, list(record.headers), partition))
+
+
+def _subtract(outputs: Iterable[Output], others: Iterable[Output]) -> Iterator[Output]:
+    remaining = collections.Counter(other.content for other in others)
+    for output in outputs:
+        remaining[output.content] -= 1
+        if remaining[output.content] < 0:
+            yield output
 
 
 def _has_window_with_same_start(rows: RowStore, table: str, number: int, window_key: bytes) -> bool:

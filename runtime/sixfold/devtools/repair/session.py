@@ -10,6 +10,7 @@ Each event is replayed twice: with the time of its record, and with the current 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -22,8 +23,10 @@ from sixfold.bus.base import OffsetAndMetadata, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools.repair.corrections import LISTED_MAX, Corrections, RowDifference
+from sixfold.devtools.repair.differences import Differences, OutputCount
 from sixfold.devtools.repair.inputs import Handled, Input, Inputs, read_checkpoint
-from sixfold.devtools.repair.outputs import OutputDifference, Outputs
+from sixfold.devtools.repair.output_files import OutputDifference
+from sixfold.devtools.repair.outputs import Comparison, Outputs
 from sixfold.devtools.repair.replays import PartitionReplay
 from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.devtools.replayer import Replayer
@@ -52,7 +55,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The events that were left out. A redrive handles them."""
     corrected_rows: int
     unreproducible_rows: int
-    differing_outputs: int
+    output_counts: list[OutputCount]
+    moved_outputs: int
+    """They were sent for another event than they should have been, and are not listed."""
     rows: list[RowDifference]
     outputs: list[OutputDifference]
     warnings: list[str]
@@ -81,7 +86,7 @@ async def repair(
     on_report: Callable[[Report], None],
     force: bool = False,
 ) -> None:
-    """Calls `on_report`, and with `apply` then writes the rows. The handler is called twice for each event.
+    """Calls `on_report`, and with `apply` then writes the rows and `output_files`. The handler is called twice for each event.
 
     Code that reads the system's clock or the module `random` needs `force` to write rows. So does a data directory in
     which the old state cannot be saved.
@@ -90,7 +95,7 @@ async def repair(
     """
     check_function(function)
     bus = process.require_bus()
-    for cls in function.written_classes if function.timers else ():  # a stored timer needs the id of its schema
+    for cls in function.written_classes:  # a stored timer and a missing output need the id of their schema
         await resolver.get_schema_prefix(process, cls)
     with row_store.open_database() as database:
         live = await Snapshot.take(database, bus, function)
@@ -116,6 +121,8 @@ async def repair(
                 session.check_stable(report)
             on_report(msgspec.structs.replace(report, export=export))
             await session.write(interruption)
+        if function.emits:
+            session.differences.write_files(path)
 
 
 class _Session:
@@ -155,6 +162,7 @@ class _Session:
             database, process, function, _list_handled(file.offsets, file.rows), file.head.revision.time_ms
         )
         self._outputs = Outputs(database, process, function)
+        self.differences = Differences(database, process.registry, file.head.time_ms)
         for number in range(partitions):
             for _, row in file.rows.scan(timers.TABLE, number):
                 self._outputs.add_exported_timer(timers.decode(row).record())
@@ -188,26 +196,25 @@ class _Session:
             times_ms = {n: origin.get_time_us(read_checkpoint(live.rows, n).frontier) // 1000 for n in live.numbers}
         self._writes = writer.Writes(live, now_ms)
         corrections = Corrections(self._function, self._writes, self._first, self._second, self._outputs, times_ms)
-        outputs: list[OutputDifference] = []
-        output_count = 0
+        self.differences.clear()
         with Wait("comparing rows and outputs"):
             corrections.compare_rows(may_agree_by_chance=bool(self._unstable_calls.descriptions))
             for number in live.numbers:
                 await corrections.compare_timers(number)
-            for difference in self._outputs.compare(live.rows, self._first, range(self._head.time_ms + 1, started_ms)):
-                self._check_feedback(difference)
-                output_count += 1
-                if output_count <= LISTED_MAX:
-                    outputs.append(difference)
+            for comparison in self._outputs.compare(live.rows, self._first, range(self._head.time_ms + 1, started_ms)):
+                self._check_feedback(comparison)
+                self.differences.add(comparison)
+            moved_count = self.differences.cancel_moved()
         return Report(
             function=self._function.name,
             events=self._inputs.count - self._dead_letters,
             dead_letters=self._dead_letters,
             corrected_rows=corrections.corrected_count,
             unreproducible_rows=corrections.unreproducible_count,
-            differing_outputs=output_count,
+            output_counts=self.differences.count(),
+            moved_outputs=moved_count,
             rows=sorted(corrections.differences, key=lambda row: (row.table, row.key, row.partition)),
-            outputs=outputs,
+            outputs=list(itertools.islice(self.differences.iterate(), LISTED_MAX)),
             warnings=list(self._list_warnings(corrections)),
         )
 
@@ -300,9 +307,10 @@ class _Session:
         for replay in replays:
             await replay.finish(read_checkpoint(self._live.rows, number).frontier, self._live.rows, now_ms)
 
-    def _check_feedback(self, difference: OutputDifference) -> None:
+    def _check_feedback(self, comparison: Comparison) -> None:
         function = self._function
-        outputs = (*difference.sent, *difference.corrected)
+        differing = (*comparison.list_only_sent(), *comparison.list_only_corrected())
+        outputs = [msgspec.json.decode(output.content) for output in differing]
         types = {output["type"] for output in outputs} & {cls.__event__.type for cls in function.on}
         plain_topics = {output["topic"] for output in outputs if function.plain_inputs or not output["type"]}
         types |= {
@@ -310,7 +318,7 @@ class _Session:
         }
         if types:
             raise errors.UsageError(
-                f"for {difference.cause}, this code sends itself another {min(types)} than {self._function.name} did, so the "
+                f"for {comparison.cause}, this code sends itself another {min(types)} than {self._function.name} did, so the "
                 "replay would read the wrong one; correct the rows with `sixfold tables import`"
             )
 
@@ -330,7 +338,7 @@ class _Session:
         if function.ordering != "time" and any(map(any, indexes)):
             yield "Rows with ttl_s expire by the clock. After an outage, a row that depends on them can differ without a bug."
         for topic in sorted(self._outputs.incomplete_topics):
-            yield f"{topic} may have lost outputs, which are then listed as not sent."
+            yield f"{topic} may have lost outputs, which are then listed as missing. Do not publish those again."
         if encryption.emits_encrypted_fields(function):
             yield "Encrypted fields of outputs and timers are not compared."
         if self._live.problem and not self.is_repeated:

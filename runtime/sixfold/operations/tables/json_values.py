@@ -10,6 +10,7 @@ import contextlib
 import datetime
 import decimal
 import math
+import zlib
 from typing import Any
 
 import msgspec
@@ -41,6 +42,11 @@ def to_msgpack(text: bytes) -> bytes:
     """Raises one of `ERRORS`."""
     value = _DECODER.decode(text)
     return msgspec.msgpack.encode(_resolve_tags(value) if _TAG_START in text else value)
+
+
+def compute_checksum(value: Any) -> str:
+    """Returns a checksum of parsed JSON, by which a reader notices that it was edited."""
+    return f"{zlib.crc32(msgspec.json.encode(value, order='sorted')):08x}"
 
 
 def _add_tags(value: Any) -> Any:
