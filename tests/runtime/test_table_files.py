@@ -24,6 +24,7 @@ from tests.support.pages import ROOT, Page
 from tests.support.waiting import CLOCK, deliver
 
 from sixfold import Context, Event, Tumbling, errors, function
+from sixfold.bus import binding
 from sixfold.bus.base import Bus, State
 from sixfold.clock import now_ms
 from sixfold.declaration.functions import AnyFunction
@@ -130,6 +131,37 @@ async def test_a_renamed_function_continues_with_all_kinds_of_state(tmp_path: Pa
         assert await harness.table(renamed, "profiles") == {"ada": Profile(1)}
         assert sorted(note.text for note in await harness.emitted(Note)) == ["1", "far", "near"]
         assert b"ada" not in await harness.table_rows(renamed, "recent")
+
+
+@pytest.mark.parametrize("event_format", ["avro", "json", "cloudevents", "plain"])
+async def test_the_data_of_a_timer_can_be_read_and_corrected(tmp_path: Path, event_format: Any) -> None:
+    is_plain = event_format == "plain"
+
+    class Reminder(Event, topic="reminders", key="user", format="json" if is_plain else event_format):
+        user: str
+        text: str
+
+    @function(on=Visit, emits="reminders" if is_plain else Reminder, timers=True)
+    async def remind(visit: Visit, ctx: Context) -> None:
+        fields = {"user": visit.user, "text": f"wrong {visit.user}"}
+        ctx.schedule(datetime.timedelta(hours=1), fields if is_plain else Reminder(**fields))
+
+    async with Harness(remind) as harness:
+        await deliver(harness, Visit(user="ada", at_ms=0), Visit(user="bob", at_ms=0))
+        await harness.stop()
+        texts = [json.dumps(line, sort_keys=True) for line in await export(harness.bus, remind, tmp_path)]
+        assert not (await import_lines(harness.bus, remind, tmp_path, texts)).tables
+        (line,) = (text for text in texts if "wrong ada" in text)
+        for old, new, reason in [] if is_plain else [('"ada"', '"eve"', "the key"), ('"text"', '"txt"', "field text")]:
+            with pytest.raises(errors.UsageError, match=f"import.jsonl:1: .*{reason}"):
+                await import_lines(harness.bus, remind, tmp_path, [line.replace(old, new)])
+        await import_lines(harness.bus, remind, tmp_path, [line.replace("wrong ada", "right")], harness.clock)
+        harness.start()
+        await harness.advance(datetime.timedelta(hours=2))
+        records = await harness.records("reminders")
+        assert all(map(binding.is_original, records))
+        events = await (harness.emitted("reminders", Reminder) if is_plain else harness.emitted(Reminder))
+        assert sorted(event.text for event in events) == ["right", "wrong bob"]
 
 
 async def test_an_invalid_file_names_its_line_and_changes_nothing(tmp_path: Path) -> None:
@@ -248,7 +280,7 @@ async def test_an_interrupted_import_keeps_the_function_paused_until_it_is_repea
 def test_the_commands_of_the_page_do_what_it_says(tmp_path: Path) -> None:
     application, *commands = Page(ROOT / "docs" / "operations" / "repair.md").blocks
     (tmp_path / application.file).write_text(application.text)
-    script = "".join(block.text for block in commands)
+    script = "".join(block.text for block in commands if block.kind == "bash")
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     assert '{"balance": 700}' in releases.run("bash", "-euc", script, cwd=tmp_path, PATH=path)
     assert '"eve"' not in (tmp_path / "total.jsonl").read_text()

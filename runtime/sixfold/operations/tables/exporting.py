@@ -15,7 +15,7 @@ from sixfold.bus.base import Bus
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import private_files
-from sixfold.operations.tables import json_values, lines, row_store
+from sixfold.operations.tables import json_values, lines, row_store, timer_data
 from sixfold.operations.tables.snapshot import Snapshot
 from sixfold.state import rows, timers, windows
 from sixfold.topics import TICKS
@@ -108,7 +108,7 @@ def is_derived(function: AnyFunction, table: str, key: bytes) -> bool:
 def _to_line(row: row_store.Row, function: AnyFunction) -> lines.Line:
     table, number, key, stored = row
     if table == timers.TABLE:
-        value = lines.TimerValue(**msgspec.structs.asdict(timers.decode(stored)))
+        value = timer_data.add(lines.TimerValue(**msgspec.structs.asdict(timers.decode(stored))), function)
         return lines.Timer(timer=key.removeprefix(timers.FAR_PREFIX).decode(), partition=number, value=value)
     is_readable = table in function.tables and key < rows.INDEX_START
     if any(spec.name == table for spec in function.windows):

@@ -16,7 +16,7 @@ from sixfold.bus.base import ROW_BYTES_MAX, OffsetAndMetadata, TopicPartition
 from sixfold.bus.partitioner import NULL_KEY_PARTITION, PARTITIONERS
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
-from sixfold.operations.tables import json_values, lines
+from sixfold.operations.tables import json_values, lines, timer_data
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.operations.tables.snapshot import Snapshot
 from sixfold.state import declarations, ownership, rows, timers, windows
@@ -190,7 +190,8 @@ class FileReader:
             )
         if is_new and self.head is None:
             self._check_timer_name(line)
-        self._put(timers.TABLE, line.partition, name, line.value.encode() if line.value else None)
+        stored = msgspec.msgpack.encode(timer_data.apply(line.value, function).to_timer()) if line.value else None
+        self._put(timers.TABLE, line.partition, name, stored)
 
     def _check_timer_name(self, line: lines.Timer) -> None:
         name = line.timer.removeprefix(timers.NAMED_PREFIX)

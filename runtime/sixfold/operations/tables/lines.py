@@ -66,9 +66,12 @@ class TimerValue(_Line, frozen=True, kw_only=True):
     partition: _Natural | None = None
     set_ms: _Natural = 0
     corrections: _Natural = 0
+    data: msgspec.Raw = msgspec.Raw()
+    """`value` as JSON. It replaces `value` if `checksum` shows that it was edited; see `timer_data.py`."""
+    checksum: str = ""
 
-    def encode(self) -> bytes:
-        return msgspec.msgpack.encode(timers.Timer(**msgspec.structs.asdict(self)))
+    def to_timer(self) -> timers.Timer:
+        return timers.Timer(*(getattr(self, name) for name in timers.Timer.__struct_fields__))
 
 
 class Timer(_Line, frozen=True, kw_only=True):
