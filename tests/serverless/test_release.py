@@ -92,7 +92,9 @@ def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(six
     assert '"key":"ada","value":1' in export.read_text()
     shop.add("ada")
     shop.read_results(2)
-    assert shop.call("releases", "rollback", "shop-count", "--force")["number"] == 1
+    output = sixfold.run_ok("releases", "rollback", "shop-count", "--force")
+    assert f"tables repair shop-count {export} --allow-side-effects" in output
+    assert shop.describe()["releases"][0]["number"] == 1
     shop.add("ada")
     results = [(result["total"], result["label"]) for result in shop.read_results(3)]
     assert results == [(1, "one-secret"), (2, "two-secret"), (3, "one-secret")]

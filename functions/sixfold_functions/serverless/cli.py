@@ -133,7 +133,8 @@ async def release(
             archive = await _pack(call.process, code, env_files or ())
             started = await start(archive.data, replace(options, entry_point=archive.entry_point), source=str(code))
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
-    return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
+        advice = view.advise_repair(await client.find_exports(call.process, ended))
+    return Result(ended, [view.format_result(ended), *advice], exit_code=int(ended.has_failed))
 
 
 def _locate_code(file: Path | None, image: str | None, pod_template: Path | None) -> Path | client.Image:
@@ -242,8 +243,9 @@ async def rollback(
     async with _open_call(ctx, "UpdateAlias", name) as call:
         started = await client.start_rollback(call, name, number=to, force=force, redrive=redrive)
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
+        advice = [*view.advise_redrive(ended), *view.advise_repair(await client.find_exports(call.process, ended))]
     has_failed = ended.has_failed if ended.is_rollback else ended.state is client.ReleaseState.RELEASED
-    return Result(ended, [view.format_result(ended), *view.advise_redrive(ended)], exit_code=int(has_failed))
+    return Result(ended, [view.format_result(ended), *advice], exit_code=int(has_failed))
 
 
 @command(app)

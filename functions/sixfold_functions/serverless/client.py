@@ -52,6 +52,7 @@ from sixfold_functions.serverless.model import (
     Release,
     ReleaseState,
     Secrets,
+    TableExport,
     Version,
 )
 from sixfold_functions.serverless.pauses import list_paused
@@ -73,6 +74,7 @@ __all__ = [
     "derive_name",
     "describe",
     "describe_release",
+    "find_exports",
     "follow",
     "format_arn",
     "list_applications",
@@ -387,6 +389,21 @@ async def describe_release(call: iam.ApiCall, name: str, release_id: str) -> Rel
     if release is None or release.application != name:
         raise errors.UnknownNameError(f"{name[:100]} has no release {release_id[:100]}")
     return release
+
+
+async def find_exports(process: Process, ended: Release) -> list[TableExport]:
+    """Returns the exports from before the versions that `ended` has taken back. The caller checks the permission."""
+    if ended.is_rollback and ended.state is ReleaseState.RELEASED:
+        releases = changes.list_releases(await STORE.read(process), ended.application)
+        successors = (
+            release
+            for release in releases
+            if release.previous_number == ended.number and not (release.is_rollback or release.has_failed)
+        )
+        exports = next(successors, ended).exports
+    else:
+        exports = ended.exports if ended.has_failed else ()
+    return [export for export in exports if export.path]
 
 
 async def read_tags(process: Process, name: str) -> dict[str, str]:

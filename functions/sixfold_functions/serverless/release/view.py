@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -111,6 +112,16 @@ def advise_redrive(release: Release) -> list[View]:
         return []
     commands = [f"  sixfold dlq redrive {name} --all" for name in release.left_letters.counts]
     return ["To redrive them, with any older ones (add --out-of-order if their keys have later events):", *commands]
+
+
+def advise_repair(exports: Sequence[TableExport]) -> list[View]:
+    """Returns the commands that check the rows which a version has written before its rollback."""
+    commands = [
+        f"  sixfold --app APP tables repair {export.function} {shlex.quote(export.path)} --allow-side-effects"
+        for export in exports
+    ]
+    heading = "The rows and events of the replaced version stay. To find wrong ones, replay from the export before it:"
+    return [heading, *commands] if commands else []
 
 
 def format_applications(descriptions: Sequence[Description], health: Mapping[str, Sequence[Health]]) -> View:
