@@ -10,10 +10,10 @@ import subprocess
 import sys
 from typing import Any, NamedTuple
 
-from tests.support import brokers
+from tests.support import brokers, programs
 
 from bench.broker import create_directory
-from bench.repair import exports, histories, large_table
+from bench.repair import application, exports, histories, large_table
 from sixfold.bus import open_bus
 
 EXPORTS = 20
@@ -25,6 +25,15 @@ MOVE_TEST = "tests/integration/test_order_service.py::test_move_to_kafka_loses_n
 class Result(NamedTuple):
     values: dict[str, Any]
     has_passed: bool
+
+
+async def _measure_application(url: str) -> Result:
+    if problem := programs.provide("jq"):
+        sys.exit(problem)
+    with create_directory() as directory:
+        async with open_bus(url, data_dir=directory) as bus:
+            report = await application.measure(bus, directory, customers=40, bug_days=10)
+    return Result(report._asdict(), report.has_passed)
 
 
 async def _measure_exports(url: str) -> Result:
@@ -56,7 +65,12 @@ def _check_move() -> Result:
     return Result({"nothing_lost_or_repeated": has_passed}, has_passed)
 
 
-PARTS = {"histories": _measure_histories, "exports": _measure_exports, "large-table": _measure_large_table}
+PARTS = {
+    "application": _measure_application,
+    "histories": _measure_histories,
+    "exports": _measure_exports,
+    "large-table": _measure_large_table,
+}
 
 
 def main() -> int:

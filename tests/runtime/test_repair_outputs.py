@@ -76,7 +76,8 @@ async def test_the_files_turn_the_sent_outputs_into_the_right_ones(seed: int) ->
 
     @function(on=Step, emits=[Charge, Refund], tables="totals")
     async def book(step: Step, ctx: Context) -> None:
-        for event in (right if incident.factor == 1 else wrong)[step.number] if step.number >= 0 else ():
+        outputs = right if incident.factor == 1 else wrong
+        for event in outputs[step.number] if step.number >= 0 else ():
             ctx.emit(event)
 
     @function(on=[Charge, Refund], delivery="effectively-once")

@@ -14,6 +14,7 @@ PACKAGES = {
     "curl": "curl",
     "git-lfs": "git-lfs",
     "ip": "iproute2",
+    "jq": "jq",
     "nginx": "nginx",
     "prometheus": "prometheus",
     "setfacl": "acl",

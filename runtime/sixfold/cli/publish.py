@@ -124,7 +124,7 @@ def _parse_headers(options: Sequence[str]) -> dict[str, str]:
 
 async def _publish_missing(ctx: typer.Context, file: str, *, as_json: bool) -> None:
     chunks = _read_records(file, output_files.decode_record)
-    ahead = [await anext(chunks, [])]
+    ahead: list[RecordChunk] = [await anext(chunks, [])]
     async with base.process(ctx, ()) as process:
         with _PublishTracker(as_json=as_json) as tracker:
             await _store(process, ahead, chunks, tracker)
