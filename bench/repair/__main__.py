@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from tests.support import brokers, programs
 
 from bench.broker import create_directory
-from bench.repair import application, exports, histories, large_table
+from bench.repair import application, exports, growth, histories, large_table
 from sixfold.bus import open_bus
 
 EXPORTS = 20
@@ -58,6 +58,12 @@ async def _measure_histories(url: str) -> Result:
     return Result(report._asdict(), report.repaired == report.histories and not has_mistakes)
 
 
+async def _measure_growth(url: str) -> Result:
+    report = await asyncio.to_thread(growth.measure, url, range(10 if url.startswith("kafka:") else 200))
+    has_mistakes = report.wrong_rows or report.wrong_windows or report.wrong_timers
+    return Result(report._asdict(), report.grown == report.histories and not has_mistakes)
+
+
 def _check_move() -> Result:
     """Runs the test that moves example 11. With CI=true, a skip is a failure."""
     command = [sys.executable, "-m", "pytest", "--quiet", MOVE_TEST]
@@ -70,6 +76,7 @@ PARTS = {
     "histories": _measure_histories,
     "exports": _measure_exports,
     "large-table": _measure_large_table,
+    "growth": _measure_growth,
 }
 
 

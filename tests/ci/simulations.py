@@ -30,6 +30,7 @@ SIMULATIONS = (
     Simulation("careless", range(10, 80), new_seeds=60),
     Simulation("changes", range(0), new_seeds=80),
     Simulation("repair", range(0), new_seeds=40),
+    Simulation("grow", range(0), new_seeds=30),
     Simulation("rate", range(0), new_seeds=20),
 )
 

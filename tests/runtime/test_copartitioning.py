@@ -110,7 +110,7 @@ async def test_a_model_in_the_partition_of_another_key_stops_a_function_with_key
 async def test_partitions_added_while_a_function_was_down_are_noticed(name: str) -> None:
     """Ids of handled events are an exception: they are forgotten after `dedupe_s` anyway."""
     rejected = pytest.raises(
-        DeclarationError, match=r"shop.orders has 6 partitions, but had 3 .*grow down --keep-state"
+        DeclarationError, match=r"shop.orders has 6 partitions, but had 3 .*grow down --partitions N"
     )
     async with Harness(KEYED[name](name="down", on=Order), topics=topic_pair(3, 3)) as harness:
         await deliver(harness, Order(number=1))

@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
-from tests.runtime.test_grow import Shop
+from tests.runtime.test_grow import Shop, simulated
 from tests.runtime.test_pause import BOTH_BUSES
-from tests.runtime.worker.test_hot_keys import Call, Customers, list_calls, list_others, read_finished
+from tests.runtime.worker.test_hot_keys import Call, Customers, list_calls, list_others
 from tests.support import brokers, buses, naming
 from tests.support.waiting import CLOCK, eventually
 
@@ -33,7 +32,7 @@ from sixfold.operations.tables import exporting, importing
 from sixfold.release.checks import continuity
 from sixfold.release.checks.protocol import Manifest
 from sixfold.testing import LIMITS, Harness, simulation
-from sixfold.worker import changes
+from sixfold.worker import changes, pause
 from sixfold.worker.dead_letters import DeadLetters
 from sixfold_functions.serverless.canary import watch
 
@@ -43,17 +42,6 @@ BACKLOG_S_MAX = 600
 """In virtual time."""
 OTHERS = {f"other-{number}": 1 for number in range(10)}
 ROWS = {"hot": HOT, **OTHERS}
-
-
-def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @functools.wraps(test)
-    def run(**arguments: Any) -> None:
-        async def scenario() -> None:
-            await test(**arguments)
-
-        simulation.run(scenario())
-
-    return run
 
 
 def remove_id(record: NewRecord) -> NewRecord:
@@ -69,7 +57,7 @@ async def park(directory: Path, **options: Any) -> None:
         records = [publisher.create_record(call, source="/shop", clock=harness.clock) for call in calls]
         await harness.publish_records(*map(remove_id, records))
         await harness.clock.sleep(2)
-        assert (await read_finished(harness)).parked
+        assert any(entry.parked for entry in (await offset_metadata.read_finished(harness.bus, "count")).values())
 
 
 @contextlib.asynccontextmanager
@@ -278,7 +266,8 @@ async def test_a_growth_keeps_parked_keys(tmp_path: Path) -> None:
     customers = Customers("hot")
     async with open_parked(tmp_path, customers) as harness:
         await harness.bus.alter_topic(topic)
-        await grow.keep_state(harness.process, customers.function)
+        await grow.grow(harness.process, customers.function, 2)
+        await pause.resume(harness.bus, "count")
     with pytest.raises(changes.IncompatibleChangeError, match=r'are parked.*run count with ordering="key"'):
         async with Customers(key_by={Call: "customer"}, ordering="time").open_harness(
             data_dir=tmp_path, topics=[topic]
@@ -289,6 +278,17 @@ async def test_a_growth_keeps_parked_keys(tmp_path: Path) -> None:
         await harness.until_idle(BACKLOG_S_MAX)
         assert await harness.table(grown.function, "counts") == ROWS
     assert grown.numbers == {"hot": list(range(HOT))}
+
+
+@simulated
+async def test_a_growth_moves_the_parked_copies(tmp_path: Path) -> None:
+    await park(tmp_path, key_by={Call: "customer"})
+    customers = Customers("hot", key_by={Call: "customer"})
+    async with customers.open_harness(data_dir=tmp_path) as harness:
+        await harness.stop()
+        await grow.grow(harness.process, customers.function, 4)
+        assert await finish(harness, customers) == ROWS
+    assert customers.numbers == {"hot": list(range(HOT))}
 
 
 def test_the_longest_list_fits_an_offset_and_a_truncated_log_cuts_its_spans() -> None:

@@ -29,6 +29,7 @@ from sixfold.bus.kafka import topic_partitioners
 from sixfold.bus.partitioner import PARTITIONERS
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import invoke
+from sixfold.operations import grow, rewind
 from sixfold.operations.tables import exporting, importing
 from sixfold.publisher import Publisher
 from sixfold.state import queries
@@ -142,6 +143,8 @@ async def test_key_by_continues_with_the_state_after_a_mix(
             await run_until(shop, after, number)
         numbers = await read_numbers(shop, after)
         assert {name: sorted(numbers[name]) for name in SHOPS} == {name: list(range(6)) for name in SHOPS}
+        with pytest.raises(errors.UsageError, match="a rewind cannot build its tables again"):
+            await grow.check_rewind(bus, after, rewind.Request("earliest", tables="empty"))
 
 
 async def test_key_by_continues_with_open_windows_and_named_timers(tmp_path: Path) -> None:

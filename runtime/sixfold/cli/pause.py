@@ -174,34 +174,31 @@ async def grow_function(
     process: Process,
     function: FunctionArgument,
     *,
-    keep_state: Annotated[
-        bool, typer.Option("--keep-state", help="Keep the tables, with their old number of partitions. Required.")
-    ] = False,
+    partitions: Annotated[int, typer.Option(min=1, help="A multiple of the present number.", show_default=False)],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan, and change nothing.")] = False,
 ) -> Result:
-    """Continue a function with state after partitions were added to its input.
+    """Give a function with state more partitions, or continue it after partitions were added to its input.
 
-    The function must be stopped or paused. The command prints the `key_by=` that it then needs. Repeat it after a failure.
+    It is paused while its rows, windows and timers move; its producers continue. The command prints the `key_by=` that
+    the function then needs. Repeat it after a failure.
 
-    Example:  sixfold --app app.py grow total --keep-state
+    Example:  sixfold --app app.py grow total --partitions 24
     """
-    if not keep_state:
-        raise errors.UsageError(
-            "expected --keep-state; a new name= builds the tables again only if the input still has all events"
-        )
-    catalog = base.get_catalog(ctx)
     declared = base.get_function(ctx, function)
-    process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
-    async with writer.lock_function(process, function):
-        growth = await grow.keep_state(process, declared)
-    pairs = ", ".join(f'{name}: "{field}"' for name, field in growth.key_by.items())
-    lines: list[View] = [
-        f"{function} keeps its state in {growth.partitions} partitions, and will read {declared.by_key_topic}.",
-        f'Start it with {f"key_by={{{pairs}}}" if pairs else "its key_by="} and ordering="time".',
-        "With another ordering, the events of a key that has moved can change their order.",
-    ]
-    if await pause.read(process.require_bus(), function):
-        lines.append(f"Then continue with `sixfold resume {function}`.")
-    return Result(growth, lines)
+    process.topology = load_catalog_topology(base.get_catalog(ctx), base.get_settings(ctx).apps)
+    async with contextlib.nullcontext() if dry_run else writer.lock_function(process, function):
+        plan = await grow.grow(process, declared, partitions, dry_run=dry_run)
+    verb = "would have" if dry_run else "has"
+    lines: list[View] = [f"{function} {verb} {partitions} partitions (before: {plan.old_partitions}).", *plan.warnings]
+    if plan.copied_topics or plan.key_by:
+        pairs = ", ".join(f'{name}: "{field}"' for name, field in plan.key_by.items())
+        lines.append(f'Start it with {f"key_by={{{pairs}}}" if pairs else "its key_by="} and ordering="time".')
+        lines.append("With another ordering, the events of a key that has moved in its input can change their order.")
+    if dry_run:
+        lines.append("dry run: nothing was changed")
+    elif await pause.read(process.require_bus(), function):
+        lines.append(f"It is paused; continue with `sixfold resume {function}`.")
+    return Result({**msgspec.structs.asdict(plan), "dry_run": dry_run}, lines)
 
 
 def _parse_target(text: str) -> rewind.Target:
@@ -228,8 +225,7 @@ async def _find_function(process: Process, catalog: Catalog, name: str, *, dry_r
 async def _check_unforced(
     bus: Bus, catalog: Catalog, function: AnyFunction, request: rewind.Request, *, dry_run: bool
 ) -> None:
-    if request.tables == "empty":
-        await grow.check_rebuild(bus, function)
+    await grow.check_rewind(bus, function, request)
     if not dry_run:
         _check_not_service(catalog, function.name)
     await rewind.check_workflow_state(bus, function)

@@ -29,7 +29,7 @@ from sixfold.declaration.topology import Topology
 from sixfold.files import private_files
 from sixfold.operations import repeated_letters
 from sixfold.operations.tables import exporting, kept_exports, row_store, writer
-from sixfold.operations.tables.snapshot import Revision, Snapshot
+from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
 from sixfold.state.declarations import PLAIN_TABLE
 from sixfold.state.rows import IMPORTED_KEY
 from sixfold.topics import TICKS, list_uses
@@ -569,6 +569,8 @@ async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
     version = await pause.read_version(bus, name)
     state = await pause.read(bus, name)
     unfinished = state and state.rewind
+    if unfinished and unfinished.is_growth:
+        raise unfinished_error(name, unfinished)
     if unfinished and not plan.is_forced and not set(unfinished.emptied_partitions) <= set(plan.emptied_partitions):
         raise errors.UsageError(
             f"an unfinished rewind may have deleted a part of the state of {name}; run it again: {unfinished.command}"

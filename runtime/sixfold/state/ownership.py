@@ -216,11 +216,17 @@ def to_key_text(key: object, place: str) -> str:
     return text
 
 
-def list_possible_keys(row_key: bytes) -> list[bytes]:
-    """Returns the keys of the events that may use the row `row_key`."""
+def list_possible_keys(row_key: bytes, usage: Usage | None = None) -> list[bytes]:
+    """Returns the keys of the events that may use the row `row_key`. The `usage` of its table tells their depth."""
     parts = row_key.split(b"/")
     keys = [b"/".join(parts[:length]) for length in range(1, len(parts) + 1)]
-    return [*keys, urllib.parse.unquote_to_bytes(parts[0])]
+    decoded = urllib.parse.unquote_to_bytes(parts[0])
+    depth = len(parts) - 1
+    if usage is not None and usage.nesting_depth_min is not None:
+        depth = min(depth, usage.nesting_depth_min)
+    elif usage is None or depth > usage.depth_max:  # an import can write rows that no key has used
+        return [*keys, decoded]
+    return [keys[depth]] if depth else [keys[0], decoded]
 
 
 def _find_root(row_key: bytes, key: bytes | None) -> bytes | None:

@@ -22,10 +22,22 @@ from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.declaration.functions import AnyFunction
 
 
-class _Claim(msgspec.Struct, frozen=True):
+class Growth(msgspec.Struct, frozen=True, kw_only=True):
+    """How far `sixfold grow` has come. Offsets are those of `NAME.by-key`, by partition."""
+
+    partitions: int
+    ends: list[int]
+    """Of the old partitions, before it began."""
+    starts: list[int] = []
+    """Where the function continues; empty until its waiting events are there."""
+    finished_ms: int = 0
+
+
+class _Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     partitioners: list[str]
     partitions: int
     """The number of partitions of the function's state."""
+    growth: Growth | None = None
 
 
 class Partitioners:
@@ -38,6 +50,8 @@ class Partitioners:
         self._lock = SingleFlightLock()
         self.conflicts: set[int] = set()
         """The function has stopped for a misplaced record while its state had these numbers of partitions."""
+        self.growth: Growth | None = None
+        """The last one."""
         self._set_names(PARTITIONERS if topics.has_partitioners_topic(function) else [MURMUR2])
 
     def _set_names(self, names: Iterable[str]) -> None:
@@ -65,6 +79,7 @@ class Partitioners:
         names = list(PARTITIONERS)
         for record in await reader.read_last_records(self._bus, {partition: end}, end) if end else ():
             claim = self._decode(record)
+            self.growth = claim.growth or self.growth
             if remaining := [name for name in names if name in claim.partitioners]:
                 names = remaining
             else:
@@ -86,11 +101,17 @@ class Partitioners:
             if not self._is_decided(names, partitions):
                 await self._load()
             if not self._is_decided(names, partitions) and topics.has_partitioners_topic(self._function):
-                value = msgspec.json.encode(_Claim(list(names), partitions))
-                key = os.urandom(16).hex().encode()  # compaction must keep each claim, because the first one wins
-                await self._bus.publish([NewRecord(self._topic, value, key, partition=0)])
-                await self._load()
+                await self._append(_Claim(list(names), partitions))
         return set(self.names).issubset(names)
+
+    async def store(self, growth: Growth) -> None:
+        """Stores `growth`, and keeps only the preferred partitioner: with more partitions, the others may disagree."""
+        await self._append(_Claim(self.names[:1], growth.partitions, growth))
+
+    async def _append(self, claim: _Claim) -> None:
+        key = os.urandom(16).hex().encode()  # compaction must keep each claim, because the first one wins
+        await self._bus.publish([NewRecord(self._topic, msgspec.json.encode(claim), key, partition=0)])
+        await self._load()
 
     def _is_decided(self, names: Collection[str], partitions: int) -> bool:
         remaining = set(self.names)

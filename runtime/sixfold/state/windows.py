@@ -204,6 +204,14 @@ def _parse_window_row(row: str) -> tuple[str, int, int]:
     return key, int(start), int(end)
 
 
+def parse_key(row: bytes) -> bytes:
+    """Returns the key to whose windows a row belongs. It must not be the progress."""
+    if row < DUE_RANGE[1]:
+        _, row = parse_index_key(row)
+    _, _, key = row.partition(b"/")
+    return key.rsplit(b"/", 2)[0] if row.startswith(_WINDOW_PREFIX) else key
+
+
 def _decode(spec: Spec, codec: Codec[Any], row: bytes, data: bytes | None) -> Any:
     """Returns the value of a row that must exist."""
     if data is None:

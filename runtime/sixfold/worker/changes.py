@@ -374,7 +374,7 @@ class _KeyByCheck:
         if item.topic in self._direct_topics:  # both groups read it, so its offsets do not tell
             if handled and not self._handled.keys() & self._by_key_partitions:
                 return True
-        elif handled:  # `sixfold grow --keep-state` has copied the offsets if none is behind
+        elif handled:  # `sixfold grow` has copied the offsets if none is behind
             return any(self._copied.get(tp, -1) < offset for tp, offset in handled.items())
         # On Kafka, rows can be stored before the first offset is committed.
         inputs = [old for stored in await self._read_used_declarations() for old in stored.inputs]

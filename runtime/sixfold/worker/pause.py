@@ -30,6 +30,7 @@ TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.1
 WRITES_MAX = 2
 """The number of records that `pause` writes for a function that is not paused."""
+GROW_COMMAND = "sixfold grow"
 _KEY = b"pause"
 
 
@@ -45,6 +46,11 @@ class UnfinishedRewind(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """Partition numbers whose tables may be partly empty."""
     resumes: bool
     """Whether the function was paused only for this rewind."""
+
+    @property
+    def is_growth(self) -> bool:
+        """Whether rows may be in the wrong partition, so that only the same command can end the pause."""
+        return self.command.startswith(GROW_COMMAND)
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -42,6 +42,7 @@ from sixfold.invocation.resources import open_resources
 from sixfold.process import REPLACED_CODE, Process, WorkerState, tune_gc
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
+from sixfold.state.copartitioning import CopartitioningError
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S, HEARTBEAT_S, INTERVAL_S, Counters
 from sixfold.topics import checks as topic_checks
@@ -683,7 +684,7 @@ class FunctionRunner:
             await (work if self.background is None else race(work, self.background.run()))
         except PausedError:
             pass
-        except PositionError:  # in the middle of a rewind, offsets and tables do not match
+        except (PositionError, CopartitioningError):  # during a rewind or a growth, offsets and tables do not match
             if not await pauses.is_paused(name) and pauses.get_version(name) == self.pause_version:
                 raise
 

@@ -272,7 +272,13 @@ def test_an_import_changes_only_its_rows_and_refuses_a_workflow(shop: Shop, tmp_
 
 @pytest.mark.long
 @checks({"up": "Start the whole system", "down": "all processes have ended", "run": "Run functions"})
-@checks({"stop": "They stay stopped", "start": "Start stopped processes", "grow": "Continue a function with state"})
+@checks(
+    {
+        "stop": "They stay stopped",
+        "start": "Start stopped processes",
+        "grow": "Give a function with state more partitions",
+    }
+)
 def test_functions_continue_in_other_processes_and_with_more_partitions(tmp_path: Path) -> None:
     with Shop(tmp_path).run("--only", "kms") as shop:
         shop.call("stop", "functions.relay", "functions.book")
@@ -290,7 +296,8 @@ def test_functions_continue_in_other_processes_and_with_more_partitions(tmp_path
         shop.file.write_text(source)
         shop.call(*shop.app, "topics", "apply", "--allow-partitions")
         key_by = 'key_by={Booked: "order"}'
-        assert key_by in shop.call(*shop.app, "grow", "count", "--keep-state")
+        assert key_by in shop.call(*shop.app, "grow", "count", "--partitions", "10")
+        shop.call("resume", "count")
         shop.file.write_text(source.replace("windows=DAYS", f"windows=DAYS, {key_by}"))
         start_detached(shop.sixfold, "--only", "kms")
         shop.sixfold.start("run", "--shared-process", str(shop.file))

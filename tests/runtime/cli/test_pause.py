@@ -139,9 +139,14 @@ def test_grow_names_the_key_by_that_a_function_needs(sixfold: Sixfold, app: list
 
     sixfold.rewrite(ORDERS.replace("on=OrderPlaced,", 'on=OrderPlaced, tables="totals",'))
     sixfold.create_topics(TopicSpec(name="order.placed", partitions=3))
-    grow = [*app, "grow", "accept"]
-    assert "expected --keep-state" in sixfold.run_failing(*grow, code=2)
-    assert "has no tables or named timers" in sixfold.run_failing(*grow, "--keep-state", code=2)
+    grow = [*app, "grow", "accept", "--partitions", "4"]
+    assert "has no tables or named timers" in sixfold.run_failing(*grow, code=2)
     asyncio.run(create_table())
-    assert 'key_by={OrderPlaced: "order_id"}' in sixfold.run_ok(*grow, "--keep-state")
-    assert sixfold.json(*grow, "--keep-state")["partitions"] == 2
+    plan = sixfold.run_ok(*grow, "--dry-run")
+    assert "accept would have 4 partitions (before: 2)" in plan
+    assert "Earlier exports" in plan
+    output = sixfold.run_ok(*grow)
+    assert "accept has 4 partitions (before: 2)" in output
+    assert 'key_by={OrderPlaced: "order_id"}' in output
+    assert "sixfold resume accept" in output
+    assert sixfold.json(*grow)["old_partitions"] == 4

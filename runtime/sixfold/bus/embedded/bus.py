@@ -175,6 +175,13 @@ class EmbeddedBus:
                 await self._topic_cache.write([], group=group, state=[row])
         return partition_counts
 
+    async def add_table_partitions(self, group: str, tables: Sequence[str], partitions: int) -> None:
+        for table in tables:
+            created = await self._get_state(group, protocol.TABLES_TABLE, 0, table.encode())
+            if created is not None and int(created) < partitions:
+                row = protocol.StateRow(protocol.TABLES_TABLE, 0, table.encode(), b"%d" % partitions)
+                await self._topic_cache.write([], group=group, state=[row])
+
     async def count_table_partitions(self, group: str, table: str) -> int:
         validation.check_table_name(table)
         created = await self._get_state(group, protocol.TABLES_TABLE, 0, table.encode())

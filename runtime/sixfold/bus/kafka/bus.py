@@ -7,6 +7,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+import msgspec
+
 from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, validation
 from sixfold.bus.base import (
@@ -174,6 +176,13 @@ class KafkaBus:
             table: len(descriptions[name]["partitions"]) if name in descriptions else partitions
             for name, table in names.items()
         }
+
+    async def add_table_partitions(self, group: str, tables: Sequence[str], partitions: int) -> None:
+        for spec in (
+            await self.topics([changelog_topics.format_topic_name(group, table) for table in tables])
+        ).values():
+            if spec.partitions < partitions:
+                await self.alter_topic(msgspec.structs.replace(spec, partitions=partitions))
 
     async def count_table_partitions(self, group: str, table: str) -> int:
         name = changelog_topics.format_topic_name(group, table)

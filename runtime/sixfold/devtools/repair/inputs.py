@@ -9,45 +9,18 @@ import apsw
 import msgspec
 
 from sixfold import errors
-from sixfold.bus import binding, offset_metadata
-from sixfold.bus.base import OffsetAndMetadata, Record, TopicPartition
+from sixfold.bus import binding
+from sixfold.bus.base import Record, TopicPartition
 from sixfold.concurrency.waits import Wait
-from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import recording
-from sixfold.operations.tables.row_store import RowStore
+from sixfold.operations.tables.snapshot import Handled
 from sixfold.process import Process
 from sixfold.state import deduplication
 from sixfold.topics import TICKS
-from sixfold.worker import dead_letters, origins, progress, retry
-from sixfold.worker.event_time.partition import NO_CHECKPOINT, build_sort_key
-from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
+from sixfold.worker import dead_letters, origins, retry
+from sixfold.worker.event_time.partition import build_sort_key
 from sixfold_events import cloudevents
-
-
-def read_checkpoint(rows: RowStore, number: int) -> Checkpoint:
-    """Returns what time order has stored for a partition number; an empty checkpoint if nothing."""
-    row = rows.get_row_nowait(PROGRESS_TABLE, number, CHECKPOINT_ROW)
-    return Checkpoint(b"0", {}) if row is None else msgspec.msgpack.decode(row, type=Checkpoint)
-
-
-class Handled:
-    """The records of one partition that the rows of a snapshot include."""
-
-    def __init__(self, partition: TopicPartition, entry: OffsetAndMetadata, rows: RowStore) -> None:
-        checkpoint = read_checkpoint(rows, partition.partition)
-        self.start = entry.offset
-        self.end = offset_metadata.find_end(*entry)
-        """It has all records before `start`, and none from `end` on."""
-        self.stored = checkpoint.partitions.get(partition.topic, NO_CHECKPOINT)
-        self._finished = offset_metadata.decode(*entry)
-        self._read = offset_metadata.decode_read(*entry)
-        self._frontier = self.stored.frontier or checkpoint.frontier
-
-    def __contains__(self, record: Record) -> bool:
-        if self._finished.has(record):
-            return True
-        writers = self.stored.writers or origins.Writers((), None)
-        return record.offset < self._read and progress.is_handled(record, self.stored, writers, self._frontier)
 
 
 class Input(NamedTuple):

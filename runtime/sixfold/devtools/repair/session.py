@@ -24,7 +24,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools.repair.corrections import LISTED_MAX, Corrections, RowDifference
 from sixfold.devtools.repair.differences import Differences, OutputCount
-from sixfold.devtools.repair.inputs import Handled, Input, Inputs, read_checkpoint
+from sixfold.devtools.repair.inputs import Input, Inputs
 from sixfold.devtools.repair.output_files import OutputDifference
 from sixfold.devtools.repair.outputs import Comparison, Outputs
 from sixfold.devtools.repair.replays import PartitionReplay
@@ -33,7 +33,7 @@ from sixfold.devtools.replayer import Replayer
 from sixfold.files import private_files
 from sixfold.operations.tables import exporting, importing, kept_exports, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader
-from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
+from sixfold.operations.tables.snapshot import Handled, Revision, Snapshot, read_checkpoint, unfinished_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows, timers

@@ -136,7 +136,8 @@ class FileReader:
             raise ValueError("expected the head of an export only on the first line")
         if head.partitions != self._partitions:
             raise ValueError(
-                f"expected an export of {self._partitions} partitions, found one of {head.partitions}; check that the function's topics exist"
+                f"expected an export of {self._partitions} partitions, found one of {head.partitions}; after "
+                "`sixfold grow`, use a newer export. Otherwise check that the function's topics exist"
             )
         self.head = head
 

@@ -13,13 +13,16 @@ import apsw
 import msgspec
 
 from sixfold import errors
-from sixfold.bus.base import Bus, OffsetAndMetadata, TopicPartition
+from sixfold.bus import offset_metadata
+from sixfold.bus.base import Bus, OffsetAndMetadata, Record, TopicPartition
 from sixfold.concurrency.waits import Wait
-from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
+from sixfold.declaration.functions import INTERNAL_TABLES, PROGRESS_TABLE, AnyFunction
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.state import declarations, rows, timers, windows
 from sixfold.topics import list_uses
-from sixfold.worker import pause
+from sixfold.worker import origins, pause, progress
+from sixfold.worker.event_time.partition import NO_CHECKPOINT
+from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -129,13 +132,40 @@ class Snapshot:
         return f"{digest % 2**64:x}"
 
 
+def read_checkpoint(rows: RowStore, number: int) -> Checkpoint:
+    """Returns what time order has stored for a partition number; an empty checkpoint if nothing."""
+    row = rows.get_row_nowait(PROGRESS_TABLE, number, CHECKPOINT_ROW)
+    return Checkpoint(b"0", {}) if row is None else msgspec.msgpack.decode(row, type=Checkpoint)
+
+
+class Handled:
+    """The records of one partition that the rows of a snapshot include."""
+
+    def __init__(self, partition: TopicPartition, entry: OffsetAndMetadata, rows: RowStore) -> None:
+        checkpoint = read_checkpoint(rows, partition.partition)
+        self.start = entry.offset
+        self.end = offset_metadata.find_end(*entry)
+        """It has all records before `start`, and none from `end` on."""
+        self.stored = checkpoint.partitions.get(partition.topic, NO_CHECKPOINT)
+        self._finished = offset_metadata.decode(*entry)
+        self._read = offset_metadata.decode_read(*entry)
+        self._frontier = self.stored.frontier or checkpoint.frontier
+
+    def __contains__(self, record: Record) -> bool:
+        if self._finished.has(record):
+            return True
+        writers = self.stored.writers or origins.Writers((), None)
+        return record.offset < self._read and progress.is_handled(record, self.stored, writers, self._frontier)
+
+
 async def _check_finished(bus: Bus, name: str) -> None:
     if (state := await pause.read(bus, name)) and state.rewind:
         raise unfinished_error(name, state.rewind)
 
 
 def unfinished_error(name: str, marker: pause.UnfinishedRewind) -> errors.UsageError:
+    force = f"`sixfold rewind {name} --to committed --tables keep --force` accepts the partly changed state"
     return errors.UsageError(
-        f"a command has not finished changing the state of {name}; with its --app, run it again: {marker.command}. If that is impossible, "
-        f"`sixfold rewind {name} --to committed --tables keep --force` accepts the partly changed state"
+        f"a command has not finished changing the state of {name}; with its --app, run it again: {marker.command}"
+        + ("" if marker.is_growth else f". If that is impossible, {force}")
     )

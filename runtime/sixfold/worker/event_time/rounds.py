@@ -76,6 +76,8 @@ class UpstreamMonitor:
                     current = set(_list_inputs(function, await self._count_partitions()))
                     partitions = [partition for partition in partitions if partition in current]
                     ends = await self._lower_ends({tp: end for tp, end in ends.items() if tp in current})
+        if any(function.key_by for function in self._upstream) and await self._count_partitions() != counts:
+            await self.wait_for(mark_ms)  # `sixfold grow` has moved waiting events to new partitions
 
     async def _count_partitions(self) -> dict[str, int]:
         """Returns the number of partitions by topic, at least for the inputs of the upstream functions."""

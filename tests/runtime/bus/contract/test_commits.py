@@ -273,6 +273,14 @@ async def test_a_new_partition_has_tables(bus: Bus, names: naming.Names) -> None
         assert rows == [[(b"k", b"old")], [], [(b"k", b"new")]]
 
 
+async def test_partitions_are_added_only_to_smaller_tables_that_exist(bus: Bus, names: naming.Names) -> None:
+    await bus.create_tables(names("g"), ["small"], 2)
+    await bus.create_tables(names("g"), ["large"], 5)
+    tables = ["small", "large", "missing"]
+    await bus.add_table_partitions(names("g"), tables, 4)
+    assert [await bus.count_table_partitions(names("g"), table) for table in tables] == [4, 5, 0]
+
+
 async def test_a_table_keeps_the_partition_count_of_its_creation(bus: Bus, names: naming.Names) -> None:
     assert await bus.create_tables(names("g"), ["one"], 3) == {"one": 3}
     assert await bus.create_tables(names("g"), ["one", "two"], 5) == {"one": 3, "two": 5}
