@@ -399,6 +399,26 @@ async def test_a_function_that_was_paused_stays_paused() -> None:
         assert [bool(await pause.resume(harness.bus, name)) for name in ("count", "count.key-by")] == [True, False]
 
 
+@pytest.mark.parametrize("has_id", [True, False])
+@simulated
+async def test_an_output_keeps_its_id_when_its_function_gets_key_by(has_id: bool) -> None:
+    """A worker may have sent it before a crash."""
+
+    async def count(visit: Visit, ctx: Context) -> None:
+        ctx.emit(Counted(user=visit.user))
+
+    record = create_record(Visit(user=USERS[0]), source="/web", clock=simulation.VirtualClock())
+    record = msgspec.structs.replace(record, headers=record.headers if has_id else ())
+    ids = []
+    for fields in ({}, {Visit: "user"}):
+        async with Harness(function(key_by=fields or None, emits=Counted)(count), limits=SETTINGS) as harness:
+            await harness.bus.publish([record])
+            await harness.advance(5)
+            ids += [dict(output.headers)["ce_id"] for output in await harness.records("counted")]
+    assert len(ids) == 2
+    assert ids[0] == ids[1]
+
+
 @simulated
 async def test_a_moved_window_keeps_the_id_of_its_result() -> None:
     """A worker may have sent the result before a crash."""

@@ -185,7 +185,11 @@ async def grow_function(
     Example:  sixfold --app app.py grow total --partitions 24
     """
     declared = base.get_function(ctx, function)
-    process.topology = load_catalog_topology(base.get_catalog(ctx), base.get_settings(ctx).apps)
+    catalog = base.get_catalog(ctx)
+    for application in await released.list_applications(process, catalog):
+        if function in application.function_names and application.has_open_release:
+            raise errors.UsageError(f"a release of {application.name} is open, and may be undone; wait for its end")
+    process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
     async with contextlib.nullcontext() if dry_run else writer.lock_function(process, function):
         plan = await grow.grow(process, declared, partitions, dry_run=dry_run)
     verb = "would have" if dry_run else "has"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
+from sixfold.declaration import key_by
 from sixfold.search import tree
 from sixfold.search.tree import Node
 from sixfold_events import cloudevents
@@ -40,9 +41,7 @@ def _contradicts(effect: Node, cause: Node) -> bool:
     if effect.time_ms is None or record.timestamp_ms <= effect.time_ms + _SKEW_MS:
         return False
     # The producer's clock may be ahead. Then the effect's id is proof, because it is derived from the timestamp too.
-    source = cloudevents.build_source_key(
-        record.topic, record.partition, record.offset, timestamp_ms=record.timestamp_ms
-    )
+    source = key_by.build_event_source_key(record, cloudevents.parse_attributes(record.headers))
     return all(cloudevents.derive_event_id(effect.function, source, index) not in effect.ids for index in _INDEXES)
 
 
