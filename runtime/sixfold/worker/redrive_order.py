@@ -67,7 +67,7 @@ def _find_duplicate(scan: _Scan, item: QueuedRecord, failed: _Event, digests: Di
     """Returns why `failed` may have been handled in another delivery; empty if it was not."""
     for event in scan.deliveries.get(digests, ()):
         if event != failed and scan.redrive_offsets.get(event, -1) < item.record.offset:
-            return f"{event.position} has the same id; unless that has failed too, delete this duplicate"
+            return f"{event.position} has the same id, and was handled unless its dead letter was deleted"
     return ""
 
 
