@@ -15,6 +15,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.errors import GroupAuthorizationFailedError
 from tests.support import brokers, buses, members, naming, waiting
@@ -105,6 +106,18 @@ async def test_a_transaction_whose_input_was_deleted_is_aborted(kafka: Bus, name
         deadline_s = KafkaSettings().transaction_timeout_s / 2
         await waiting.wait_until_equal(lambda: kafka.in_transaction([output]), {}, deadline_s)
     assert await read_values(kafka, output) == [b"later"]
+
+
+async def test_a_search_by_time_finds_no_aborted_record(kafka: Bus, names: naming.Names) -> None:
+    partition = TopicPartition(await create_topic(kafka, names("t"), retention_ms=None), 0)
+    servers = kafka.url.removeprefix("kafka://")
+    async with AIOKafkaProducer(bootstrap_servers=servers, transactional_id=names("producer")) as producer:
+        await producer.begin_transaction()
+        await producer.send_and_wait(partition.topic, b"aborted", timestamp_ms=9000)
+        await producer.abort_transaction()
+    await waiting.wait_until_equal(lambda: kafka.offsets(partition), (0, 2))
+    await kafka.publish([NewRecord(partition.topic, b"x", timestamp_ms=time_ms) for time_ms in (1000, 9000)])
+    assert await kafka.offset_at(partition, 5000) == 3
 
 
 async def test_a_lowered_limit_can_cause_a_partial_write(

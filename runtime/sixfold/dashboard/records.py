@@ -175,7 +175,8 @@ class RateHistory:
         totals = []
         for at_s in times_s:
             missing = [partition for partition in partitions if (partition, at_s) not in offsets]
-            fetched_offsets = await asyncio.gather(*(bus.offset_at(partition, at_s * 1000) for partition in missing))
+            searches = (bus.offset_at(partition, at_s * 1000, is_exact=False) for partition in missing)
+            fetched_offsets = await asyncio.gather(*searches)
             offsets.update(
                 {(partition, at_s): offset for partition, offset in zip(missing, fetched_offsets, strict=True)}
             )

@@ -161,7 +161,7 @@ class EmbeddedBus:
         ranges = await self._topic_cache.retry_if_stale(fetch_ranges)
         return dict(zip(partitions, ranges, strict=True))
 
-    async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
+    async def offset_at(self, partition: TopicPartition, timestamp_ms: int, *, is_exact: bool = True) -> int:
         return await self._topic_cache.offset_at(partition, timestamp_ms)
 
     async def create_tables(self, group: str, tables: Sequence[str], partitions: int) -> dict[str, int]:

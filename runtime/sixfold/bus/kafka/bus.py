@@ -159,12 +159,15 @@ class KafkaBus:
             await self._admin.check(partition)
         return await self._reader.fetch_written_ranges(partitions) if partitions else {}
 
-    async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
+    async def offset_at(self, partition: TopicPartition, timestamp_ms: int, *, is_exact: bool = True) -> int:
         await self._admin.check(partition)
         client = await self._reader.get_client()
         with connection.translate_errors(self._bootstrap, f"reading an offset of {partition}"):
             async with pacing.timeout(client, self._settings.request_timeout_s):
-                return (await offsets.offsets_for_times(client, {partition: timestamp_ms}))[partition]
+                starts = await offsets.offsets_for_times(client, {partition: timestamp_ms})
+        if is_exact:
+            starts = await offsets.skip_to_time(self, starts, timestamp_ms)
+        return starts[partition]
 
     async def create_tables(self, group: str, tables: Sequence[str], partitions: int) -> dict[str, int]:
         names = {changelog_topics.format_topic_name(group, table): table for table in tables}

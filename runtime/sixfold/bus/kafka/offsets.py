@@ -11,7 +11,8 @@ from aiokafka import AIOKafkaConsumer
 from aiokafka import errors as kafka
 
 from sixfold import errors
-from sixfold.bus.base import Offsets, Start, TopicPartition
+from sixfold.bus import reader
+from sixfold.bus.base import Bus, Offsets, Start, TopicPartition
 from sixfold.bus.kafka import admin, aiokafka_internals, connection
 from sixfold.bus.kafka.connector import Connector
 from sixfold.bus.kafka.settings import KafkaSettings
@@ -42,9 +43,9 @@ async def fetch_high_watermarks(client: Any, partitions: Iterable[TopicPartition
 
 
 async def offsets_for_times(client: Any, partitions: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-    """Returns, for each partition, the offset of the first record at or after a given time.
+    """Returns, for each partition, the first offset at or after a given time. `skip_to_time` finds its record.
 
-    `partitions` has that time in milliseconds for each partition. Without such a record, the result is the end offset.
+    `partitions` has that time in milliseconds for each partition. Without such an offset, the result is the end offset.
     """
     # An end that is read after the search could lie behind a record that the search did not see.
     ends = await fetch_end_offsets(client, partitions)
@@ -52,6 +53,29 @@ async def offsets_for_times(client: Any, partitions: Mapping[TopicPartition, int
     times_ms = {admin.to_kafka_partition(p): max(0, timestamp_ms) for p, timestamp_ms in partitions.items()}
     entries = await client.offsets_for_times(times_ms)
     return ends | _convert_keys({p: entry.offset for p, entry in entries.items() if entry})
+
+
+async def skip_to_time(bus: Bus, starts: Mapping[TopicPartition, int], timestamp_ms: int) -> dict[TopicPartition, int]:
+    """Reads on from `starts` to the first record with `timestamp_ms` or a later timestamp, or to the current end.
+
+    A broker's search also finds aborted records, and the markers of transactions, which have the time of the commit
+    (findings/kafka-search-by-time-finds-commit-markers.sh).
+    """
+    ends = await reader.end_offsets(bus, starts)
+    pending = {partition: end for partition, end in ends.items() if starts[partition] < end}
+    first_offsets = dict(starts) | pending
+    if not pending:
+        return first_offsets
+    async with bus.assign(list(pending)) as consumer:
+        for partition in pending:
+            await consumer.seek(partition, starts[partition])
+        async for records in reader.read_to_end(consumer, pending):
+            partition = TopicPartition(records[0].topic, records[0].partition)
+            offsets = [record.offset for record in records if record.timestamp_ms >= timestamp_ms]
+            if offsets:
+                first_offsets[partition] = min(offsets[0], pending.pop(partition))
+                consumer.pause([partition])
+    return first_offsets
 
 
 async def resolve_start_offsets(

@@ -96,6 +96,35 @@ async def test_offset_at_finds_the_first_record_by_offset_if_times_do_not_rise(b
     assert await bus.offset_at(TopicPartition(topic, 1), 0) == 0
 
 
+async def test_a_search_by_time_finds_a_record_and_not_the_time_of_a_commit(bus: Bus, names: naming.Names) -> None:
+    """Old records in recent transactions, as a stream processor writes them after a backlog."""
+    source = TopicPartition(await create_topic(bus, names("source")), 0)
+    topic = await create_topic(bus, names("t"), 2, retention_ms=None)
+    partitions = [TopicPartition(topic, number) for number in range(2)]
+    async with bus.assign([source], group=names("writer")) as writer:
+        for first in range(0, 12, 4):
+            records = [
+                NewRecord(topic, b"%d" % n, partition=n % 2, timestamp_ms=STAMP_MS + n) for n in range(first, first + 4)
+            ]
+            await writer.commit(records=records, offsets={source: 0}, atomic=True)
+    await waiting.wait_until_equal(lambda: bus.in_transaction([topic]), {})
+    stored = await read_records(bus, topic, 12, partitions=2)
+    ends = await reader.end_offsets(bus, partitions)
+
+    for time_ms in (STAMP_MS + delay_ms for delay_ms in (0, 4, 9, 11, 12)):
+        later = [record for record in stored if record.timestamp_ms >= time_ms]
+        expected = [min((r.offset for r in later if r.partition == p.partition), default=ends[p]) for p in partitions]
+        assert [await bus.offset_at(partition, time_ms) for partition in partitions] == expected
+        start = Start("timestamp", time_ms)
+        for consumer in (
+            bus.assign(partitions, start=start),
+            bus.subscribe(names(f"g{time_ms}"), [topic], start=start),
+        ):
+            async with consumer:
+                await waiting.wait_for_assignment(consumer, 2)
+                assert list(map(consumer.position, partitions)) == expected
+
+
 async def test_a_reader_reaches_the_end_after_retention_deleted_all_records(bus: Bus, names: naming.Names) -> None:
     topic = await create_topic(bus, names("t"), retention_ms=60_000)
     partition = TopicPartition(topic, 0)
