@@ -7,6 +7,7 @@ import contextlib
 import math
 import shutil
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +109,40 @@ async def test_a_table_can_be_removed_from_a_function_but_not_from_the_cluster(
     payments.declare(tables=TableSpec("b", shared=True))
     await payments.handle([2])
     assert payments.total == 3
+    await delete_topics(payments)
+
+
+@pytest.mark.slow
+@pytest.mark.integrity
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_a_function_stops_if_its_copies_and_changelogs_were_deleted(
+    kafka: Bus, cluster: buses.BusLocation, *, is_running: bool
+) -> None:
+    payments = Payments(cluster.url, cluster.data_dir, tables=TableSpec("totals", shared=True), key_by="k")
+    by_key = TopicPartition(f"{payments.name}.by-key", 0)
+    await payments.publish(range(5))
+    async with contextlib.AsyncExitStack() as stack:
+        task = await stack.enter_async_context(payments.running())
+        await payments.wait_for(4)
+        await waiting.wait_until_equal(lambda: kafka.committed(f"{payments.name}.key-by"), {payments.partition: 5})
+        await waiting.wait_until_equal(lambda: kafka.lag(payments.name, [by_key.topic]), {by_key: 0})
+        if not is_running:
+            await stack.aclose()
+        spec = (await kafka.topics([by_key.topic]))[by_key.topic]
+        async with brokers.administrator(payments.url) as admin:
+            changelogs = [name for name in await admin.list_topics() if fnmatch(name, f"{payments.name}.*.changelog")]
+            await admin.delete_topics([by_key.topic, *changelogs])
+        await kafka.create_topics([spec])
+        if is_running:
+            await waiting.eventually(task.done, "it stops", DEADLINE_S)
+
+    await payments.publish([5])
+    async with payments.running() as task:
+        message = await payments.wait_for_error(task, 5)
+    assert f"{by_key.topic} was created again" in message
+    await payments.repair(message, "keep")
+    await payments.handle([6])
+    assert payments.total == 2
     await delete_topics(payments)
 
 

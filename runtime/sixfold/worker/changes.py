@@ -18,7 +18,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
-from sixfold.bus import binding, offset_metadata, reader
+from sixfold.bus import binding, has_changelogs, offset_metadata, reader
 from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Start, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.event_options import KeyFunction
@@ -248,6 +248,13 @@ async def check_key_by(process: Process, function: AnyFunction) -> set[str]:
         return set()
     check = _KeyByCheck(process, target, by_key_partitions)
     await check.load()
+    if await check.has_lost_state():
+        raise IncompatibleChangeError(
+            f"{target.name}: expected the state of the events that {target.name}{key_by.SUFFIX} has copied, found that "
+            f"{target.by_key_topic} was created again, and that no changelog has rows. If the input still has all events, "
+            f"give the function a new name=. To continue without that state: `sixfold rewind {target.name} --to "
+            "earliest --tables keep`"
+        )
     for item in declarations.list_inputs(target):
         if problem := await (check.find_copied_problem(item) if item.is_copied else check.find_direct_problem(item)):
             raise IncompatibleChangeError(f"{target.name}: {problem}")
@@ -256,6 +263,13 @@ async def check_key_by(process: Process, function: AnyFunction) -> set[str]:
     if function is not target and check.has_new_type():  # the previous version could not handle its copies
         await check_tables(process, target)
     return check.moved_topics
+
+
+async def hash_by_key_id(bus: Bus, target: AnyFunction) -> str:
+    """Returns the value for `offset_metadata.COPIED_TO_PREFIX`; empty if `target` has no changelogs to lose."""
+    if not target.tables or not has_changelogs(bus.url):
+        return ""
+    return declarations.hash_text(await bus.read_id(target.by_key_topic))
 
 
 async def check_tables(process: Process, function: AnyFunction) -> list[str]:
@@ -290,6 +304,16 @@ class _KeyByCheck:
         self._copied = await self._bus.committed(name + key_by.SUFFIX)
         self._metadata = await self._bus.committed_metadata(name + key_by.SUFFIX)
         self._copy_ends = await reader.end_offsets(self._bus, self._by_key_partitions)
+
+    async def has_lost_state(self) -> bool:
+        """Whether `NAME.by-key` and the changelogs were deleted. The offsets that would show it go with that topic."""
+        if not self._by_key_partitions or self._handled.keys() & self._by_key_partitions:
+            return False
+        texts = [text for partition, text in self._metadata.items() if self._copied.get(partition)]
+        noted_ids = {offset_metadata.get_part(offset_metadata.COPIED_TO_PREFIX, text) for text in texts} - {""}
+        if not noted_ids or not self._function.tables or noted_ids == {await hash_by_key_id(self._bus, self._function)}:
+            return False
+        return not await self._read_used_declarations()
 
     def _get_stored_keys(self, item: Input) -> set[str]:
         """Returns the hashes of the keys under which the type of `item` was copied."""

@@ -53,6 +53,8 @@ class Takeover:
         """The topics that the function began to read while it had rows from an earlier input."""
         self._late_topics: set[str] = set()
         """The topics that it began to read while it had rows from other inputs. They are new, or were created again."""
+        self._by_key_id = ""
+        """For a `NAME.key-by`: the result of `changes.hash_by_key_id` at its first takeover."""
         self._checked_topics: set[str] = set()
         """The topics that were checked for compaction."""
         self._known_windows = {spec.name for spec in function.windows}
@@ -68,6 +70,8 @@ class Takeover:
         bases = {partition: self._consumer.position(partition) for partition in partitions}
         await self._check_truncation(bases)
         await self._check_recreation(bases)
+        if isinstance(self._function, key_by.KeyByFunction) and not self._by_key_id:
+            self._by_key_id = await changes.hash_by_key_id(self._process.require_bus(), self._function.target)
         if self._function.start.at != "latest" or not partitions:
             return bases
         bus = self._process.require_bus()
@@ -158,7 +162,8 @@ class Takeover:
         truncated = offset_metadata.encode_time(offset_metadata.TRUNCATED_PREFIX, self._truncated.get(topic, 0))
         recreated = f"{offset_metadata.RECREATED_PREFIX}1" if topic in self._recreated_topics else ""
         late = f"{offset_metadata.LATE_INPUT_PREFIX}1" if topic in self._late_topics else ""
-        return ";".join(filter(None, (count, truncated, recreated, late, self._encode_keys(topic))))
+        copied_to = self._by_key_id and offset_metadata.COPIED_TO_PREFIX + self._by_key_id
+        return ";".join(filter(None, (count, truncated, recreated, late, copied_to, self._encode_keys(topic))))
 
     async def read_states(self, partitions: Collection[TopicPartition]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
@@ -233,7 +238,12 @@ class Takeover:
 
     async def _commit_keys(self, bases: Mapping[TopicPartition, int], texts: Mapping[TopicPartition, str]) -> None:
         """Stores new keys before the first copy, because a crash can leave copies without an offset."""
-        prefixes = (offset_metadata.PARTITIONS_PREFIX, offset_metadata.TRUNCATED_PREFIX, offset_metadata.KEYS_PREFIX)
+        prefixes = (
+            offset_metadata.PARTITIONS_PREFIX,
+            offset_metadata.TRUNCATED_PREFIX,
+            offset_metadata.COPIED_TO_PREFIX,
+            offset_metadata.KEYS_PREFIX,
+        )
         changed = {
             partition: offset_metadata.replace_parts(text, prefixes, self.encode_fixed_parts(partition.topic))
             for partition, text in texts.items()

@@ -101,12 +101,13 @@ def check_complete(
     tables: Mapping[str, changelog.Progress],
     declared: Collection[str] | None,
     data_dir: Path,
+    known_progress: changelog.Progress = changelog.NO_PROGRESS,
 ) -> None:
-    """Raises PositionError if a changelog lacks a commit that another one or the committed offset knows.
+    """Raises PositionError if a changelog lacks a commit that another one, the committed offset or `known_progress` names.
 
     `tables` has the progress in each changelog of the partition number. No other member may be writing them.
     """
-    newest = changelog.select_newest(tables.values())
+    newest = changelog.select_newest([*tables.values(), known_progress])
     behind = sorted(
         table
         for table, sequence in newest.tables.items()

@@ -506,7 +506,10 @@ class CommitCoordinator:
             declared = self.tables.restorer.table_names
             start_positions.check_cluster(self._group, entry, progress.values(), declared)
             if fence:
-                start_positions.check_complete(self._group, entry, progress, declared, self._context.data_dir)
+                known_progress = self.tables.get_known_progress(partition.partition)
+                start_positions.check_complete(
+                    self._group, entry, progress, declared, self._context.data_dir, known_progress
+                )
             evidence.append(entry)
         return evidence
 

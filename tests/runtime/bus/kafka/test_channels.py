@@ -194,6 +194,7 @@ def create_coordinator(directory: Path) -> CommitCoordinator:
         restorer=SimpleNamespace(table_names=()),
         get_progress=lambda number: {},
         get_newest_progress=lambda number: changelog.NO_PROGRESS,
+        get_known_progress=lambda number: changelog.NO_PROGRESS,
     )
     coordinator.epochs.logs[PARTITION] = LOG
     return coordinator

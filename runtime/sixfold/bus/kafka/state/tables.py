@@ -56,6 +56,7 @@ class Tables:
         self._replicas: dict[tuple[str, int], _OwnedReplica] = {}
         self._losses = 0
         self._progress: dict[int, dict[str, changelog.Progress]] = {}
+        self._known_progress: dict[int, changelog.Progress] = {}
         self._watcher = watcher
         self._versions: Mapping[str, topic_versions.TopicVersion] = {}
         """Recent leader epochs. With an outdated one, a replica would be rebuilt after each election."""
@@ -109,6 +110,10 @@ class Tables:
         """Returns the progress of the last commit with rows for a partition number."""
         return changelog.select_newest(self.get_progress(number).values())
 
+    def get_known_progress(self, number: int) -> changelog.Progress:
+        """Returns the last commit that this member has ever seen, even if its topics were deleted since."""
+        return self._known_progress.get(number, changelog.NO_PROGRESS)
+
     def has(self, table: str, log: TopicPartition) -> bool:
         """Whether the partition `log` of the changelog of `table` was restored into its local replica."""
         return (table, log.partition) in self._replicas
@@ -146,7 +151,8 @@ class Tables:
             self._note_progress(write.table, index, write.rows[changelog.PROGRESS_KEY])
 
     def _note_progress(self, table: str, number: int, row: bytes | None) -> None:
-        self._progress.setdefault(number, {})[table] = changelog.decode_progress(row)
+        progress = self._progress.setdefault(number, {})[table] = changelog.decode_progress(row)
+        self._known_progress[number] = changelog.select_newest([progress, self.get_known_progress(number)])
 
     async def prepare(self, writes: Sequence[changelog.ChangelogWrite], offsets: Mapping[TopicPartition, int]) -> None:
         """Ensures that the changelog topics can store the table rows in `writes`.
