@@ -27,9 +27,10 @@ from sixfold import Publisher, TableSpec, times
 from sixfold.aws_lambda import event_source_mappings
 from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.bus import Bus, Consumer, Record, TopicPartition, open_bus, reader
-from sixfold.bus.base import BusUnavailableError, NewRecord
+from sixfold.bus.base import BusUnavailableError, NewRecord, PositionError
 from sixfold.process import Process
 from sixfold.publisher import create_record
+from sixfold.state import queries
 from sixfold.supervisor import entrypoint
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
@@ -114,15 +115,48 @@ async def test_a_table_can_be_removed_from_a_function_but_not_from_the_cluster(
 
 @pytest.mark.slow
 @pytest.mark.integrity
+@pytest.mark.parametrize("deleted", ["a", "b", "ab"])
+async def test_a_read_of_a_deleted_table_gets_the_error_of_its_function(
+    kafka: Bus, cluster: buses.BusLocation, deleted: str
+) -> None:
+    """The committed offset names only the table `a`."""
+    payments = Payments(cluster.url, cluster.data_dir, tables=[TableSpec(name, shared=True) for name in "ab"])
+    await payments.handle([0])
+    payments.declare(tables=[TableSpec(name, shared=True) for name in ("a", "b", "new")])
+    tables = {
+        name: queries.open_table(kafka, waiting.CLOCK, payments.app.count, name, partition=0)
+        for name in payments.app.count.tables
+    }
+    assert [await table.scan() for table in tables.values()] == [[("total", 1)], [("total", 1)], []]
+    for name in deleted:
+        await kafka.delete_topic(f"{payments.name}.{name}.changelog")
+    await waiting.wait_until_equal(lambda: kafka.count_table_partitions(payments.name, deleted[-1]), 0)
+
+    table = tables[deleted[-1]]
+    with pytest.raises(PositionError, match="or was deleted"):
+        await table.scan()
+    await payments.publish([1])
+    async with payments.running() as task:  # it creates the changelog again
+        message = await payments.wait_for_error(task, 1)
+    with pytest.raises(PositionError) as raised:
+        await table.get("total")
+    assert str(raised.value).partition(". ")[0] == message.partition(". ")[0]
+    await payments.repair(message, "keep")
+    assert await table.get("total") is None
+    await delete_topics(payments)
+
+
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("is_running", [False, True])
 async def test_a_function_stops_if_its_copies_and_changelogs_were_deleted(
-    kafka: Bus, cluster: buses.BusLocation, *, is_running: bool
+    kafka: Bus, cluster: buses.BusLocation, logs: Logs, *, is_running: bool
 ) -> None:
     payments = Payments(cluster.url, cluster.data_dir, tables=TableSpec("totals", shared=True), key_by="k")
     by_key = TopicPartition(f"{payments.name}.by-key", 0)
     await payments.publish(range(5))
     async with contextlib.AsyncExitStack() as stack:
-        task = await stack.enter_async_context(payments.running())
+        await stack.enter_async_context(payments.running())
         await payments.wait_for(4)
         await waiting.wait_until_equal(lambda: kafka.committed(f"{payments.name}.key-by"), {payments.partition: 5})
         await waiting.wait_until_equal(lambda: kafka.lag(payments.name, [by_key.topic]), {by_key: 0})
@@ -134,7 +168,7 @@ async def test_a_function_stops_if_its_copies_and_changelogs_were_deleted(
             await admin.delete_topics([by_key.topic, *changelogs])
         await kafka.create_topics([spec])
         if is_running:
-            await waiting.eventually(task.done, "it stops", DEADLINE_S)
+            await waiting.eventually(lambda: any(log.get("action") == "halt" for log in logs), "it stops", DEADLINE_S)
 
     await payments.publish([5])
     async with payments.running() as task:

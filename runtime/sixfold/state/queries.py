@@ -16,7 +16,7 @@ from sixfold import errors, row_codec
 from sixfold.bus.base import Bus
 from sixfold.bus.partitioner import PARTITIONERS
 from sixfold.declaration.event_options import Broadcast
-from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
 from sixfold.row_codec import RowValueError
 from sixfold.state import windows
 from sixfold.state.ownership import list_possible_keys, to_key_text
@@ -43,6 +43,8 @@ class TableInfo(NamedTuple):
     is_keyed: bool = False
     """Whether each row is known to be in the partition of its key. If not, a lookup reads all partitions."""
     spec: windows.Spec | None = None
+    declared_tables: tuple[str, ...] = ()
+    """All tables and windows of the function."""
 
 
 class Row(NamedTuple):
@@ -74,7 +76,7 @@ def describe_declared(function: AnyFunction) -> dict[str, TableInfo]:
             infos[name] = TableInfo(function.name, name, "shared table", value_type)
         else:
             infos[name] = TableInfo(function.name, name, "table", value_type, is_keyed)
-    return infos
+    return _add_declared_tables(infos)
 
 
 def describe_reported(report: FunctionReport) -> dict[str, TableInfo]:
@@ -82,7 +84,11 @@ def describe_reported(report: FunctionReport) -> dict[str, TableInfo]:
     infos = {name: TableInfo(report.function, name, "table") for name in report.tables}
     infos |= {name: TableInfo(report.function, name, "shared table") for name in report.shared_tables}
     infos |= {name: TableInfo(report.function, name, "windows") for name in report.windows}
-    return infos
+    return _add_declared_tables(infos)
+
+
+def _add_declared_tables(infos: dict[str, TableInfo]) -> dict[str, TableInfo]:
+    return {name: info._replace(declared_tables=tuple(infos)) for name, info in infos.items()}
 
 
 def to_json_value(value: Any) -> Any:
@@ -176,7 +182,12 @@ class _Query:
             self._check_unambiguous((key, number) for number, page in zip(numbers, pages, strict=True) if page)
             if items := [item for page in pages for item in page]:
                 return items
+        await self._check_not_deleted()
         return []
+
+    async def _check_not_deleted(self) -> None:
+        info = self._info
+        await self._bus.check_table(info.function, info.name, (*info.declared_tables, *INTERNAL_TABLES))
 
     def _open(self, partition: int) -> Table[Any]:
         now_ms = clocks.now_ms(self._clock)
@@ -258,6 +269,7 @@ class ReadOnlyTable(_Query, Generic[T]):
         prefix = self._to_text(prefix)
         if limit is not None and limit < 0:
             raise errors.UsageError(f"{self._describe()}: limit is {limit}, expected 0 or more rows")
+        await self._check_not_deleted()
         partitions = await self._select_partitions()
         pages = await asyncio.gather(
             *(self._open(partition).scan(prefix, after=after, limit=limit) for partition in partitions)
@@ -290,6 +302,7 @@ class ReadOnlyWindows(_Query):
     async def list_windows(self, prefix: KeyValue = "", *, limit: int | None = None) -> list[PartitionWindow]:
         """Returns up to `limit` open windows whose keys begin with `prefix`, sorted by key and start."""
         prefix = self._to_text(prefix)
+        await self._check_not_deleted()
         partitions = await self._select_partitions()
         pages = await asyncio.gather(
             *(windows.scan_open(self._info.spec, self._open(partition), prefix, limit) for partition in partitions)

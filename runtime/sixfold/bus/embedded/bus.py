@@ -189,6 +189,9 @@ class EmbeddedBus:
         used = [partition.partition + 1 for partition in await self.committed(group)]
         return max([int(created or 0), *used])
 
+    async def check_table(self, group: str, table: str, declared: Collection[str]) -> None:
+        """Does nothing, because rows and offsets are in one database."""
+
     async def read_row(
         self, group: str, table: str, partition: int, key: bytes, *, as_of_s: float | None = None
     ) -> bytes | None:

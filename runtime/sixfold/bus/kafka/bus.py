@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -14,6 +15,7 @@ from sixfold.bus import changelog_topics, validation
 from sixfold.bus.base import (
     ANY_PARTITION,
     EARLIEST,
+    BusRejectedError,
     BusUnavailableError,
     Channel,
     Consumer,
@@ -45,7 +47,7 @@ from sixfold.bus.kafka import (
     transactions,
 )
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.bus.kafka.state import readers, restore, store
+from sixfold.bus.kafka.state import deletion_check, readers, restore, store
 from sixfold.bus.kafka.state.exporter import KafkaStateExporter
 from sixfold.bus.kafka.topic_listing import TopicLister
 from sixfold.bus.kafka.topic_partitioners import TopicPartitioners
@@ -73,6 +75,7 @@ class KafkaBus:
         self._fetch_tuner = connection.FetchTuner(self._settings)
         self._reader = offsets.OffsetReader(self._admin.connector, self._settings)
         self._session_timeouts_s: dict[str, float] = {}
+        self._checked_changelog_ids: set[bytes] = set()
         self._watcher = rebalance.TopicWatcher(self._lister, clock)
         self._shared_fetcher = long_polling.SharedFetcher(self._admin, self._settings)
         self._replicas = readers.ReaderReplicas(self, clock, data_dir, self._create_restorer)
@@ -191,6 +194,14 @@ class KafkaBus:
         name = changelog_topics.format_topic_name(group, table)
         descriptions = await self._admin.describe([name])
         return len(descriptions[name]["partitions"]) if name in descriptions else 0
+
+    async def check_table(self, group: str, table: str, declared: Collection[str]) -> None:
+        versions = await self._admin.fetch_versions([changelog_topics.format_topic_name(group, table)])
+        ids = {version.topic_id for version in versions.values()}
+        if ids.isdisjoint(self._checked_changelog_ids):
+            with contextlib.suppress(BusRejectedError):  # a reader needs no ACL for the group
+                await deletion_check.check_table(self.build_context(), group, table, declared)
+            self._checked_changelog_ids |= ids
 
     async def read_row(
         self, group: str, table: str, partition: int, key: bytes, *, as_of_s: float | None = None
