@@ -13,7 +13,7 @@ import structlog
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Consumer, FencedError, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
-from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
+from sixfold.declaration.functions import INTERNAL_TABLES, PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
 from sixfold.worker import changes, progress, truncated_inputs
@@ -59,6 +59,7 @@ class Takeover:
         """The topics that were checked for compaction."""
         self._known_windows = {spec.name for spec in function.windows}
         """The windows that the function has, or whose removal was logged."""
+        self._has_listed_tables = False
         self.checked_pages = 0
         """Number of pages of rows that were checked. It shows the watchdog that a long check advances."""
 
@@ -165,14 +166,14 @@ class Takeover:
         copied_to = self._by_key_id and offset_metadata.COPIED_TO_PREFIX + self._by_key_id
         return ";".join(filter(None, (count, truncated, recreated, late, copied_to, self._encode_keys(topic))))
 
-    async def read_states(self, partitions: Collection[TopicPartition]) -> dict[int, StoredState]:
+    async def read_states(self, bases: Mapping[TopicPartition, int]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
         function = self._function
         states = {}
         has_floor = bool(function.tables) and self._process.topology.forwards_origin(function.name)
-        texts = [await self._consumer.metadata(partition) for partition in partitions]
+        texts = [await self._consumer.metadata(partition) for partition in bases]
         has_frontier = function.ordering == "time" or any(map(_has_time_order, texts))
-        for number in sorted({partition.partition for partition in partitions}):
+        for number in sorted({partition.partition for partition in bases}):
             with contextlib.suppress(FencedError):
                 outdated = await self.table_check.check(self._consumer, number)
                 floor_row = await self._consumer.get_row(PROGRESS_TABLE, number, FLOOR_ROW) if has_floor else None
@@ -184,7 +185,26 @@ class Takeover:
         self._report_removed_windows(
             {name for state in states.values() if state.checkpoint for name in state.checkpoint.windows}
         )
+        if states and any(bases.values()):
+            await self._report_removed_tables(states.values())
         return states
+
+    async def _report_removed_tables(self, states: Collection[StoredState]) -> None:
+        """Lists the tables only if a declared one is new or has a new declaration, because that is costly on Kafka."""
+        function = self._function
+        has_changed = any(all(table in state.outdated_declarations for state in states) for table in function.tables)
+        if not has_changed or self._has_listed_tables:
+            return
+        self._has_listed_tables = True
+        stored_names = await self._process.require_bus().list_tables(function.name)
+        for name in sorted(set(stored_names).difference(function.tables, INTERNAL_TABLES, self._known_windows)):
+            structlog.get_logger().warning(
+                "an earlier version had a table that this one lacks; its rows stay, but a table with another name "
+                "starts empty, so undo a rename",
+                action="table.removed",
+                function=function.name,
+                table=name,
+            )
 
     def _report_removed_windows(self, stored_names: set[str]) -> None:
         for name in sorted(stored_names - self._known_windows):

@@ -182,6 +182,12 @@ class EmbeddedBus:
                 row = protocol.StateRow(protocol.TABLES_TABLE, 0, table.encode(), b"%d" % partitions)
                 await self._topic_cache.write([], group=group, state=[row])
 
+    async def list_tables(self, group: str) -> list[str]:
+        request = protocol.ScanState(
+            group=group, table=protocol.TABLES_TABLE, partition=0, start=b"", end=None, limit=None
+        )
+        return [name.decode() for name, _ in await consumer.scan_state(self._connection, request)]
+
     async def count_table_partitions(self, group: str, table: str) -> int:
         validation.check_table_name(table)
         created = await self._get_state(group, protocol.TABLES_TABLE, 0, table.encode())

@@ -190,6 +190,10 @@ class KafkaBus:
             if spec.partitions < partitions:
                 await self.alter_topic(msgspec.structs.replace(spec, partitions=partitions))
 
+    async def list_tables(self, group: str) -> list[str]:
+        tables = (changelog_topics.parse_table_name(group, name) for name in await self._admin.describe(None))
+        return sorted(filter(None, tables))
+
     async def count_table_partitions(self, group: str, table: str) -> int:
         name = changelog_topics.format_topic_name(group, table)
         descriptions = await self._admin.describe([name])

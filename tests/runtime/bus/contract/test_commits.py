@@ -369,3 +369,10 @@ async def test_reset_offsets_keep_the_rows_and_other_partitions(bus: Bus, names:
         assert await consumer.scan_rows("table", 0) == [(b"k", b"v")]
         await waiting.collect(consumer, 6)
         assert await consumer.pop_truncations() == {}
+
+
+async def test_a_group_lists_only_its_own_tables(bus: Bus, names: naming.Names) -> None:
+    assert await bus.list_tables(names("g")) == []
+    await bus.create_tables(names("g"), ["b", "a"], 1)
+    await bus.create_tables(names("g") + ".key-by", ["c"], 1)
+    assert await bus.list_tables(names("g")) == ["a", "b"]
