@@ -422,7 +422,8 @@ def _is_async_pool(pool: Any, opener: Opener) -> bool:
         raise errors.DeclarationError(
             f"expected {format_callable(opener)} to yield an engine or a sessionmaker, found a {type(pool).__name__}"
         )
-    return not names.isdisjoint(("AsyncEngine", "async_sessionmaker"))
+    is_async_class = hasattr(getattr(pool, "class_", None), "run_sync")  # `sessionmaker(class_=AsyncSession)`
+    return is_async_class or not names.isdisjoint(("AsyncEngine", "async_sessionmaker"))
 
 
 def _check_arguments(metadata: object, opener: object) -> None:

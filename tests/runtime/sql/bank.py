@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from sixfold import Event
@@ -51,7 +51,10 @@ class Bank:
         @contextlib.asynccontextmanager
         async def open_async() -> AsyncIterator[Any]:
             engine = create_async_engine(url.set(drivername=_ASYNC_DRIVERS[url.get_backend_name()]))
-            yield async_sessionmaker(engine) if style == "async_session" else engine
+            if style == "async_session_class":  # the form of SQLAlchemy 1.4
+                yield sessionmaker(engine, class_=AsyncSession)  # type: ignore[call-overload]
+            else:
+                yield async_sessionmaker(engine) if style == "async_session" else engine
             await engine.dispose()
 
         self.opener: Any = open_async if self.is_async else open_plain

@@ -45,7 +45,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> sa.URL:
     return server_url
 
 
-@pytest.fixture(params=["engine", "session", "async_engine", "async_session"])
+@pytest.fixture(params=["engine", "session", "async_engine", "async_session", "async_session_class"])
 def any_bank(request: pytest.FixtureRequest, url: sa.URL) -> Bank:
     """Each database with each kind of pool."""
     return Bank(url, request.param)
