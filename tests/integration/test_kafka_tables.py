@@ -11,14 +11,18 @@ from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
+from tests.runtime.test_table_files import import_lines
 from tests.support import brokers, buses, disks, members, naming, waiting
-from tests.support.records import build_changelog_records, create_topic, publish_numbers, values
+from tests.support.payments import Payments
+from tests.support.records import build_changelog_records, create_topic, publish_numbers, read_all, values
 
 import sixfold.bus
+from sixfold import TableSpec
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, FencedError, Offsets, TopicPartition
 from sixfold.bus.kafka import offsets
 from sixfold.bus.reader import end_offsets, read_to_end
+from sixfold.operations.tables import erasure
 
 pytestmark = pytest.mark.kafka
 ROWS = 200_000
@@ -247,3 +251,22 @@ async def test_a_reader_logs_nothing(kafka: Bus, names: naming.Names) -> None:
     with capture_logs() as logs:
         assert await kafka.read_rows(group, "table", 0) == [(b"k", b"v")]
     assert logs == []
+
+
+@pytest.mark.slow
+async def test_an_erased_row_leaves_a_changelog_that_gets_no_event(
+    cluster: buses.BusLocation, kafka: Bus, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changelog_topics, "COMPACTION_LAG_MS_MAX", 10_000)
+    monkeypatch.setattr(erasure, "MARGIN_MS", 5000)
+    payments = Payments(cluster.url, cluster.data_dir, tables=TableSpec("totals", shared=True))
+    await payments.handle([0])
+    row = {"table": "totals", "partition": 0, "key": "total", "delete": True}
+    await import_lines(kafka, payments.app.count, payments.directory, [row])
+
+    async def is_erased() -> bool:
+        records = await read_all(kafka, f"{payments.name}.totals.changelog")
+        return not any(record.key == b"total" and record.value for record in records)
+
+    async with payments.running():
+        await waiting.eventually(is_erased, "the value is gone", 60, every_s=0.5)

@@ -16,6 +16,9 @@ ACCEPT_TRUNCATED = "SIXFOLD_ACCEPT_TRUNCATED"
 """Changelogs and other compacted topics that may start after offset 0: names or patterns with `*`, separated by commas.
 Functions then continue with the records that are left, instead of stopping."""
 
+COMPACTION_LAG_MS_MAX = 24 * 3600 * 1000
+"""A changelog's `max.compaction.lag.ms`. Kafka compacts a partition's last segment only after a further write."""
+
 _LEGAL = re.compile(r"[A-Za-z0-9._-]{1,180}")
 
 

@@ -48,6 +48,8 @@ def to_configs(spec: TopicSpec, settings: KafkaSettings) -> dict[str, str]:
         segment_ms = min(segment_ms, settings.compaction_ms)
         entries["min.cleanable.dirty.ratio"] = str(settings.compaction_dirty_ratio)
         entries["delete.retention.ms"] = str(settings.delete_retention_ms)
+    if spec.cleanup.is_compacted and spec.name.endswith(changelog_topics.SUFFIX):
+        entries["max.compaction.lag.ms"] = str(changelog_topics.COMPACTION_LAG_MS_MAX)
     if spec.has_retention and spec.retention_ms is not None:
         segment_ms = max(SEGMENT_MS_MIN, min(segment_ms, spec.retention_ms // 4))
     entries["segment.ms"] = str(segment_ms)

@@ -20,7 +20,7 @@ REPLICAS = "replication.factor"
 """Stands for the number of replicas, their placement and `min.insync.replicas`. They are given up together: a single
 replica is safe only in its zone, and several are safe only with the cluster's `min.insync.replicas`."""
 _USUAL_REPLICAS = 3
-_TUNING = ("segment.ms", "segment.bytes", "min.cleanable.dirty.ratio", "delete.retention.ms")
+_TUNING = ("segment.ms", "segment.bytes", "min.cleanable.dirty.ratio", "max.compaction.lag.ms", "delete.retention.ms")
 """They only decide when old records are removed. Restores and backups read a topic's `delete.retention.ms`."""
 _DAY_MS = 24 * 3600 * 1000
 _LONGER_RETENTIONS = {"retention.ms": (str(_DAY_MS), str(7 * _DAY_MS)), "retention.bytes": ("-1",)}

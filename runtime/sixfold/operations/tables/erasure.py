@@ -1,17 +1,29 @@
-"""Finds the exports that still hold rows which an import deletes."""
+"""Makes Kafka remove the rows that an import deletes, and finds the exports that still hold them."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
 
+from sixfold.bus import changelog_topics
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TABLES
 from sixfold.operations.tables import lines
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.state import rows
+
+MARGIN_MS = 10 * 60 * 1000
+"""For the import's own writes, and for clocks that differ."""
+
+
+def schedule_compaction(writes: RowStore, tables: Iterable[str], numbers: Iterable[int], now_ms: int) -> None:
+    """Adds an entry without a row to each index of expiry. Its deletion is the write after which Kafka compacts."""
+    entry = rows.IndexEntry(now_ms + changelog_topics.COMPACTION_LAG_MS_MAX + MARGIN_MS, rows.INDEX_START)
+    for table, number in itertools.product(tables, numbers):
+        writes.put(table, number, entry.encode(), b"")
 
 
 def list_warnings(paths: Sequence[Path], stores: Iterable[RowStore]) -> list[str]:

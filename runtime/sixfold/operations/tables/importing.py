@@ -16,7 +16,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, topics
-from sixfold.bus import offset_metadata
+from sixfold.bus import has_changelogs, offset_metadata
 from sixfold.bus.base import Bus, OffsetAndMetadata, TopicPartition
 from sixfold.bus.partitioner import describe
 from sixfold.concurrency.waits import Wait
@@ -110,6 +110,9 @@ async def import_file(
             planner.writes.put_revision(function.tables, numbers, revision)
             for table, number in itertools.product(function.tables, numbers):
                 planner.writes.put_row(table, number, rows.IMPORTED_KEY, b"")
+            if has_changelogs(bus.url):
+                erased = {counts.table for counts in plan.tables if counts.deleted or counts.changed} - {timers.TABLE}
+                erasure.schedule_compaction(planner.writes.rows, erased, numbers, clocks.now_ms(clock))
             interruption.resumes &= not file.retyped_tables  # the running code may have the old type
             await interruption.write(numbers, planner.commit)
 
@@ -380,7 +383,7 @@ class _Planner:
                 warnings.append("The inbox does not recognize duplicates of the events that it got under the old name.")
         if any(counts.deleted for counts in tables):
             warnings.append(
-                "Deleted rows stay in earlier exports and backups, and on Kafka until their changelog is compacted."
+                "Deleted rows stay in earlier exports and backups, and on Kafka for 25 hours if the function runs."
             )
         return warnings
 
