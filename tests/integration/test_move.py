@@ -79,6 +79,10 @@ async def test_repeated_move_keeps_offsets_metadata_rows_and_pauses(
     with pytest.raises(errors.SixfoldError, match="nothing was changed there"):
         await run_move(source, tmp_path / "third", kafka.url)
 
+    with pytest.raises(errors.UsageError, match=f"has moved.*{kafka.url}.*{target}"):
+        open_bus("embedded:", data_dir=source)
+    (source / "moved.txt").unlink()
+    assert not (target / "moved.txt").exists()
     assert read_files(source) == files
     assert (target / "notes").read_text() == "copied"
     assert msgspec.json.encode(await records(kafka, orders.topic)) == msgspec.json.encode(expected)

@@ -239,4 +239,5 @@ async def test_move_to_kafka_loses_nothing_and_repeats_no_step(empty_cluster: st
         steps = [f"PUT /{kind}/{order_id}" for kind in ("reservations", "payments") for order_id in order_ids]
         assert (await carrier.get("/calls")).json() == sorted(steps + ["POST /shipments"] * 9)
     assert await run_sixfold(tmp_path, *on_kafka, "dlq", "list", "shop.ship") == dead_letters
+    (old / system_file.MOVED_FILE).unlink()
     assert read_files(old) == files

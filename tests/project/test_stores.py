@@ -19,7 +19,7 @@ from sixfold_functions.mysql import topics as mysql_topics
 from sixfold_functions.mysql.rows import progress
 from sixfold_functions.volume import topics as volume_topics
 
-FILE_NAME = re.compile(r".*\.(json|lock|toml|log|pem|pub)|restoring|deploy/signing.*")
+FILE_NAME = re.compile(r".*\.(json|lock|toml|log|pem|pub|txt)|restoring|deploy/signing.*")
 """Single files, which are replaced and do not grow."""
 
 

@@ -19,7 +19,7 @@ from sixfold import errors, times, zones
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
-from sixfold.files import object_store
+from sixfold.files import object_store, system_file
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.supervisor import control
@@ -292,7 +292,7 @@ async def restore(
 ) -> Result:
     """Bring a system back from its backup, into an empty data directory and bus. It then takes the backup over.
 
-    With a stopped data directory as URL, move that system from the embedded log to Kafka. The directory stays as it is.
+    With a stopped data directory as URL, move that system from the embedded log to Kafka. The directory keeps its data.
 
     Example:  sixfold backup restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
     """
@@ -318,7 +318,10 @@ async def _move(source: Path, data_dir: Path, bus_url: str) -> Result:
     if moved.outbox_statement:
         lines.append(f"If the application has an outbox, run in its database: {moved.outbox_statement}")
     lines.append(f"Start the application with SIXFOLD_BUS={bus_url} and SIXFOLD_DATA_DIR={data_dir}.")
-    lines.append(f"{source} is unchanged. Do not start it too: both would do the open work.")
+    if (source / system_file.MOVED_FILE).exists():
+        lines.append(f"{source} keeps its data, and no longer starts.")
+    else:
+        lines.append(f"{source} is read-only, so it still starts. Do not start it: both would do the open work.")
     return Result(moved, _join_lines(lines))
 
 

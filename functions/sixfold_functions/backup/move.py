@@ -1,4 +1,4 @@
-"""Moves a stopped system from the embedded log to Kafka and a new data directory. The old directory is only read."""
+"""Moves a stopped system from the embedded log to Kafka and a new data directory. The old directory only gets a mark."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progre
         _check_locations(source, data_dir, bus_url)
         with open_migration(source, on_verified) as migration:
             mark = restore.prepare_directory(data_dir)
-            for name in sorted(set(os.listdir(source)) - _NOT_COPIED):
+            for name in sorted(set(os.listdir(source)) - _NOT_COPIED - {system_file.MOVED_FILE}):
                 _copy(source / name, data_dir / name, 1, progress)
 
             progress("checking that nothing uses the cluster")
@@ -71,6 +71,9 @@ def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progre
                 for page in migration.read_pages(markers, now_ms, progress):
                     importer.apply(page)
                 importer.finish(progress)
+            with contextlib.suppress(OSError):  # it may be a read-only copy
+                (source / system_file.MOVED_FILE).write_text(f"SIXFOLD_BUS={bus_url} and SIXFOLD_DATA_DIR={data_dir}\n")
+                platform.sync_path(source)
 
             bus = buses.open_bus(bus_url, data_dir=data_dir, clock=clock)
             states = {group: _read_pause(source, group) for group in migration.offsets}

@@ -70,6 +70,7 @@ def open_bus(
         from sixfold.bus.embedded import Settings
         from sixfold.bus.embedded.bus import EmbeddedBus
 
+        _check_not_moved(data_dir / system_file.MOVED_FILE)
         owner_socket = Path(rest) if rest.endswith(".sock") else None
         token = os.environ.get(TOKEN_VARIABLE, "")
         return EmbeddedBus(data_dir / "bus", clock=clock, settings=Settings(owner_socket=owner_socket, token=token))
@@ -105,6 +106,14 @@ def open_bus(
             return cast("Bus", ThreadedBus(bus, clock))
         return bus
     raise errors.UsageError(f"bus {url!r}: expected embedded: or kafka://HOST:PORT[,HOST:PORT…]")
+
+
+def _check_not_moved(mark: Path) -> None:
+    if os.path.exists(mark):
+        raise errors.UsageError(
+            f"the system in {mark.parent} has moved to Kafka, so its timers and open work would happen twice; use "
+            f"{mark.read_text(errors='replace').strip()}. To use the old log anyway, delete {mark}"
+        )
 
 
 def _check_brokers(bootstrap: str) -> None:
