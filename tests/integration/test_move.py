@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from pathlib import Path
 
 import msgspec
 import pytest
 from tests.functions.backup.test_backup import records
 from tests.support import brokers, naming
-from tests.support.waiting import CLOCK
+from tests.support.waiting import CLOCK, eventually
 
 from sixfold import errors
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, migration, offset_metadata, open_bus
+from sixfold.bus.base import BusUnavailableError
 from sixfold.bus.embedded import Settings, storage
 from sixfold.worker import pause
 from sixfold_functions.backup import move
@@ -93,6 +95,43 @@ async def test_repeated_move_keeps_offsets_metadata_rows_and_pauses(
     await pause.resume(kafka, group)
     assert await kafka.committed(group) == {orders: 4}
     assert await kafka.committed_metadata(group) == metadata
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("step", ["the topics on Kafka", "the offsets of {group}"])
+async def test_move_outlasts_an_outage_that_would_end_another_command(
+    java: None, tmp_path: Path, names: naming.Names, step: str
+) -> None:
+    source = tmp_path / "old"
+    group = names("billing")
+    orders = TopicPartition(names("orders"), 0)
+    async with open_bus("embedded:", data_dir=source) as bus:
+        await bus.create_topics([TopicSpec(name=orders.topic, partitions=1)])
+        await bus.publish([NewRecord(orders.topic, b"x")])
+        await bus.reset_offsets(group, {orders: 1})
+        await pause.pause(bus, group, CLOCK)
+
+    with brokers.local_directory() as (bootstrap, directory):
+        url = f"kafka://{bootstrap}"
+        stopped = threading.Event()
+
+        def on_progress(current: str) -> None:
+            if current == step.format(group=group):
+                brokers.kill_local(directory)
+                stopped.set()
+
+        async with open_bus(url, data_dir=tmp_path) as other:
+            moving = asyncio.create_task(
+                asyncio.to_thread(move.move, source, tmp_path / "new", url, CLOCK, on_progress)
+            )
+            await eventually(stopped.is_set, "the broker is gone", 60)
+            with pytest.raises(BusUnavailableError):
+                await other.topics()
+            await asyncio.to_thread(brokers.start_local, directory)
+            await moving
+            assert await other.committed(group) == {orders: 1}
 
 
 async def test_move_is_rejected_before_anything_is_written(tmp_path: Path) -> None:

@@ -75,7 +75,7 @@ def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progre
                 (source / system_file.MOVED_FILE).write_text(f"SIXFOLD_BUS={bus_url} and SIXFOLD_DATA_DIR={data_dir}\n")
                 platform.sync_path(source)
 
-            bus = buses.open_bus(bus_url, data_dir=data_dir, clock=clock)
+            bus = buses.open_bus(bus_url, data_dir=data_dir, clock=clock, waits_for_restart=True)
             states = {group: _read_pause(source, group) for group in migration.offsets}
             result = asyncio.run(_finish_groups(migration, states, bus, progress))
             restore.remove_mark(mark)

@@ -295,7 +295,7 @@ async def restore(
             url = volumes.build_volumes_url(backup.url)
             await asyncio.to_thread(volume_client.back_up_volumes, data_dir, url, copy_existing=False)
         else:
-            async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock) as bus:
+            async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock, waits_for_restart=True) as bus:
                 process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
                 restored = await volume_client.restore_volumes(
                     process,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import importlib
 import os
@@ -50,7 +51,12 @@ _PACKAGE = "sixfold.bus"
 
 
 def open_bus(
-    url: str | None = None, *, data_dir: Path | None = None, clock: clocks.Clock | None = None, threaded: bool = False
+    url: str | None = None,
+    *,
+    data_dir: Path | None = None,
+    clock: clocks.Clock | None = None,
+    threaded: bool = False,
+    waits_for_restart: bool = False,
 ) -> Bus:
     """Returns a bus that connects when entered: `async with open_bus(…) as bus`.
 
@@ -62,6 +68,7 @@ def open_bus(
 
     Set `threaded` in processes that run user handlers. The Kafka client then gets its own thread, which continues while
     a handler blocks the event loop. The embedded bus needs no such thread: its broker detects dead processes itself.
+    Set `waits_for_restart` for long work that cannot be continued. Each request to Kafka then waits a minute for a broker.
     """
     data_dir, url = system_file.locate(data_dir, url)
     clock = clock or clocks.SystemClock()
@@ -99,6 +106,9 @@ def open_bus(
             rack=client_settings.rack,
             session_timeout_s=client_settings.session_timeout_s,
         )
+        if waits_for_restart:
+            wait_s = settings.leader_timeout_s
+            settings = dataclasses.replace(settings, connect_timeout_s=wait_s, request_timeout_s=wait_s)
         bus = KafkaBus(rest.strip("/"), data_dir=data_dir, clock=clock, settings=settings)
         if threaded:
             from sixfold.bus.kafka.client_thread import ThreadedBus
@@ -176,7 +186,8 @@ def open_importer(url: str, *, data_dir: Path, clock: clocks.Clock, journal: Pat
     if url.startswith("kafka:"):
         from sixfold.bus.kafka.export.importer import KafkaImporter
 
-        return KafkaImporter(lambda: cast("KafkaBus", open_bus(url, data_dir=data_dir, clock=clock)), journal)
+        open_kafka = functools.partial(open_bus, url, data_dir=data_dir, clock=clock, waits_for_restart=True)
+        return KafkaImporter(lambda: cast("KafkaBus", open_kafka()), journal)
     from sixfold.bus.embedded.export import EmbeddedImporter
 
     return EmbeddedImporter(data_dir / "bus", clock)
