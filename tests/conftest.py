@@ -149,6 +149,9 @@ def default_logging() -> Iterator[None]:
     structlog.reset_defaults()
     logging.root.handlers[:] = [handler for handler in logging.root.handlers if handler.__module__ != logs.__name__]
     structlog.contextvars.clear_contextvars()
+    for name in logs._RETRY_LOGGERS:
+        logging.getLogger(name).removeFilter(logs._RETRY_FILTER)
+    logs._RETRY_FILTER._window_end_s = 0.0
 
 
 @pytest.fixture(scope="session")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from tests.support.counting_process import create_topics, pay, read_totals, run_
 from tests.support.forwarder import forward
 from tests.support.records import create_topic, publish_numbers, values
 
+from sixfold import App, Event
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusError, NewRecord, TopicPartition
 
@@ -84,6 +86,26 @@ async def test_every_client_finds_a_broker_that_has_a_new_address(
             assert await bus.offsets(numbers) == (0, 4)
             assert numbers.topic in await bus.topics()
         assert function.log.count("action=starts") == 1, "the process was not replaced"
+
+
+async def test_a_client_in_a_script_logs_each_kind_of_retry_once(
+    broker: secured.SecuredBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Ping(Event, topic="pings", format="json"):
+        pass
+
+    set_settings(monkeypatch, ADMIN)
+    url = f"kafka://{broker.get_bootstrap('SASL')}"
+    async with open_bus(url, data_dir=tmp_path) as bus:
+        await create_topic(bus, "pings")
+    async with App("script", events=[Ping]).client(url, data_dir=tmp_path) as client:
+        await client.publish(Ping())
+        caplog.clear()
+        await kill(broker)
+        with pytest.raises(BusError):
+            await client.publish(Ping())
+    counts = collections.Counter((line.name, line.msg) for line in caplog.records if line.name.startswith("aiokafka"))
+    assert 1 <= max(counts.values()) <= 2, counts
 
 
 @pytest.mark.integrity

@@ -391,12 +391,44 @@ _add_path = structlog.processors.CallsiteParameterAdder(
 )
 
 
+class _RetryFilter(logging.Filter):
+    """Passes each warning or error of the Kafka client once a minute, whatever its arguments are."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._messages: set[tuple[str, str]] = set()
+        self._window_end_s = 0.0
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno < logging.WARNING or any(isinstance(h, _StructlogHandler) for h in logging.root.handlers):
+            return True  # that handler has a limit of its own
+        if record.created >= self._window_end_s:
+            self._messages = set()
+            self._window_end_s = record.created + log_limit.WINDOW_S
+        message = record.name, str(record.msg)
+        is_new = message not in self._messages
+        self._messages.add(message)
+        return is_new
+
+
+_RETRY_FILTER = _RetryFilter()
+_RETRY_LOGGERS = (
+    _KAFKA_CLIENT,
+    _KAFKA_SENDER,
+    *(f"aiokafka.{name}" for name in ("client", "cluster", "conn", "consumer.fetcher", "consumer.group_coordinator")),
+    "sixfold.bus.kafka.rebalance",
+)
+"""A logger's filter does not apply to its children."""
+
+
 def forward_to_stdlib() -> None:
     """Passes the framework's lines to the standard library's logger `sixfold`, unless structlog is configured.
 
     It is for a program that hosts Sixfold. structlog's default would print all levels to standard output, with the
-    local variables of tracebacks. The program's own structlog lines do not change.
+    local variables of tracebacks. The program's own structlog lines do not change. It also limits the Kafka client's retries.
     """
+    for name in _RETRY_LOGGERS:
+        logging.getLogger(name).addFilter(_RETRY_FILTER)
     if not structlog.is_configured():
         structlog.configure(processors=[_forward_own_line, *structlog.get_config()["processors"]])
 
