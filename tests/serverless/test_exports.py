@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tests.serverless.test_release_plan import DRAFT
 
 from sixfold import Context, Event, function
-from sixfold.operations.tables import importing, kept_exports
+from sixfold.operations.tables import exporting, importing, kept_exports
 from sixfold.process import Process
 from sixfold.release import stored_functions
 from sixfold.release.checks.protocol import Manifest
@@ -71,7 +71,8 @@ async def test_an_export_is_never_replaced_and_is_named_when_its_row_is_erased(p
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("limit", "value", "problem"), [("TIMEOUT_S", 1e-6, "may take"), ("FILE_BYTES_MAX", 99, "MiB")]
+    ("limit", "value", "problem"),
+    [("TIMEOUT_S", 1e-6, "may take"), ("STALL_TIMEOUT_S", 1e-6, "may take"), ("FREE_SPACE_SHARE_MAX", 0.0, "MiB")],
 )
 async def test_an_export_beyond_a_limit_is_reported_and_leaves_no_file(
     process: Process, monkeypatch: pytest.MonkeyPatch, limit: str, value: float, problem: str
@@ -83,14 +84,28 @@ async def test_an_export_beyond_a_limit_is_reported_and_leaves_no_file(
     assert not list((process.data_dir / kept_exports.DIRECTORY).glob("*/*"))
 
 
+async def test_an_export_reports_progress_while_it_reads_and_while_it_writes(process: Process) -> None:
+    bus = process.require_bus()
+    table = {b"%d" % number: b"\x01" for number in range(2000)}
+    offsets = await bus.committed("remember")
+    await bus.reset_offsets("remember", offsets, state=[{("users", min(offsets).partition): table}])
+    directory = process.data_dir / "exports"
+    directory.mkdir()
+    is_writing: list[bool] = []
+    await exporting.export(
+        bus, remember, directory / "all.jsonl", process.clock, lambda: is_writing.append(any(directory.iterdir()))
+    )
+    assert min(is_writing.count(False), is_writing.count(True)) >= 5
+
+
 def test_the_oldest_exports_are_deleted_by_size_and_by_age(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = tmp_path / kept_exports.DIRECTORY / "shop"
     directory.mkdir(parents=True)
-    paths = [directory / kept_exports.format_name("bill", number * 1000, number) for number in (8, 9, 10)]
+    paths = [directory / kept_exports.format_name("bill", number * 1000, number) for number in (7, 8, 9, 10)]
     for written_s, path in enumerate(paths):
-        path.write_text("x")
+        path.write_text("x" if written_s < 2 else "larger than the limit")
         os.utime(path, (written_s, written_s))
-    monkeypatch.setattr(kept_exports, "TOTAL_BYTES_MAX", 2)
+    monkeypatch.setattr(kept_exports, "TOTAL_BYTES_MAX", 1)
 
     kept_exports.delete_old(tmp_path, 2)
     assert kept_exports.list_paths(tmp_path, "bill") == paths[1:]

@@ -13,6 +13,7 @@ import shutil
 import signal
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -27,9 +28,10 @@ from sixfold.release import stored_functions
 from sixfold.release.stored_functions import StoredFunction
 from sixfold_functions.serverless.model import NO_STATE, TableExport, Version
 
-TIMEOUT_S = 60.0
-"""For all functions of a release together."""
-FILE_BYTES_MAX = 1024**3
+STALL_TIMEOUT_S = 60.0
+"""How long no row may be read or written."""
+TIMEOUT_S = 3000.0
+"""For all functions of a release together. The release's step ends after an hour."""
 FREE_SPACE_SHARE_MAX = 0.25
 """For an export, and for its temporary copy of the tables."""
 _PROBLEM_CHARS_MAX = 500
@@ -41,8 +43,9 @@ class _Request(msgspec.Struct, frozen=True, kw_only=True):
     functions: list[StoredFunction]
     paths: dict[str, str]
     """By function."""
+    stall_timeout_s: float
     timeout_s: float
-    file_bytes_max: int
+    free_space_share_max: float
 
 
 async def export_tables(process: Process, live: Version, number: int, started_at_ms: int) -> tuple[TableExport, ...]:
@@ -68,8 +71,9 @@ async def export_tables(process: Process, live: Version, number: int, started_at
         bus_url=format_client_url(process.bus_url, process.data_dir),  # its limits must not apply to the log
         functions=list(functions.values()),
         paths={name: str(directory / kept_exports.format_name(name, started_at_ms, number)) for name in functions},
+        stall_timeout_s=STALL_TIMEOUT_S,
         timeout_s=TIMEOUT_S,
-        file_bytes_max=FILE_BYTES_MAX,
+        free_space_share_max=FREE_SPACE_SHARE_MAX,
     )
     try:
         private_files.make_directory(directory)
@@ -107,7 +111,10 @@ async def _run_program(request: _Request) -> dict[str, str]:
             child.kill()
         await child.wait()
     if child.returncode == -signal.SIGALRM:
-        reason = f"the exports of a release may take {request.timeout_s:g} s; use `sixfold tables export` before it"
+        reason = (
+            f"the exports of a release may take {request.timeout_s:g} s, and {request.stall_timeout_s:g} s without "
+            "progress; use `sixfold tables export` before it"
+        )
     else:
         last_line = log.decode(errors="replace").strip().rpartition("\n")[-1]
         reason = f"its process has ended with code {child.returncode}: {last_line}"
@@ -119,23 +126,23 @@ async def _run_program(request: _Request) -> dict[str, str]:
     return problems
 
 
-async def _write_files(request: _Request) -> None:
+async def _write_files(request: _Request, on_progress: Callable[[], None]) -> None:
     """Prints a `TableExport` for each failure."""
     functions = {function.name: function for function in stored_functions.rebuild(request.functions)}
     async with open_bus(request.bus_url, data_dir=Path(request.data_dir)) as bus:
         for name, path in request.paths.items():
-            bytes_max = _limit_file_size(Path(path).parent, request.file_bytes_max)
+            bytes_max = _limit_file_size(Path(path).parent, request.free_space_share_max)
             try:
-                await exporting.export(bus, functions[name], Path(path), clocks.SystemClock())
+                await exporting.export(bus, functions[name], Path(path), clocks.SystemClock(), on_progress)
             except errors.SixfoldError as error:
                 failure = TableExport(function=name, problem=_explain(error, bytes_max))
                 sys.stdout.buffer.write(msgspec.json.encode(failure) + b"\n")
                 sys.stdout.flush()
 
 
-def _limit_file_size(directory: Path, bytes_max: int) -> int:
+def _limit_file_size(directory: Path, free_space_share_max: float) -> int:
     free_bytes = min(shutil.disk_usage(directory).free, shutil.disk_usage(tempfile.gettempdir()).free)
-    bytes_max = min(bytes_max, int(free_bytes * FREE_SPACE_SHARE_MAX))
+    bytes_max = int(free_bytes * free_space_share_max)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (bytes_max, hard_limit))
     return bytes_max
@@ -151,8 +158,16 @@ def _explain(error: errors.SixfoldError, bytes_max: int) -> str:
 def _main() -> None:
     request = msgspec.json.decode(sys.stdin.buffer.read(), type=_Request)
     signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGXFSZ])  # it stays pending for `_explain`
-    signal.setitimer(signal.ITIMER_REAL, request.timeout_s)
-    asyncio.run(_write_files(request))
+    clock = clocks.SystemClock()
+    deadline_s = clock.monotonic() + request.timeout_s
+
+    def restart_alarm() -> None:
+        if (remaining_s := deadline_s - clock.monotonic()) <= 0:
+            signal.raise_signal(signal.SIGALRM)
+        signal.setitimer(signal.ITIMER_REAL, min(request.stall_timeout_s, remaining_s))
+
+    restart_alarm()
+    asyncio.run(_write_files(request, restart_alarm))
 
 
 if __name__ == "__main__":

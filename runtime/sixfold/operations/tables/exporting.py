@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -21,6 +21,9 @@ from sixfold.state import rows, timers, windows
 from sixfold.topics import TICKS
 from sixfold.worker import topic_monitor
 
+_PROGRESS_STEPS = 1000
+"""Of SQLite's virtual machine. A row takes about ten."""
+
 
 class NoStateError(errors.UsageError):
     """The function has not run on this bus."""
@@ -33,14 +36,19 @@ async def count_partitions(bus: Bus, function: AnyFunction) -> int:
     return max((count for topic, count in counts.items() if topic not in (function.retry_topic, TICKS.name)), default=1)
 
 
-async def export(bus: Bus, function: AnyFunction, path: Path, clock: clocks.Clock) -> dict[str, int]:
+async def export(
+    bus: Bus, function: AnyFunction, path: Path, clock: clocks.Clock, on_progress: Callable[[], object] | None = None
+) -> dict[str, int]:
     """Creates `path` with mode 0600, completely or not at all. Returns the number of rows by table, and of timers.
 
+    It calls `on_progress` whenever it has read or written some rows.
     Raises UsageError if the file exists, or if the state is missing or damaged. Raises BusError.
     """
     if await asyncio.to_thread(path.exists):
         raise _exists_error(path)
     with row_store.open_database() as database:
+        if on_progress is not None:
+            database.set_progress_handler(lambda: bool(on_progress()), _PROGRESS_STEPS)  # True would interrupt
         snapshot = await Snapshot.take_intact(database, bus, function)
         if not snapshot.offsets:
             raise NoStateError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import datetime
 import re
@@ -15,6 +16,8 @@ COMMANDS_DIRECTORY = "commands"
 """It has the exports of rewinds and repairs."""
 AGE_S_MAX = 7 * 24 * 3600
 TOTAL_BYTES_MAX = 4 * 1024**3
+UNCOUNTED_FILES = 2
+"""The newest of each function, whatever their size. A repair needs that from before the bug, and the fix makes another."""
 _NAME = re.compile(r"(?P<function>.+)\.\d{8}T\d{6}Z\.before-(version-\d+|rewind|repair)\.jsonl")
 
 
@@ -48,8 +51,12 @@ def delete_old(data_dir: Path, now_s: float) -> None:
             status = path.stat()
             files.append((status.st_mtime, status.st_size, path))
     total_bytes = 0
+    counts = collections.Counter[str]()
     for written_s, size_bytes, path in sorted(files, reverse=True):
-        if _NAME.fullmatch(path.name):  # an export that may still fail must not displace others
-            total_bytes += size_bytes
-        if now_s - written_s > AGE_S_MAX or total_bytes > TOTAL_BYTES_MAX:
+        is_counted = False
+        if match := _NAME.fullmatch(path.name):  # an export that may still fail must not displace others
+            counts[match["function"]] += 1
+            is_counted = counts[match["function"]] > UNCOUNTED_FILES
+        total_bytes += size_bytes if is_counted else 0
+        if now_s - written_s > AGE_S_MAX or (is_counted and total_bytes > TOTAL_BYTES_MAX):
             path.unlink(missing_ok=True)
