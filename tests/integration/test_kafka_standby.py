@@ -251,3 +251,22 @@ async def test_a_standby_writes_to_no_copy_of_what_its_member_owns(
             async with two.first_member("third"):  # without a partition or in place of another
                 pass
     assert not [write for write in written if write[0] in write[1]]
+
+
+@pytest.mark.parametrize(("delay_s", "restored_rows"), [(NEVER_S, 0), (0.0, 40)])
+async def test_the_copy_of_a_partition_that_has_left_is_deleted_after_a_delay(
+    two: TwoMembers, delay_s: float, restored_rows: int
+) -> None:
+    settings = KafkaSettings(unowned_replica_s=delay_s)
+    bootstrap = two.cluster.url.removeprefix("kafka://")
+    bus = KafkaBus(bootstrap, data_dir=two.cluster.data_dir / "staying", clock=two.clock, settings=settings)
+    async with bus, bus.subscribe(two.group, [two.topic]) as staying:
+        for number in (0, 1):
+            await two.put(staying, number, range(40))
+        with capture_logs() as logs:
+            async with two.first_member() as other:
+                await two.wait_for_first_partition(other, staying)
+                logs.clear()
+            await waiting.wait_for_assignment(staying, 2)
+        assert [len(await staying.scan_rows("table", number)) for number in (0, 1)] == [40, 40]
+    assert count_restored_rows(logs) == restored_rows

@@ -357,6 +357,28 @@ class Restorer:
             await asyncio.sleep(0)
 
 
+class ReplicaCleaner:
+    """Deletes the replicas of partitions that a member has not owned for `delay_s`. Their pages are used again."""
+
+    def __init__(self, state_store: store.StateStore, restorer: Restorer, clock: clocks.Clock, delay_s: float) -> None:
+        self._store = state_store
+        self._restorer = restorer
+        self._clock = clock
+        self._delay_s = delay_s
+        self._due_s: dict[TopicPartition, float] = {}
+
+    async def run(self, owned: Collection[int]) -> None:
+        """Cancel it before the member takes over other partition numbers than `owned`."""
+        due_s = self._clock.monotonic() + self._delay_s
+        with contextlib.suppress(BusUnavailableError):  # the next write to the disk reports it
+            logs = self._store.list_partitions()
+            self._due_s = {log: self._due_s.get(log, due_s) for log in logs if log.partition not in owned}
+            for log in sorted(self._due_s, key=self._due_s.__getitem__):
+                await self._clock.sleep(max(0.0, self._due_s[log] - self._clock.monotonic()))
+                self._store.drop(*log)
+                await self._restorer.sweep()
+
+
 # Standby replicas: copies of partitions that other members own, for a fast takeover.
 # A member regularly reads the changelogs of the partition numbers that it does not own into its file. The rules are
 # those of a restore: invalid replicas are rebuilt, and only committed rows are read. After a rebalance, the restore

@@ -26,7 +26,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import platform
-from sixfold.bus.base import BusUnavailableError
+from sixfold.bus.base import BusUnavailableError, TopicPartition
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.state_file import StateFile
 
@@ -408,6 +408,14 @@ class StateStore:
             return None
         _, next_offset, synced_ms, leader_epoch = _CHECKPOINT.unpack_from(packed)
         return Checkpoint(packed[_CHECKPOINT.size :] or None, next_offset, synced_ms, leader_epoch)
+
+    def list_partitions(self) -> list[TopicPartition]:
+        """Returns the changelog partitions that have a replica. It opens no file, so the result is empty before that."""
+        if "file" not in vars(self):
+            return []
+        with self._open_write_transaction() as file, file.transaction.cursor(db=file.checkpoints) as cursor:
+            pairs = [key.decode().split("\0") for key in cursor.iternext(values=False) if key != _LAST]
+        return [TopicPartition(topic, int(number)) for topic, number in pairs]
 
     def drop(self, topic: str, partition: int) -> None:
         """Discards the local replica of a partition. The method `sweep` deletes its rows later."""

@@ -21,7 +21,7 @@ from sixfold.bus.base import (
 from sixfold.bus.kafka import admin, connection, offsets, rebalance, topic_versions
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, store
-from sixfold.bus.kafka.state.restore import Logs, RestoreProgress, Restorer
+from sixfold.bus.kafka.state.restore import Logs, ReplicaCleaner, RestoreProgress, Restorer
 
 
 class _OwnedReplica(NamedTuple):
@@ -53,6 +53,7 @@ class Tables:
         self._settings = settings
         self._store = store.StateStore(data_dir, changelog_topics.format_group_prefix(group), clock)
         self.restorer = Restorer(group, bus, admin, reader, clock, settings, self._store)
+        self.cleaner = ReplicaCleaner(self._store, self.restorer, clock, settings.unowned_replica_s)
         self._replicas: dict[tuple[str, int], _OwnedReplica] = {}
         self._losses = 0
         self._progress: dict[int, dict[str, changelog.Progress]] = {}
