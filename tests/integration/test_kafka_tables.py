@@ -6,22 +6,25 @@ import asyncio
 import contextlib
 import os
 import signal
+import threading
 from collections.abc import AsyncIterator, Collection, Mapping
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
 from tests.runtime.test_table_files import import_lines
 from tests.support import brokers, buses, disks, members, naming, waiting
 from tests.support.payments import Payments
-from tests.support.records import build_changelog_records, create_topic, publish_numbers, read_all, values
+from tests.support.records import build_changelog_records, create_topic, publish_numbers, values
 
 import sixfold.bus
 from sixfold import TableSpec
-from sixfold.bus import changelog_topics
+from sixfold.bus import TopicSpec, changelog_topics, open_bus
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, FencedError, Offsets, TopicPartition
 from sixfold.bus.kafka import offsets
-from sixfold.bus.reader import end_offsets, read_to_end
+from sixfold.bus.kafka.state import restore, tables
+from sixfold.bus.reader import end_offsets, read_last_records, read_to_end
 from sixfold.operations.tables import erasure
 
 pytestmark = pytest.mark.kafka
@@ -265,8 +268,58 @@ async def test_an_erased_row_leaves_a_changelog_that_gets_no_event(
     await import_lines(kafka, payments.app.count, payments.directory, [row])
 
     async def is_erased() -> bool:
-        records = await read_all(kafka, f"{payments.name}.totals.changelog")
+        log = TopicPartition(f"{payments.name}.totals.changelog", 0)
+        records = await read_last_records(kafka, await end_offsets(kafka, [log]), 1000)
         return not any(record.key == b"total" and record.value for record in records)
 
     async with payments.running():
         await waiting.eventually(is_erased, "the value is gone", 60, every_s=0.5)
+
+
+@pytest.mark.integrity
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_a_partition_begins_while_the_tables_of_another_are_restored(
+    cluster: buses.BusLocation, kafka: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch, is_interrupted: bool
+) -> None:
+    group = names("g")
+    topic = await create_topic(kafka, names("t"), 2)
+    large = TopicPartition(topic, 0)
+    small = TopicPartition(topic, 1)
+    async with open_bus(cluster.url, data_dir=cluster.data_dir / "one") as bus, bus.subscribe(group, [topic]) as first:
+        await first.commit(state={("table", 0): FORTY, ("table", 1): {b"k": b"old"}}, offsets={large: 0, small: 0})
+    for number in range(2):
+        await publish_numbers(kafka, topic, 10 * number, 3, partition=number)
+
+    may_restore = threading.Event()
+    read = restore.Restorer.read
+
+    async def read_late(restorer: restore.Restorer, spans: restore.Spans, progress: restore.RestoreProgress) -> None:
+        if any(log.partition == large.partition for log in spans):
+            await waiting.eventually(may_restore.is_set, "the test lets it")
+        await read(restorer, spans, progress)
+
+    monkeypatch.setattr(restore.Restorer, "read", read_late)
+    monkeypatch.setattr(tables, "STEP_OFFSETS_MAX", 20)
+    listener = mock.AsyncMock()
+    async with (
+        open_bus(cluster.url, data_dir=cluster.data_dir / "two", threaded=True) as bus,
+        bus.subscribe(group, [topic], listener=listener) as consumer,
+    ):
+        assert consumer.assignment() == {small}
+        fetched = await waiting.eventually(lambda: consumer.fetch(records_max=1), "a record arrives")
+        assert values(fetched[small]) == [10]
+        assert await consumer.get_row("table", 1, b"k") == b"old"
+        with pytest.raises(FencedError):
+            await consumer.get_row("table", 0, b"00")
+        await consumer.commit(state={("table", 1): {b"k": b"new"}}, offsets={small: 1})
+        if is_interrupted:
+            await kafka.alter_topic(TopicSpec(name=topic, partitions=3))
+            await waiting.eventually(lambda: listener.on_revoked.await_count, "a rebalance begins")
+            listener.on_revoked.assert_awaited_once_with([small])
+
+        may_restore.set()
+        await waiting.wait_for_assignment(consumer, 2 + is_interrupted)
+        assert sorted(values(await waiting.collect(consumer, 5))) == [0, 1, 2, 11, 12]
+        await consumer.commit(state={("table", 0): {b"zz": b"new"}}, offsets={large: 3, small: 3})
+        assert dict(await consumer.scan_rows("table", 0)) == {**FORTY, b"zz": b"new"}
+        assert await consumer.get_row("table", 1, b"k") == b"new"

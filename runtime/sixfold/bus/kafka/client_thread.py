@@ -219,7 +219,8 @@ class _ThreadedListener:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self.consumer.loop))
 
     async def _notify_assigned(self, partitions: Sequence[TopicPartition], owned: frozenset[TopicPartition]) -> None:
-        self.consumer.buffer.clear(owned)
+        if self.consumer.buffer.assignment is not owned:  # otherwise it is a further step of the same takeover
+            self.consumer.buffer.clear(owned)
         if self._listener is not None:
             await self._listener.on_assigned(partitions)
 

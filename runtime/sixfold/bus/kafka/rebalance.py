@@ -1,6 +1,7 @@
 """Takes over newly assigned partitions of a Kafka consumer and releases revoked ones.
 
 A new partition is paused until its previous owner was fenced, its tables are restored and its start offset is known.
+Partitions with large tables are taken over one after another, and the listener is told of each step.
 This runs outside aiokafka's own task, which must continue to send heartbeats. A revoked partition is released after the
 listener returned or its deadline passed. Only then does aiokafka join the group again.
 """
@@ -79,10 +80,11 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         clock: clocks.Clock,
         listener: Listener | None,
         *,
-        prepare: Callable[[Sequence[TopicPartition]], Awaitable[None]],
+        prepare: Callable[[Sequence[TopicPartition]], Awaitable[Sequence[TopicPartition]]],
         release: Callable[[], Awaitable[None]],
         revoke_timeout_s: float,
     ) -> None:
+        """`prepare` gets the partitions that are not prepared yet, and returns those that it has prepared."""
         self._clock = clock
         self._listener = listener
         self._prepare = prepare
@@ -92,9 +94,12 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         self._takeover_task: asyncio.Task[None] | None = None
         self._listener_task: asyncio.Task[None] | None = None
         self._leaving = False
-        self.is_prepared = False
-        """Whether the takeover of the assigned partitions is complete, so that their tables can be read."""
+        self._is_revoking = False
+        self.prepared_numbers: frozenset[int] = frozenset()
+        """The partition numbers whose takeover is complete, so that their tables can be read."""
         self.owned: frozenset[TopicPartition] = frozenset()
+        self.active = self.owned
+        """The prepared partitions that the listener has accepted. Only these are fetched."""
         self._numbers_assignment = self.owned
         self._numbers: frozenset[int] = frozenset()
         self.ready = asyncio.Event()
@@ -138,15 +143,15 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
 
     def start_prepare(self, partitions: Iterable[TopicPartition]) -> None:
         """Starts a task that prepares newly assigned partitions for reading."""
+        self.prepared_numbers = frozenset()
         self.owned = frozenset(partitions)
-        self.is_prepared = False
+        self._is_revoking = False
         self._takeover_task = asyncio.create_task(self._take_over(sorted(self.owned)))
 
     async def _take_over(self, partitions: Sequence[TopicPartition]) -> None:
-        while True:
+        while not self._is_revoking:
             try:
-                await self._prepare(partitions)
-                break
+                prepared = await self._prepare(partitions)
             except FencedError:
                 # A rebalance calls this again. None has started if a late request of another producer was the cause.
                 aiokafka_internals.request_rejoin(self._client)
@@ -157,22 +162,34 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
                     return
                 _log.warning("cannot take over %s yet: %s", partitions, error)
                 await self._clock.sleep(RETRY_DELAY_S)
-        self.is_prepared = True
-        if self._listener is not None and partitions:
+                continue
             try:
-                await self._listener.on_assigned(partitions)
+                await self._activate(prepared)
             except Exception as error:
                 self._fail(error)
                 return
+            partitions = [partition for partition in partitions if partition not in self.active]
+            if not partitions:
+                return
+
+    async def _activate(self, partitions: Sequence[TopicPartition]) -> None:
+        self.prepared_numbers |= {partition.partition for partition in partitions}
+        if self._listener is not None and partitions:
+            await self._listener.on_assigned(partitions)
+        self.active = self.active.union(partitions)
         self.ready.set()
         self.changed.set()
         if self.is_prefetching:
             self.start_fetching()
 
+    def is_prepared(self, number: int) -> bool:
+        """Whether this consumer owns the partition `number`, and has taken it over."""
+        return number in self.prepared_numbers and number in self.numbers
+
     def start_fetching(self) -> None:
         """Resumes the partitions, except for those that the consumer has paused."""
         self.is_prefetching = True
-        self._client.resume(*(admin.to_kafka_partition(p) for p in self.owned - self.paused))
+        self._client.resume(*(admin.to_kafka_partition(p) for p in self.active - self.paused))
 
     def _fail(self, error: BaseException) -> None:
         self.failure = error
@@ -185,9 +202,11 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         The rebalance listener may finish its work on them first, unless the partitions are already `lost`.
         """
         takeover_task = self._takeover_task
+        self._is_revoking = True
         try:
             if takeover_task is not None:
-                if not self.is_prepared:
+                is_in_listener = bool(self.prepared_numbers - {partition.partition for partition in self.active})
+                if not is_in_listener:
                     takeover_task.cancel()
                 # A listener whose event loop is blocked by a handler must not block the whole group.
                 await asyncio.wait({takeover_task}, timeout=self._revoke_timeout_s)
@@ -199,10 +218,11 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
             await self._notify_and_release(lost=lost)
 
     async def _notify_and_release(self, *, lost: bool) -> None:
-        partitions = sorted(self.owned)
+        partitions = sorted(partition for partition in self.owned if partition.partition in self.prepared_numbers)
         self.ready.clear()
+        self.active = frozenset()
         try:
-            if partitions and self.is_prepared and self._listener is not None and not self._leaving:
+            if partitions and self._listener is not None and not self._leaving:
                 await self._notify_listener(self._listener, partitions, lost=lost)
         finally:
             self.owned = frozenset()

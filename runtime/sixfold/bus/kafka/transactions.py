@@ -31,6 +31,7 @@ from sixfold.bus.base import (
     FencedError,
     NewRecord,
     PositionError,
+    Start,
     State,
     TopicPartition,
 )
@@ -441,6 +442,27 @@ class CommitCoordinator:
             context.watcher,
         )
 
+    def begin_takeover(self) -> None:
+        """Forgets the previous assignment. Call it before the first `take_over` of a new one."""
+        self._generation += 1
+        self._outdated.clear()
+        self._unchecked.clear()
+        self._positions.clear()
+        self._committed.clear()
+        self._omitted_s.clear()
+        self.tables.forget()
+
+    async def select_next(
+        self, client: Any, partitions: Sequence[TopicPartition], start: Start
+    ) -> Sequence[TopicPartition]:
+        """Returns those of `partitions` to take over next, so that they do not wait for the tables of the others."""
+        numbers = await self.tables.select_next({partition.partition for partition in partitions})
+        selected = [partition for partition in partitions if partition.partition in numbers]
+        if len(selected) == len(partitions) or start.at == "earliest":
+            return selected
+        committed, _ = await self._read_committed(client, partitions)
+        return selected if len(committed) == len(partitions) else partitions  # "latest" must not be delayed
+
     async def take_over(
         self,
         client: Any,
@@ -456,11 +478,6 @@ class CommitCoordinator:
         committed again. If the group has no tables, only the owners that committed in transactions are fenced. Raises
         PositionError; see `start_positions.py`.
         """
-        self._generation += 1
-        self._outdated.clear()
-        self._unchecked.clear()
-        self._positions.clear()
-        self._omitted_s.clear()
         try:
             evidence = await self._restore(client, partitions, fence=fence)
         except PositionError:  # the previous owner may have just created a table, or its last markers are not written
@@ -479,13 +496,12 @@ class CommitCoordinator:
         if fence and corrected:
             texts = {partition: start.text for partition, start in corrected.items()}
             await self.commit(client, [], {}, {p: start.offset for p, start in corrected.items()}, texts, atomic=False)
-        return {partition: start.offset for partition, start in self._positions.items()}
+        return {partition: start.offset for partition, start in self._positions.items() if partition in partitions}
 
     async def _restore(
         self, client: Any, partitions: Sequence[TopicPartition], *, fence: bool, awaits_transactions: bool = False
     ) -> list[start_positions.Evidence]:
         """Restores the tables, and checks that they belong to the committed offsets. Raises PositionError."""
-        self.tables.forget()
         committed, atomic = await self._read_committed(client, partitions)
         logs = await self.tables.list_changelogs({partition.partition for partition in partitions})
         to_fence = list(partitions) if logs else atomic
@@ -495,7 +511,7 @@ class CommitCoordinator:
         ranges = await self._context.reader.fetch_written_ranges(logs) if awaits_transactions and logs else {}
         written = {log: offsets.end - 1 for log, offsets in ranges.items()} | await self._probe(partitions, logs)
         await self.tables.restore(logs, written)
-        self._committed = {partition: entry.offset for partition, entry in committed.items()}
+        self._committed |= {partition: entry.offset for partition, entry in committed.items()}
         evidence = []
         for partition in partitions:
             progress = self.tables.get_progress(partition.partition)

@@ -213,6 +213,7 @@ async def test_a_commit_is_fenced_if_its_partition_is_assigned_again_meanwhile(
     coordinator = create_coordinator(tmp_path)
 
     async def publish(*_: object) -> None:
+        coordinator.begin_takeover()
         await coordinator.take_over(client, [PARTITION], versions={}, fence=True)
 
     monkeypatch.setattr(coordinator._context.publisher, "store", publish)

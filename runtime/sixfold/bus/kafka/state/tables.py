@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +23,9 @@ from sixfold.bus.kafka import admin, connection, offsets, rebalance, topic_versi
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, store
 from sixfold.bus.kafka.state.restore import Logs, ReplicaCleaner, RestoreProgress, Restorer
+
+STEP_OFFSETS_MAX = 100_000
+"""A takeover restores this many offsets together, which takes about a second."""
 
 
 class _OwnedReplica(NamedTuple):
@@ -49,6 +53,7 @@ class Tables:
     ) -> None:
         self._group = group
         self._admin = admin
+        self._reader = reader
         self._clock = clock
         self._settings = settings
         self._store = store.StateStore(data_dir, changelog_topics.format_group_prefix(group), clock)
@@ -207,6 +212,19 @@ class Tables:
         return {
             log: table for log, table in (await self.restorer.list_changelogs()).items() if log.partition in numbers
         }
+
+    async def select_next(self, numbers: Collection[int]) -> Collection[int]:
+        """Returns the partition numbers with the least to restore: at least one, and up to `STEP_OFFSETS_MAX` in all."""
+        logs = await self.list_changelogs(numbers) if len(numbers) > 1 else {}
+        if not logs:
+            return numbers
+        missing = dict.fromkeys(numbers, 0)
+        for log, (_, end) in (await self._reader.fetch_written_ranges(logs)).items():
+            checkpoint = self._store.find(*log)
+            missing[log.partition] += max(0, end - (checkpoint.next_offset if checkpoint else 0))
+        ordered = sorted(numbers, key=missing.__getitem__)
+        totals = itertools.accumulate(missing[number] for number in ordered)
+        return ordered[: max(1, sum(total <= STEP_OFFSETS_MAX for total in totals))]
 
     def forget(self) -> None:
         """Resets the tables' state in memory after this consumer has released its partitions.
