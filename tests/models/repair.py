@@ -122,7 +122,6 @@ class Incident:
         self._period = history.EXPORT_PERIOD
         self._names = (f"payment-{number}" for number in itertools.count())
         self._failed: dict[str, Payment] = {}
-        self._may_stay_paused = False
         self._reports: list[session.Report] = []
         faults = Faults(
             seed=seed,
@@ -256,8 +255,8 @@ class Incident:
             is_repaired = True
         finally:
             await traffic
-        if await pause.resume(self._harness.bus, self._function.name):  # the command and its page say so
-            assert self._may_stay_paused, "the function stayed paused, but no command was killed before its writes"
+        if await pause.resume(self._harness.bus, self._function.name):  # the error says so
+            assert not is_repaired, "the function stayed paused after its repair"
         return is_repaired
 
     async def _repair_with_kills(self) -> None:
@@ -269,8 +268,6 @@ class Incident:
                 observed_bus = RepairBus(bus, killer, is_paused=await pause.read(bus, name) is not None)
                 await killer.run(self._run_command(cast("Bus", observed_bus)))
             self.kills.update(filter(None, [killer.killed_in]))
-            state = await pause.read(self._harness.bus, name)
-            self._may_stay_paused |= bool(killer.killed_in and state and not state.rewind)
         async with self._open_command_bus() as bus:
             await self._run_command(bus)
 

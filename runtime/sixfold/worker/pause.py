@@ -60,6 +60,8 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     saved_offsets: bytes = b""
     """The result of `Bus.save_offsets`, because Kafka deletes the offsets of a group that has no members."""
     rewind: UnfinishedRewind | None = None
+    command: str | msgspec.UnsetType = msgspec.UNSET
+    """The command that has paused the function only for itself. After a kill, its repetition resumes the function."""
 
 
 async def read(bus: Bus, name: str) -> Pause | None:
@@ -120,14 +122,21 @@ async def create_compacted_topic(bus: Bus, spec: TopicSpec) -> None:
         )
 
 
-async def pause(bus: Bus, name: str, clock: clocks.Clock, *, timeout_s: float = TIMEOUT_S) -> Pause:
+async def pause(
+    bus: Bus,
+    name: str,
+    clock: clocks.Clock,
+    *,
+    timeout_s: float = TIMEOUT_S,
+    command: str | msgspec.UnsetType = msgspec.UNSET,
+) -> Pause:
     """Pauses the function `name`, and returns when all its workers have left their group. Idempotent.
 
     Raises SixfoldError if some have not left after `timeout_s`. The pause stays in effect.
     """
     state = await read(bus, name)
     if state is None:
-        state = Pause(since_ms=clocks.now_ms(clock), saved_offsets=await bus.save_offsets(name))
+        state = Pause(since_ms=clocks.now_ms(clock), saved_offsets=await bus.save_offsets(name), command=command)
         await write(bus, name, state)
     await wait_for_workers(bus, name, clock, timeout_s)
     state = await read(bus, name)  # a rewind may have started or finished during the wait
@@ -135,7 +144,12 @@ async def pause(bus: Bus, name: str, clock: clocks.Clock, *, timeout_s: float = 
         raise _resumed_error(name)
     await bus.restore_offsets(name, state.saved_offsets)
     rewind = state.rewind and msgspec.structs.replace(state.rewind, resumes=False)
-    confirmed = Pause(since_ms=state.since_ms, saved_offsets=await bus.save_offsets(name), rewind=rewind)
+    confirmed = Pause(
+        since_ms=state.since_ms,
+        saved_offsets=await bus.save_offsets(name),
+        rewind=rewind,
+        command=command if state.command == command else msgspec.UNSET,
+    )
     await write(bus, name, confirmed)  # also if unchanged: a command that has paused the function must not resume it
     return confirmed
 

@@ -188,16 +188,16 @@ class Interruption:
         version = await self._read_version()
         state = await pause.read(self._bus, self._name)
         self._has_marker = bool(state and state.rewind)
-        self.resumes = state is None or bool(state.rewind and state.rewind.resumes)
+        self.resumes = state is None or (state.rewind.resumes if state.rewind else state.command == self._command)
         try:
             if not self._has_marker:
-                await pause.pause(self._bus, self._name, self._clock)
+                await pause.pause(self._bus, self._name, self._clock, command=self._command)
             self._version = await self._read_version()
         except asyncio.CancelledError:
-            if state is None:  # a repeated command would take this pause for the user's, and keep it
+            if state is None:
                 await pause.resume(self._bus, self._name)
             raise
-        own_writes = 0 if self._has_marker else pause.WRITES_MAX
+        own_writes = pause.WRITES_MAX if state is None else int(not self._has_marker)
         if self._version > version + own_writes:  # another command has paused it too
             self.resumes = False
         return self
