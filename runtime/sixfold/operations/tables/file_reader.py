@@ -25,7 +25,7 @@ from sixfold_events.event import NULL_KEY_NAME
 
 _EXPIRY_MS_MIN = 10**11
 """A lower value is in seconds."""
-_REPAIR_ADVICE = ". Repair with the old row type, and change it afterwards, because an import rules out earlier exports"
+_REPAIR_ADVICE = ". Repair with the old row type, and change it afterwards, because that rules out earlier exports"
 LINE_BYTES_MAX = 16 * ROW_BYTES_MAX
 
 

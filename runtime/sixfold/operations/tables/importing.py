@@ -23,7 +23,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import BY_KEY_SUFFIX, INTERNAL_TABLES, AnyFunction
 from sixfold.operations import repeated_letters, rewind
-from sixfold.operations.tables import erasure, exporting, lines, row_store, writer
+from sixfold.operations.tables import erasure, exporting, imported_keys, lines, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader, read_export_name
 from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
 from sixfold.state import rows, timers, windows
@@ -106,10 +106,11 @@ async def import_file(
             await _claim_partitioner(bus, function, partitioner, partitions)
             await bus.create_tables(function.name, sorted({*function.tables, *planner.changed_tables}), partitions)
             numbers = range(partitions)
-            revision = Revision(time_ms=max(clocks.now_ms(clock), live.revision.time_ms + 1), command=command)
+            previous = live.revision.skip_imports() if planner.keys else None
+            revision = Revision(time_ms=planner.revision_ms, command=command, previous=previous)
             planner.writes.put_revision(function.tables, numbers, revision)
             for table, number in itertools.product(function.tables, numbers):
-                planner.writes.put_row(table, number, rows.IMPORTED_KEY, b"")
+                planner.writes.put_row(table, number, rows.IMPORTED_KEY, planner.keys.get(number, b""))
             if has_changelogs(bus.url):
                 erased = {counts.table for counts in plan.tables if counts.deleted or counts.changed} - {timers.TABLE}
                 erasure.schedule_compaction(planner.writes.rows, erased, numbers, clocks.now_ms(clock))
@@ -146,6 +147,9 @@ class _Planner:
         self.offsets: _Offsets = {}
         self.changed_tables: set[str] = set()
         self.has_work = False
+        self.revision_ms = 0
+        self.keys: dict[int, bytes] = {}
+        """The result of `imported_keys.encode`."""
         self._bus = bus
         self._function = function
         self._file = file
@@ -179,6 +183,9 @@ class _Planner:
             if self._is_restore or (partition in self._file.offsets and partition not in live.offsets)
         ]
         self.has_work = bool(self.changed_tables or new_offsets or marker or live.problem)
+        self.revision_ms = max(clocks.now_ms(self._clock), live.revision.time_ms + 1)
+        if head is None and not (new_offsets or self._file.is_saved_replica):
+            self.keys = imported_keys.encode(live, self._function, self._file.rows, self.revision_ms)
         return Plan(function=name, tables=tables, new_offsets=new_offsets, warnings=self._list_warnings(tables))
 
     async def commit(self) -> None:
@@ -367,6 +374,8 @@ class _Planner:
         ]
         if self._file.is_edited:
             warnings.append("The file has changed since it was exported.")
+        if self.has_work and self._live.offsets and not self.keys:
+            warnings.append("Afterwards, `sixfold tables repair` cannot use an export from before this import.")
         if self._file.is_saved_replica:
             warnings.append(
                 "A saved local copy has no offsets, so its rows may be outdated. Use that of the worker that last owned "

@@ -56,6 +56,7 @@ class RowStore:
         self.write_count = 0
         """The rows that `apply_writes` has got. Another thread may read it."""
         self._name = name
+        self._get_statement = f"SELECT value FROM {name} WHERE {_ROW}"  # noqa: S608
         self._execute(
             "CREATE TABLE IF NOT EXISTS $ (name, partition, key, value, PRIMARY KEY (name, partition, key)) WITHOUT ROWID"
         )
@@ -79,17 +80,16 @@ class RowStore:
     def apply_writes(self, state: State) -> None:
         for (table, partition), rows in state.items():
             self.write_count += len(rows)
-            for key, value in rows.items():
-                if value is None:
-                    self._execute(f"DELETE FROM $ WHERE {_ROW}", table, partition, key)  # noqa: S608
-                else:
-                    self.put(table, partition, key, value)
+            deleted = [(table, partition, key) for key, value in rows.items() if value is None]
+            written = [(table, partition, key, value) for key, value in rows.items() if value is not None]
+            self.database.executemany(f"DELETE FROM {self._name} WHERE {_ROW}", deleted)  # noqa: S608
+            self.database.executemany(f"INSERT OR REPLACE INTO {self._name} VALUES (?, ?, ?, ?)", written)  # noqa: S608
 
     def has(self, table: str, partition: int, key: bytes) -> bool:
         return bool(self._execute(f"SELECT 1 FROM $ WHERE {_ROW}", table, partition, key).get)  # noqa: S608
 
     def get_row_nowait(self, table: str, partition: int, key: bytes) -> bytes | None:
-        value: bytes | None = self._execute(f"SELECT value FROM $ WHERE {_ROW}", table, partition, key).get  # noqa: S608
+        value: bytes | None = self.database.execute(self._get_statement, (table, partition, key)).get
         return value
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
@@ -113,6 +113,10 @@ class RowStore:
     def iterate(self) -> Iterator[Row]:
         """Yields all rows by table, partition and key."""
         return map(Row._make, self._execute("SELECT * FROM $ WHERE value NOT NULL ORDER BY name, partition, key"))
+
+    def iterate_keys(self) -> Iterator[tuple[str, int, bytes]]:
+        """Yields the table, the partition and the key of each row and tombstone."""
+        yield from self._execute("SELECT name, partition, key FROM $")
 
     def iterate_tombstones(self) -> Iterator[tuple[str, bytes]]:
         """Yields the table and the key of each tombstone."""

@@ -33,6 +33,12 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     base_revision_ms: int = 0
     base_ms: int = 0
     """For a repair: the revision and the time of its export. Later exports have the rows that it has corrected."""
+    previous: Revision | None = None
+    """For an import whose keys are stored (`imported_keys.py`): the last change of another kind."""
+
+    def skip_imports(self) -> Revision:
+        """Returns the last change that a repair cannot leave alone."""
+        return self.previous or self
 
 
 class Snapshot:
@@ -85,16 +91,16 @@ class Snapshot:
         revisions = [msgspec.json.decode(copy, type=Revision) for copy in copies if copy]
         return max(revisions, key=lambda revision: revision.time_ms, default=Revision())
 
+    def list_selections(self) -> list[declarations.Selection]:
+        """Returns what the code that has last run in each partition has stored about itself."""
+        tables = [table for table in self._tables if table not in INTERNAL_TABLES]
+        copies = (self.rows.get_row_nowait(table, n, rows.SELECTION_KEY) for table in tables for n in self.numbers)
+        return [msgspec.json.decode(copy, type=declarations.Selection) for copy in copies if copy]
+
     def check_has_all_tables(self) -> None:
         """Raises UsageError if the code that has last run declares a table that this snapshot lacks."""
-        for table, number in itertools.product(self._tables, self.numbers):
-            row = self.rows.get_row_nowait(table, number, rows.SELECTION_KEY)
-            stored = (
-                msgspec.json.decode(row, type=declarations.Selection).tables
-                if row and table not in INTERNAL_TABLES
-                else ()
-            )
-            if missing := sorted(set(stored).difference(self._tables)):
+        for selection in self.list_selections():
+            if missing := sorted(set(selection.tables).difference(self._tables)):
                 raise errors.UsageError(
                     f"{self.name} has the table {missing[0]!r}, which this code lacks; pass the running code with --app"
                 )
