@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from sixfold import errors, topics
+from sixfold import app_imports, errors, topics
 from sixfold.bus import offset_metadata
 from sixfold.declaration.event_options import Broadcast
 from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
@@ -46,18 +46,21 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     row_type: row_types.RowType
 
 
-class Selection(msgspec.Struct, frozen=True, kw_only=True):
+class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Which events of its inputs reach the tables of a function. A change gives a warning, and no error."""
 
     patterns: tuple[str, ...]
     """The `hash_text` of each pattern of its filter."""
     tombstones: bool
     tables: tuple[str, ...]
+    code_digest: str = ""
+    """See `app_imports.py`. Only a repair reads it."""
 
 
 def describe_selection(function: AnyFunction) -> Selection:
     patterns = tuple(hash_text(repr(pattern)) for pattern in function.filter)
-    return Selection(patterns=patterns, tombstones=function.tombstones, tables=function.tables)
+    code_digest = app_imports.get_import(function.module).code_digest
+    return Selection(patterns=patterns, tombstones=function.tombstones, tables=function.tables, code_digest=code_digest)
 
 
 def list_additions(previous: Selection, selection: Selection) -> list[str]:
