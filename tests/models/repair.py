@@ -111,6 +111,7 @@ class Incident:
         self.kills: collections.Counter[Phase] = collections.Counter()
         is_kafka = self._is_kafka = bus.startswith("kafka:")
         self._rng = random.Random(seed)
+        self._has_preview = seed % 4 == 0
         self.options = history.generate_options(self._rng, has_stragglers=is_kafka)
         self._model = history.Model(self.options)
         self._clock = SkippingClock(CLOCK if is_kafka else simulation.VirtualClock())
@@ -262,6 +263,10 @@ class Incident:
     async def _repair_with_kills(self) -> None:
         name = self._function.name
         phases = (*REPAIR_PHASES, Phase.IN_TRANSACTION) if self._is_kafka else REPAIR_PHASES
+        if self._has_preview:
+            async with self._open_command_bus() as bus:
+                await self._run_command(bus, apply=False)
+            await asyncio.sleep(GAPS_S[-1])
         for _ in range(self._rng.randint(1, 3)):
             killer = self._create_killer(phases)
             async with self._open_command_bus() as bus:
@@ -278,11 +283,11 @@ class Incident:
             return open_bus(self._harness.bus.url, data_dir=data_dir / "command", clock=self._clock)
         return simulation.open_bus(data_dir, self._clock)
 
-    async def _run_command(self, bus: Bus) -> None:
+    async def _run_command(self, bus: Bus, *, apply: bool = True) -> None:
         process = dataclasses.replace(self._harness.process, bus=bus)
         try:
             await session.repair(
-                process, self._command_function, self._path, apply=True, on_report=self._reports.append
+                process, self._command_function, self._path, apply=apply, on_report=self._reports.append
             )
         finally:
             await process.resources.close()

@@ -81,7 +81,7 @@ class Incident:
         await exporting.export(self.harness.bus, self.function, self.harness.data_dir / name, self.clock)
         self.clock.advance(1)
 
-    async def repair(self, name: str = "export", *, force: bool = False) -> session.Report:
+    async def repair(self, name: str = "export", *, force: bool = False, apply: bool = True) -> session.Report:
         self.factor = 1
         await self.harness.stop()
         reports: list[session.Report] = []
@@ -89,7 +89,7 @@ class Incident:
             self.harness.process,
             self.function,
             self.harness.data_dir / name,
-            apply=True,
+            apply=apply,
             on_report=reports.append,
             force=force,
         )
@@ -383,9 +383,8 @@ async def test_a_repair_that_would_be_wrong_is_rejected(tmp_path: Path, case: st
         await incident.export("later")
         match case:
             case "import":
-                await import_lines(
-                    bus, incident.function, tmp_path, [{"table": "totals", "key": "ada", "delete": True}]
-                )
+                text = (incident.harness.data_dir / "later").read_text()
+                await import_lines(bus, incident.function, tmp_path, [text.replace('"value":3', '"value":4')])
             case "rewind":
                 offsets = await rewind.read_offsets(bus, incident.function, "latest")
                 await rewind.apply(

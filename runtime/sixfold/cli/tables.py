@@ -20,7 +20,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools.repair import next_steps, session
 from sixfold.devtools.repair.corrections import LISTED_MAX
 from sixfold.operations.tables import exporting, importing, kept_exports, writer
-from sixfold.process import Process
+from sixfold.process import Process, tune_gc, tune_gc_for_backlog
 from sixfold.search.rows import search_rows
 from sixfold.search.scan import Budget
 from sixfold.state import queries
@@ -204,6 +204,8 @@ async def import_state(
             bus, declared, file, process.clock, on_plan=on_plan, dry_run=dry_run, force=force, kept_paths=kept_paths
         )
         is_paused = await pause.read(bus, function) is not None
+        if not dry_run:
+            kept_exports.delete_replay(process.data_dir, function)  # it may hold erased rows
     advice = f"; {function} is paused, continue with `sixfold resume {function}`" if is_paused else ""
     outcome = "dry run: nothing was changed" if dry_run else f"{file} was imported{advice}"
     return Result({**msgspec.structs.asdict(plans[-1]), "dry_run": dry_run, "paused": is_paused}, outcome)
@@ -224,7 +226,11 @@ async def repair_state(
     ] = False,
     force: Annotated[
         bool,
-        typer.Option("--force", help="Write rows although the code reads the clock, or the old rows cannot be saved."),
+        typer.Option(
+            "--force",
+            help="Accept resources, reads of the clock or the environment, workers with other code, and old rows that "
+            "cannot be saved.",
+        ),
     ] = False,
     as_json: output.JsonOption = False,
 ) -> Result:
@@ -232,7 +238,7 @@ async def repair_state(
 
     It moves no offset and sends no event. With --apply, it lists missing, surplus and changed outputs in files beside FILE.
 
-    A function with resources is rejected. Repeat it after a failure.
+    A function with resources is rejected without --force. --apply continues from the last preview. Repeat it after a failure.
 
     Example:  sixfold --app app.py tables repair bill bill.jsonl --allow-side-effects --apply
     """
@@ -242,7 +248,7 @@ async def repair_state(
         raise errors.UsageError(f"expected the last export from before the bug as FILE; the data directory has {names}")
     catalog = base.get_catalog(ctx)
     declared = base.get_function(ctx, function)
-    session.check_function(declared)
+    session.check_function(declared, force=force)
     if not allow_side_effects:
         raise errors.UsageError(
             "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "
@@ -256,6 +262,8 @@ async def repair_state(
                 f"a release of {application.name} is open, so the bug may still run; wait for its end"
             )
     process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
+    tune_gc()
+    tune_gc_for_backlog()
     reports = []
 
     def on_report(report: session.Report) -> None:

@@ -415,14 +415,24 @@ async def read_records(
     bus: Bus, starts: Mapping[TopicPartition, int], end_offsets: Mapping[TopicPartition, int]
 ) -> AsyncGenerator[base.Record, None]:
     """Yields the records from `starts` to `end_offsets`, and possibly later ones."""
+    async with contextlib.aclosing(read_pages(bus, starts, end_offsets)) as pages:
+        async for records in pages:
+            for record in records:
+                yield record
+
+
+async def read_pages(
+    bus: Bus, starts: Mapping[TopicPartition, int], end_offsets: Mapping[TopicPartition, int]
+) -> AsyncGenerator[list[base.Record], None]:
+    """Does the same as `read_records`, in lists that have one partition each."""
     if not starts:
         return
     async with bus.assign(list(starts)) as consumer:
         for partition, offset in starts.items():
             await consumer.seek(partition, offset)
         async for records in reader.read_to_end(consumer, end_offsets):
-            for record in records:
-                yield record
+            if records:
+                yield records
 
 
 async def _build_range(

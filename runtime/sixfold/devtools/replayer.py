@@ -20,7 +20,7 @@ from sixfold.operations.tables.row_store import RowStore
 from sixfold.process import Process
 from sixfold.state import deduplication, windows
 from sixfold.state.overlay import TableReader
-from sixfold.state.window_store import WindowChanges, open_store
+from sixfold.state.window_store import WindowChanges, WindowedTables, open_store
 from sixfold.worker import retry
 from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP, format_window_id
 
@@ -47,7 +47,8 @@ class RecordClock:
 
     def advance_to(self, time_ms: int) -> None:
         """Advances the clock to `time_ms`. It never goes back, because partitions may have different times."""
-        self._now_s = max(self._now_s, time_ms / 1000)
+        if time_ms / 1000 > self._now_s:
+            self._now_s = time_ms / 1000
 
 
 class WindowResult(NamedTuple):
@@ -59,7 +60,9 @@ class WindowResult(NamedTuple):
 class Replayer:
     """Skips duplicates, calls the handler, and closes windows. Timers are stored by name, and do not fire."""
 
-    def __init__(self, function: AnyFunction, process: Process, rows: dry_run.OverlayTables | RowStore) -> None:
+    def __init__(
+        self, function: AnyFunction, process: Process, rows: dry_run.OverlayTables | RowStore | WindowedTables
+    ) -> None:
         """Raises DryRunError for a relay or an inbox."""
         self._function = function
         self._process = process
@@ -85,6 +88,7 @@ class Replayer:
         """Stores the rows and the event ids of the successful `results`."""
         for result in results:
             if result.error is None and not result.skipped:
+                assert not isinstance(self._rows, WindowedTables)
                 self._rows.apply_writes(result.rows)
                 record = result.record
                 if deduplicator := self._deduplicators.get(record.partition):
@@ -119,7 +123,10 @@ class Replayer:
             if (event := copy_context().run(spec.result, window)) is not None:
                 record = await self._encode_result(event, spec, window, number)
             results.append(WindowResult(format_window_id(spec, number, window), record))
-        self._rows.apply_writes(changes.encode())
+        if isinstance(self._rows, WindowedTables):
+            changes.store.apply(changes)
+        else:
+            self._rows.apply_writes(changes.encode())
         return results
 
     async def _encode_result(

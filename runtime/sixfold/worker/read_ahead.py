@@ -92,6 +92,8 @@ class ReadAhead:
 
     def _read_headers(self, items: list[QueuedRecord]) -> None:
         for item in items:
+            if item.digests:  # the second replay of a repair
+                continue
             record = binding.verify(item.record) if self._function.raw_topics else item.record
             headers = dict(record.headers)
             if self._needs_causes:

@@ -14,9 +14,11 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
 from sixfold.devtools.repair.outputs import Outputs, get_id
 from sixfold.operations.tables import exporting
+from sixfold.operations.tables.imported_keys import ImportedKeys
 from sixfold.operations.tables.row_store import Change, RowStore
 from sixfold.operations.tables.writer import Writes
 from sixfold.state import rows, timers, windows
+from sixfold_events import cloudevents
 
 LISTED_MAX = 100_000
 _FRAMEWORK_TIMERS = (timers.TICK.encode(), timers.RETRY_PREFIX.encode())
@@ -52,13 +54,21 @@ class Corrections:
         second: RowStore,
         outputs: Outputs,
         times_ms: Mapping[int, int],
+        imported: ImportedKeys,
+        imported_causes: set[str],
     ) -> None:
-        """`times_ms` has the time of each partition number, by which its rows expire and its timers fire."""
+        """`times_ms` has the time of each partition number, by which its rows expire and its timers fire.
+
+        `imported_causes` has the ids of the events with the keys `imported`. It gets those of their timers too.
+        """
         self.differences: list[RowDifference] = []
         """The first `LISTED_MAX`."""
         self.corrected_count = 0
         self.unreproducible_count = 0
         self.early_timer_count = 0
+        self.imported_count = 0
+        self._imported = imported
+        self._imported_causes = imported_causes
         self._function = function
         self._writes = writes
         self._live = writes.live
@@ -106,6 +116,9 @@ class Corrections:
         has_valid_expiry = rows.get_expiry_ms(first) - skew_ms <= expires_ms <= rows.get_expiry_ms(second) + skew_ms
         if self._is_same(table, stored, first, time_ms) and (data is None or has_valid_expiry):
             return
+        if table not in self._function.shared_tables and self._imported.owns(key):
+            self.imported_count += 1
+            return
         is_reproducible = is_stable and self._is_same(table, first, second, time_ms)
         old = dry_run.decode_row(rows.unwrap(stored, time_ms))
         new = dry_run.decode_row(data)
@@ -148,11 +161,17 @@ class Corrections:
             return
         candidates = (next(iter(stored_rows), None), first_row, self._second.get_row_nowait(timers.TABLE, number, name))
         stored, first, second = (None if row is None else timers.decode(row) for row in candidates)
+        is_imported = self._imported.owns(name) or any(map(self._has_imported_cause, (stored, first)))
+        if is_imported and first is not None:
+            self._imported_causes.add(_get_cause(first))  # it may be from the export, and deleted by the import
         if first is not None and await self._has_passed(number, stored, first, second):
             first = second = None
 
         old, new, other = [await self._describe(timer) for timer in (stored, first, second)]
         if old == new and len(stored_rows) < 2:
+            return
+        if is_imported:
+            self.imported_count += 1
             return
         if stored and first and old and new and (old.event_id, old.time_ms) == (new.event_id, new.time_ms):
             first = msgspec.structs.replace(first, due_ms=stored.due_ms, set_ms=stored.set_ms)
@@ -160,6 +179,9 @@ class Corrections:
         self._report(change, await self._format(stored), await self._format(first), is_reproducible=new == other)
         if new == other:
             await self._writes.put_timer(number, name, None if first is None else msgspec.msgpack.encode(first))
+
+    def _has_imported_cause(self, timer: timers.Timer | None) -> bool:
+        return bool(self._imported_causes) and timer is not None and _get_cause(timer) in self._imported_causes
 
     async def _has_passed(
         self, number: int, stored: timers.Timer | None, first: timers.Timer, second: timers.Timer | None
@@ -202,6 +224,10 @@ class Corrections:
                     is_reproducible=is_reproducible,
                 )
             )
+
+
+def _get_cause(timer: timers.Timer) -> str:
+    return cloudevents.parse_attributes(timer.headers, 0, timer.value).causation_id
 
 
 def _format_expiry(expires_ms: int) -> str:

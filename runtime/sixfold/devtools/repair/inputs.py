@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 import apsw
@@ -11,9 +12,9 @@ import msgspec
 from sixfold import errors
 from sixfold.bus import binding
 from sixfold.bus.base import Record, TopicPartition
-from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import recording
+from sixfold.devtools.repair.saved_replay import Progress
 from sixfold.operations.tables.snapshot import Handled
 from sixfold.process import Process
 from sixfold.state import deduplication
@@ -22,115 +23,201 @@ from sixfold.worker import dead_letters, origins, retry
 from sixfold.worker.event_time.partition import build_sort_key
 from sixfold_events import cloudevents
 
-
-class Input(NamedTuple):
-    record: Record
-    failed_ms: int | None
-    """The time of its dead letter, if it has one."""
-    is_redriven: bool
-    """Whether a later input is the redrive of its dead letter."""
+PAGE_RECORDS = 500
+_RECORD_DECODER = msgspec.msgpack.Decoder(Record)
 
 
-def _format_delivery(topic: str, number: int, offset: int, redrives: int) -> str:
-    return f"{topic}:{number}:{offset}:{redrives}"
+class _Delivery(NamedTuple):
+    offset: int
+    topic: str
+    partition: int
+    redrives: int
+
+
+class _Failure(NamedTuple):
+    letter_ms: int | None = None
+    """The time of the delivery's dead letter."""
+    is_redriven: bool = False
+    """Whether a later input is the redrive of that."""
+
+
+class _Range(NamedTuple):
+    """The records from `start` on that `new` has, and `old` has not."""
+
+    partition: TopicPartition
+    start: int
+    old: Handled | None
+    new: Handled
 
 
 class Inputs:
-    """Holds the records of the last call of `advance`."""
+    """Reads the records that the last call of `advance` has selected."""
 
     def __init__(
         self,
         database: apsw.Connection,
         process: Process,
         function: AnyFunction,
+        progress: Progress,
         start: Mapping[TopicPartition, Handled],
         letters_since_ms: int,
     ) -> None:
         """Dead letters from before `letters_since_ms` are ignored, because a rewind may have repeated their events."""
-        self.count = 0
-        self.first_timestamp_ms: int | None = None
-        self.has_unordered = False
-        """Whether there was a redrive or a tick, whose place among the other records is not stored."""
         self._database = database
         self._process = process
         self._bus = process.require_bus()
         self._function = function
+        self._progress = progress
         self._reached = dict(start)
+        self._ranges: list[_Range] = []
+        self._sources: list[str] = []
         self._letters_since_ms = letters_since_ms
         self._letters_end = 0
         database.execute(
-            "CREATE TABLE inputs (partition, sort_key, delivery, redrive, record, PRIMARY KEY (partition, sort_key));"
-            "CREATE INDEX deliveries ON inputs (delivery); CREATE TABLE letters (delivery PRIMARY KEY, timestamp_ms)"
+            "CREATE TABLE inputs (partition, sort_key, record, PRIMARY KEY (partition, sort_key));"
+            "CREATE TABLE failures (offset, topic, partition, redrives, letter_ms, is_redriven DEFAULT 0,"
+            " PRIMARY KEY (offset, topic, partition, redrives))"
         )
 
-    async def advance(self, handled: Mapping[TopicPartition, Handled]) -> None:
-        """Reads what `handled` has in addition to the last call. Raises UsageError if a record is gone."""
-        self._database.execute("DELETE FROM inputs")
-        with Wait("reading the events since the export", lambda: f"{self.count:,} events"):
-            for partition, new in handled.items():
-                await self._read_partition(partition, self._reached.get(partition), new)
-            await self._read_letters()
-        self._reached.update(handled)
-
-    def iterate(self, number: int) -> Iterator[Input]:
-        """A batch drops the duplicates among its records. So one that is older than the dead letter of the first shares it."""
-        drops_duplicates = self._function.batch is not None and self._function.skips_duplicates
-        failed: dict[tuple[str, deduplication.Digests], Input] = {}
-        for entry in self._select(number):
-            if not drops_duplicates or entry.record.topic == self._function.retry_topic:
-                yield entry
-                continue
-            digests = deduplication.compute_identity_digests(entry.record)
-            identity = entry.record.topic, digests
-            if digests and entry.failed_ms is not None:
-                failed[identity] = entry
-            first = failed.get(identity, entry)
-            is_dropped = entry.record.timestamp_ms <= (first.failed_ms or 0) + recording.SKEW_MS
-            yield first._replace(record=entry.record) if is_dropped else entry
-
-    def _select(self, number: int) -> Iterator[Input]:
-        for data, failed_ms, is_redriven in self._database.execute(
-            "SELECT record, timestamp_ms, redrive IN (SELECT delivery FROM inputs)"
-            " FROM inputs LEFT JOIN letters USING (delivery) WHERE partition = ? ORDER BY sort_key",
-            (number,),
-        ):
-            yield Input(msgspec.msgpack.decode(data, type=Record), failed_ms, bool(is_redriven))
-
-    async def _read_partition(self, partition: TopicPartition, old: Handled | None, new: Handled) -> None:
+    async def advance(self, handled: Mapping[TopicPartition, Handled]) -> int:
+        """Selects what `handled` has in addition to the last call. Returns about how many records, or raises UsageError."""
         function = self._function
-        start = await self._find_start(partition) if old is None else old.start
-        if start > new.start:
-            raise _lost_events_error(partition, f"{function.name} has moved back to offset {new.start}")
-        if start == new.end:
-            return
-        if partition.topic not in (
-            sources := function.resolve_sources([tp.topic for tp in (*self._reached, partition)])
-        ):
-            raise _lost_events_error(partition, "this code does not consume that topic")
-        writers = [name.decode() for name in new.stored.writers.names] if new.stored.writers else None
-        origin_reader = origins.OriginReader(
-            function, self._process, partition.topic, old.stored.floor_us if old else 0, writers
-        )
-        time_us = count = 0
-        async for stored in recording.read_records(self._bus, {partition: start}, {partition: new.end}):
-            count += stored.offset < new.end
-            record = stored if function.raw_topics else binding.verify(stored)
-            if function.ordering == "time":
-                record = origin_reader.stamp(record)
-                sort_key = build_sort_key(record)
-            else:  # the order of `worker/merge.py`
-                time_us = max(time_us, cloudevents.get_time_us(record.headers, record.timestamp_ms))
-                sort_key = b"%019d %05d %019d" % (time_us, sources.index(record.topic), record.offset)
-            if record in new and not (old and record in old):
-                self._add(record, sort_key)
+        self._database.execute("DELETE FROM inputs")
+        self._sources = list(function.resolve_sources([partition.topic for partition in (*self._reached, *handled)]))
+        self._ranges = []
+        for partition, new in handled.items():
+            old = self._reached.get(partition)
+            start = await self._find_start(partition) if old is None else old.start
+            if start > new.start:
+                raise _lost_events_error(partition, f"{function.name} has moved back to offset {new.start}")
+            if start == new.end:
+                continue
+            if partition.topic not in self._sources:
+                raise _lost_events_error(partition, "this code does not consume that topic")
+            await self._check_start(partition, start)
+            self._ranges.append(_Range(partition, start, old, new))
+        await self._read_letters()
+        self._reached.update(handled)
+        return sum(part.new.end - part.start for part in self._ranges)
 
-        if (first_offset := (await self._bus.offsets(partition)).start) > start:
-            raise _lost_events_error(partition, f"it starts at offset {first_offset}, expected {start}")
+    async def read(
+        self, number: int, has_handled: Callable[[Record], Awaitable[bool]]
+    ) -> AsyncGenerator[list[Record], None]:
+        """Yields the records of a partition number, without those that have failed. Raises UsageError if one is gone.
+
+        On Kafka, a crash can leave the dead letter of an event that then succeeds, so `has_handled` is asked. A batch
+        drops the duplicates among its records. So one that is older than the dead letter of the first shares it.
+        """
+        drops_duplicates = self._function.batch is not None and self._function.skips_duplicates
+        failed: dict[tuple[str, deduplication.Digests], _Failure] = {}
+        async with contextlib.aclosing(self._read_sorted(number)) as pages:
+            async for records in pages:
+                failures = self._list_failures(records)
+                succeeded = [] if failures or failed else records
+                for record in records if failures or failed else ():
+                    original, delivery = self._identify(record)
+                    failure = failures.get(delivery, _Failure())
+                    if drops_duplicates and record.topic != self._function.retry_topic:
+                        failure = _share_failure(record, failure, failed)
+                    if not failure.is_redriven and (failure.letter_ms is None or await has_handled(original)):
+                        succeeded.append(record)
+                self._progress.events += len(succeeded)
+                self._progress.dead_letters += len(records) - len(succeeded)
+                yield succeeded
+
+    def _identify(self, record: Record) -> tuple[Record, _Delivery]:
+        is_redrive = record.topic == self._function.retry_topic
+        original, _, redrives = retry.parse_retry_record(record) if is_redrive else retry.RetriedRecord(record, 1)
+        return original, _Delivery(original.offset, original.topic, original.partition, redrives)
+
+    def _list_failures(self, records: list[Record]) -> dict[_Delivery, _Failure]:
+        retry_topic = self._function.retry_topic
+        offsets = [self._identify(item)[1].offset if item.topic == retry_topic else item.offset for item in records]
+        query = "SELECT * FROM failures WHERE offset IN (SELECT value FROM json_each(?))"
+        matches = self._database.execute(query, (msgspec.json.encode(offsets).decode(),))
+        return {_Delivery(*delivery): _Failure(letter_ms, bool(flag)) for *delivery, letter_ms, flag in matches}
+
+    async def _read_sorted(self, number: int) -> AsyncGenerator[list[Record], None]:
+        """Only records of several topics, or with inherited origins, need to be stored and sorted."""
+        ranges = [part for part in self._ranges if part.partition.partition == number]
+        for part in ranges:
+            topic = part.partition.topic
+            stored = part.new.stored.writers
+            writers = [name.decode() for name in stored.names] if stored else None
+            floor_us = part.old.stored.floor_us if part.old else 0
+            reader = origins.OriginReader(self._function, self._process, topic, floor_us, writers)
+            is_sorted = len(ranges) == 1 and (self._function.ordering != "time" or reader.is_sorted)
+            async with contextlib.aclosing(self._read_range(part, reader, is_sorted=is_sorted)) as pages:
+                async for records in pages:
+                    yield records
+        last_key = b""
+        query = "SELECT sort_key, record FROM inputs WHERE partition = ? AND sort_key > ? ORDER BY sort_key LIMIT ?"
+        while page := list(self._database.execute(query, (number, last_key, PAGE_RECORDS))):
+            last_key, _ = page[-1]
+            yield [_RECORD_DECODER.decode(data) for _, data in page]
+
+    async def _read_range(
+        self, part: _Range, reader: origins.OriginReader, *, is_sorted: bool
+    ) -> AsyncGenerator[list[Record], None]:
+        """Stores the records instead, unless they are sorted."""
+        partition, start, old, new = part
+        time_us = count = 0
+        async with contextlib.aclosing(
+            recording.read_pages(self._bus, {partition: start}, {partition: new.end})
+        ) as pages:
+            async for fetched in pages:
+                count += sum([record.offset < new.end for record in fetched])
+                records = fetched if self._function.raw_topics else binding.verify_all(fetched)
+                if self._function.ordering == "time":
+                    records = list(map(reader.stamp, records))
+                is_whole = records[-1].offset < new.start and records[0].offset >= (old.end if old else 0)
+                selected = (
+                    records if is_whole else [item for item in records if item in new and not (old and item in old)]
+                )
+                self._note(selected)
+                if not is_sorted:
+                    time_us = self._store(records, {record.offset for record in selected}, time_us)
+                elif selected:
+                    yield selected
+        await self._check_start(partition, start)
         if (
             count < new.end - start
             and (await self._bus.topics([partition.topic]))[partition.topic].cleanup.is_compacted
         ):
             raise _lost_events_error(partition, "compaction may have removed some")
+
+    def _store(self, records: list[Record], offsets: set[int], time_us: int) -> int:
+        """Stores the `records` with `offsets`. Takes and returns the latest time in their partition."""
+        rows = []
+        source = self._sources.index(records[0].topic)
+        for record in records:
+            if self._function.ordering == "time":
+                sort_key = build_sort_key(record)
+            else:  # the order of `worker/merge.py`
+                time_us = max(time_us, cloudevents.get_time_us(record.headers, record.timestamp_ms))
+                sort_key = b"%019d %05d %019d" % (time_us, source, record.offset)
+            if record.offset in offsets:
+                rows.append((record.partition, sort_key, msgspec.msgpack.encode(record)))
+        self._database.executemany("INSERT INTO inputs VALUES (?, ?, ?)", rows)
+        return time_us
+
+    def _note(self, records: list[Record]) -> None:
+        if not records:
+            return
+        progress = self._progress
+        first_ms = min([record.timestamp_ms for record in records])
+        progress.first_timestamp_ms = min(first_ms, progress.first_timestamp_ms or first_ms)
+        is_redrive = records[0].topic == self._function.retry_topic
+        progress.has_unordered |= self._function.ordering != "time" and (is_redrive or records[0].topic == TICKS.name)
+        for _, delivery in map(self._identify, records if is_redrive else ()):
+            self._database.execute(
+                "INSERT INTO failures VALUES (?, ?, ?, ? - 1, NULL, 1) ON CONFLICT DO UPDATE SET is_redriven = 1",
+                delivery,
+            )
+
+    async def _check_start(self, partition: TopicPartition, start: int) -> None:
+        if (first_offset := (await self._bus.offsets(partition)).start) > start:
+            raise _lost_events_error(partition, f"it starts at offset {first_offset}, expected {start}")
 
     async def _find_start(self, partition: TopicPartition) -> int:
         """Returns where the function began in a partition for which the export has no offset."""
@@ -140,20 +227,6 @@ class Inputs:
         if function.start.at == "latest":
             raise _lost_events_error(partition, "the export does not say where the function began there")
         return await self._bus.offset_at(partition, function.start.timestamp_ms)
-
-    def _add(self, record: Record, sort_key: bytes) -> None:
-        is_redrive = record.topic == self._function.retry_topic
-        original, _, redrives = retry.parse_retry_record(record) if is_redrive else retry.RetriedRecord(record, 1)
-        deliveries = [
-            _format_delivery(original.topic, original.partition, original.offset, redrives + n) for n in (0, 1)
-        ]
-        self._database.execute(
-            "INSERT INTO inputs VALUES (?, ?, ?, ?, ?)",
-            (record.partition, sort_key, *deliveries, msgspec.msgpack.encode(record)),
-        )
-        self.count += 1
-        self.has_unordered |= self._function.ordering != "time" and (is_redrive or record.topic == TICKS.name)
-        self.first_timestamp_ms = min(record.timestamp_ms, self.first_timestamp_ms or record.timestamp_ms)
 
     async def _read_letters(self) -> None:
         partition = TopicPartition(self._function.dead_letter_topic, 0)
@@ -165,9 +238,19 @@ class Inputs:
         ):
             letter = dead_letters.parse_dead_letter(record)
             if letter.function == self._function.name and record.timestamp_ms >= self._letters_since_ms:
-                delivery = _format_delivery(letter.topic, letter.partition, letter.offset, letter.redrives)
-                self._database.execute("INSERT OR IGNORE INTO letters VALUES (?, ?)", (delivery, record.timestamp_ms))
+                row = letter.offset, letter.topic, letter.partition, letter.redrives, record.timestamp_ms
+                self._database.execute("INSERT OR IGNORE INTO failures VALUES (?, ?, ?, ?, ?, 0)", row)
         self._letters_end = end
+
+
+def _share_failure(
+    record: Record, failure: _Failure, failed: dict[tuple[str, deduplication.Digests], _Failure]
+) -> _Failure:
+    digests = deduplication.compute_identity_digests(record)
+    if digests and failure.letter_ms is not None:
+        failed[record.topic, digests] = failure
+    first = failed.get((record.topic, digests), failure)
+    return first if record.timestamp_ms <= (first.letter_ms or 0) + recording.SKEW_MS else failure
 
 
 def _lost_events_error(partition: TopicPartition, reason: str) -> errors.UsageError:

@@ -15,18 +15,14 @@ import apsw
 import msgspec
 
 from sixfold import errors
-from sixfold.bus.base import NewRecord, Record, TopicPartition
-from sixfold.concurrency.waits import Wait
-from sixfold.declaration import key_by
+from sixfold.bus.base import NewRecord, Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.window_specs import WINDOW_END_HEADER
-from sixfold.devtools import recording
 from sixfold.devtools.replay import extract_comparable_fields
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import windows
-from sixfold.worker import output_topics
 from sixfold_events import DecodeError, cloudevents
 
 _UNSENT_TIMERS_MAX = 100
@@ -72,15 +68,12 @@ class _Sent(NamedTuple):
 
 
 class Outputs:
-    """The outputs since an export. The replays have the numbers 0 and 1."""
+    """The outputs since an export that may differ (`spool.py`). The replays have the numbers 0 and 1."""
 
     def __init__(self, database: apsw.Connection, process: Process, function: AnyFunction) -> None:
-        self.incomplete_topics: set[str] = set()
-        """Retention or compaction may have removed sent events there."""
         self._execute = database.execute
         self._process = process
         self._function = function
-        self._positions: dict[TopicPartition, int] = {}
         self._execute(
             "CREATE TABLE sent (cause, id, content, type, timestamp_ms, window_end_ms, record, UNIQUE (cause, id, content));"
             "CREATE TABLE replayed (replay, cause, id, content, is_provisional, record, UNIQUE (replay, cause, id, content));"
@@ -99,25 +92,18 @@ class Outputs:
                 fields = extract_comparable_fields(record, registry)
         return msgspec.json.encode(fields, order="sorted")
 
-    async def read_sent(self, since_ms: int) -> None:
-        """Reads what the function has sent since `since_ms`, or since the last call."""
-        bus = self._process.require_bus()
-        specs = await bus.topics(await output_topics.list_names(bus, self._function)) if self._function.emits else {}
-        partitions = [TopicPartition(name, number) for name, spec in specs.items() for number in range(spec.partitions)]
-        ranges = await bus.written_offsets(partitions) if partitions else {}
-        for partition in sorted(ranges.keys() - self._positions.keys()):
-            start = self._positions[partition] = await bus.offset_at(partition, max(0, since_ms - recording.SKEW_MS))
-            if 0 < start <= ranges[partition].start or specs[partition.topic].cleanup.is_compacted:
-                self.incomplete_topics.add(partition.topic)
-        ends = {partition: offsets.end for partition, offsets in ranges.items()}
-        with Wait("reading the outputs since the export"):
-            async for record in recording.read_records(bus, self._positions, ends):
-                if recording.is_output(record, self._function.name):
-                    await self._add_sent(record)
-        self._positions = ends
+    def clear_provisional(self) -> None:
+        """Call it for each new snapshot."""
         self._execute("DELETE FROM replayed WHERE is_provisional; DELETE FROM waiting_timers")
 
-    async def _add_sent(self, record: Record) -> None:
+    def discard(self, causes: Iterable[str]) -> None:
+        """Leaves the outputs of `causes` out of the comparison."""
+        for cause in causes:
+            self._execute("DELETE FROM sent WHERE cause = ?", (cause,))
+            self._execute("DELETE FROM replayed WHERE replay IN (0, 1) AND cause = ?", (cause,))
+
+    async def add_sent(self, record: Record) -> None:
+        """Notes an output of the function."""
         attributes = cloudevents.parse_attributes(record.headers, 0, record.value)
         window_end = dict(record.headers).get(WINDOW_END_HEADER)
         is_window = attributes.causation_id.startswith(tuple(f"{spec.name}/" for spec in self._function.windows))
@@ -133,20 +119,12 @@ class Outputs:
         )
         self._execute("INSERT OR IGNORE INTO sent VALUES (?, ?, ?, ?, ?, ?, ?)", row)
 
-    def add_event(self, event_id: str, record: Record) -> None:
-        """Notes a replayed event."""
-        attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
-        source_key = key_by.build_source_key(self._function, record, attributes)
-        self._execute("INSERT OR IGNORE INTO causes VALUES (?, ?)", (event_id, source_key.encode()))
-
-    async def add_window(self, replay: int, cause: str, record: NewRecord | None) -> None:
-        """Notes a window that a replay has closed, with its result."""
-        self._execute("INSERT OR IGNORE INTO causes VALUES (?, x'')", (cause,))
-        if record is not None:
-            await self.add_replayed(replay, record)
+    def add_cause(self, cause: str, source_key: bytes) -> None:
+        """Notes a replayed event, or a window that the first replay has closed. That has an empty `source_key`."""
+        self._execute("INSERT OR IGNORE INTO causes VALUES (?, ?)", (cause, source_key))
 
     async def add_replayed(self, replay: int, record: NewRecord, *, is_provisional: bool = False) -> None:
-        """Notes an output of a replay. A provisional one counts until the next `read_sent`."""
+        """Notes an output of a replay. A provisional one counts until `clear_provisional`."""
         attributes = cloudevents.parse_attributes(record.headers, 0, record.value)
         row = replay, attributes.causation_id, attributes.id, await self.describe(record), is_provisional
         self._execute(
@@ -210,10 +188,10 @@ class Outputs:
             key.decode() for (key,) in self._execute("SELECT source_key FROM causes WHERE cause = ?", (cause,))
         ]
         indexes = range(-len(outputs) - _UNSENT_TIMERS_MAX, len(outputs))
-        own_ids = {
-            cloudevents.derive_event_id(self._function.name, key, index) for key in source_keys for index in indexes
-        }
-        own_ids.update(output.event_id for output in self._list_replayed(0, cause))  # a user may have published them
+        own_ids = {output.event_id for output in self._list_replayed(0, cause)}  # a user may have published them
+        if any(output.event_id not in own_ids for output in outputs):
+            name = self._function.name
+            own_ids |= {cloudevents.derive_event_id(name, key, index) for key in source_keys for index in indexes}
         for output in outputs:
             if output.window_end_ms is None:
                 event_id, _, _ = output.event_id.partition(ID_SEPARATOR)

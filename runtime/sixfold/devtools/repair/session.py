@@ -5,11 +5,14 @@
 3. Pause the function, replay the rest, and write the differences.
 
 Each event is replayed twice: with the time of its record, and with the current time. The worker's time was between them.
+A preview saves its replays, and step 1 continues from them.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import asyncio
+import contextlib
+import datetime
 import itertools
 import shlex
 from collections.abc import Callable, Iterator, Mapping
@@ -17,33 +20,42 @@ from pathlib import Path
 
 import msgspec
 
+from sixfold import app_imports, encryption, errors, origin, times
 from sixfold import clock as clocks
-from sixfold import encryption, errors, origin, times
-from sixfold.bus.base import OffsetAndMetadata, TopicPartition
+from sixfold.bus.base import OffsetAndMetadata, Record, TopicPartition
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
-from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
+from sixfold.devtools import recording
+from sixfold.devtools.repair import saved_replay, spool
 from sixfold.devtools.repair.corrections import LISTED_MAX, Corrections, RowDifference
 from sixfold.devtools.repair.differences import Differences, OutputCount
-from sixfold.devtools.repair.inputs import Input, Inputs
+from sixfold.devtools.repair.inputs import Inputs
 from sixfold.devtools.repair.output_files import OutputDifference
 from sixfold.devtools.repair.outputs import Comparison, Outputs
 from sixfold.devtools.repair.replays import PartitionReplay
 from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.devtools.replayer import Replayer
 from sixfold.files import private_files
+from sixfold.invocation import dry_run_mode
+from sixfold.invocation.resources import FunctionResources
 from sixfold.operations.tables import exporting, importing, kept_exports, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader
+from sixfold.operations.tables.imported_keys import ImportedKeys
 from sixfold.operations.tables.snapshot import Handled, Revision, Snapshot, read_checkpoint, unfinished_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows, timers
 from sixfold.state.partitioners import Partitioners
-from sixfold.worker import pause, retry
+from sixfold.worker import pause, retry, settings
+from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW
+from sixfold.worker.queues import to_queued
 from sixfold_events import plain
 
 CATCH_UP_S = 2.0
 """The function is paused when the last snapshot is at most this old, or after `CATCH_UP_PASSES_MAX`."""
 CATCH_UP_PASSES_MAX = 5
+PAUSE_S_MAX = 60.0
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,13 +77,18 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The file that has the state from before the repair."""
 
 
-def check_function(function: AnyFunction) -> None:
-    """Raises UsageError if the events of `function` do not determine its state."""
+def check_function(function: AnyFunction, *, force: bool = False) -> None:
+    """Raises UsageError if the events of `function` may not determine its state. `force` accepts resources."""
     importing.check_function(function)
-    if function.resources or function.has_inbox or function.reads or function.background:
+    if function.has_inbox or function.reads or function.background:
         raise errors.UsageError(
             f"{function.name} has resources or reads=, which a replay would use again, with other results; correct its rows "
             "with `sixfold tables import`"
+        )
+    if function.resources and not force:
+        raise errors.UsageError(
+            f"{function.name} has resources, which a replay would use twice for each event. If that does no harm, and no row "
+            "depends on them, as with a client of metrics, add --force. Otherwise correct its rows with `sixfold tables import`"
         )
     if not function.tables:
         raise errors.UsageError(f"expected a function with tables or windows, found {function.name}")
@@ -88,21 +105,31 @@ async def repair(
 ) -> None:
     """Calls `on_report`, and with `apply` then writes the rows and `output_files`. The handler is called twice for each event.
 
-    Code that reads the system's clock or the module `random` needs `force` to write rows. So does a data directory in
-    which the old state cannot be saved.
+    Code that reads the system's clock, the module `random` or the environment needs `force` to write rows. So do workers
+    with other code, and a data directory in which the old state cannot be saved.
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
-    check_function(function)
+    check_function(function, force=force)
     bus = process.require_bus()
+    resources = await process.resources.get(FunctionResources)
+    await resources.open([function], settings.DEFAULT.open_s)
     for cls in function.written_classes:  # a stored timer and a missing output need the id of their schema
         await resolver.get_schema_prefix(process, cls)
     with row_store.open_database() as database:
         live = await Snapshot.take(database, bus, function)
         partitions = await exporting.count_partitions(bus, function)
-        session = _Session(process, function, live, path, partitions, await Partitioners(bus, function).predict())
+        if apply and not force and _has_other_code(live, function) and await bus.list_members(function.name):
+            raise errors.UsageError(
+                f"the workers of {function.name} run other code than --app, so the bug would write wrong rows again. Start "
+                "or release this code first. If they have the fix, add --force"
+            )
+        partitioner = await Partitioners(bus, function).predict()
+        session = _Session(process, function, live, path, partitions, partitioner, continues=apply)
         report = await session.advance()
         if not apply:
+            if not session.save_replay():
+                report.warnings.append("The data directory cannot keep this replay, so --apply starts again.")
             on_report(report)
             return
         live.check_row_types(function, function.tables)
@@ -121,13 +148,22 @@ async def repair(
                 session.check_stable(report)
             on_report(msgspec.structs.replace(report, export=export))
             await session.write(interruption)
+        kept_exports.delete_replay(process.data_dir, function.name)
         if function.emits:
             session.differences.write_files(path)
 
 
 class _Session:
     def __init__(
-        self, process: Process, function: AnyFunction, live: Snapshot, path: Path, partitions: int, partitioner: str
+        self,
+        process: Process,
+        function: AnyFunction,
+        live: Snapshot,
+        path: Path,
+        partitions: int,
+        partitioner: str,
+        *,
+        continues: bool,
     ) -> None:
         file = FileReader(path, function, live, partitions, partitioner, is_for_repair=True)
         file.read()
@@ -148,41 +184,77 @@ class _Session:
         self._live = live
         self._head = file.head
         self._first = file.rows
-        self._second = file.rows.copy("second")
-        self._replays: dict[int, list[PartitionReplay]] = {}
-        self._dead_letters = 0
+        self._replays: dict[int, tuple[PartitionReplay, PartitionReplay]] = {}
         self.is_repeated = False
         self._is_paused = False
         self._snapshot_ms = 0
+        self._replay_s = self._comparison_s = 0.0
+        """How long each has taken the last time."""
+        self._imported = ImportedKeys(live, function, file.head.revision.time_ms)
         self._unstable_calls = UnstableCalls(function)
         self._writes = writer.Writes(live, 0)
 
         database = live.rows.database
-        self._inputs = Inputs(
-            database, process, function, _list_handled(file.offsets, file.rows), file.head.revision.time_ms
-        )
         self._outputs = Outputs(database, process, function)
         self.differences = Differences(database, process.registry, file.head.time_ms)
         for number in range(partitions):
             for _, row in file.rows.scan(timers.TABLE, number):
                 self._outputs.add_exported_timer(timers.decode(row).record())
 
+        self._second = file.rows.copy("second")
+        database.execute(spool.SCHEMA)
+        self._saved_path = kept_exports.get_replay_path(process.data_dir, function.name)
+        code = function.module, app_imports.get_import(function.module).code_digest
+        identity = repr((file.checksum.hexdigest(), code, sorted(self._imported.digests)))
+        saved = saved_replay.load(database, self._saved_path, identity) if continues else None
+        progress = self._progress = saved or saved_replay.Progress(
+            identity=identity, offsets=list(file.offsets.items())
+        )
+        self._unstable_calls.descriptions |= progress.unstable_calls
+        progress.unstable_calls = self._unstable_calls.descriptions
+        for neighbor in (function, *process.topology.functions.values()):  # it may have imported a shared module first
+            progress.environment_reads |= app_imports.get_import(neighbor.module).environment_reads
+        reached = _list_handled(dict(progress.offsets), file.rows)
+        self._inputs = Inputs(database, process, function, progress, reached, file.head.revision.time_ms)
+        event_count = sum(offset for offset, _ in live.offsets.values()) - sum(
+            offset for offset, _ in file.offsets.values()
+        )
+        self._spool = spool.Spool(database, process, function, progress, max(0, event_count))
+
+    def save_replay(self) -> bool:
+        """Returns whether `--apply` can continue from it."""
+        with Wait("saving the replay"):
+            kept_exports.delete_replay(self._process.data_dir, self._function.name)
+            return saved_replay.save(self._live.rows.database, self._saved_path, self._progress)
+
     async def catch_up(self) -> None:
-        """Shortens the pause, in which the events since the last snapshot are replayed."""
+        """Shortens the pause, in which the events since the last snapshot are replayed. Raises UsageError if it stays long."""
         for _ in range(CATCH_UP_PASSES_MAX):
             if self._is_paused or clocks.now_ms(self._process.clock) - self._snapshot_ms <= CATCH_UP_S * 1000:
-                return
+                break
             await self._replay_to_new_snapshot()
+        pause_s = self._replay_s + self._comparison_s
+        if pause_s > PAUSE_S_MAX and not self._is_paused:
+            name = self._function.name
+            raise errors.UsageError(
+                f"{name} would be paused for about {pause_s:,.0f} s, expected at most {PAUSE_S_MAX:.0f} s. Nothing was "
+                f"changed. Repeat this when it has less traffic, or accept the pause: first run `sixfold pause {name}`"
+            )
 
     async def _replay_to_new_snapshot(self) -> None:
         live = self._live
+        clock = self._process.clock
+        started_s = clock.monotonic()
         await live.update()
-        now_ms = self._snapshot_ms = clocks.now_ms(self._process.clock)
+        now_ms = self._snapshot_ms = clocks.now_ms(clock)
         await self._check_history()
-        await self._inputs.advance(_list_handled(live.offsets, live.rows))
-        for number in live.numbers:
-            await self._replay(number, now_ms)
-        await self._outputs.read_sent(min(self._head.time_ms, self._inputs.first_timestamp_ms or now_ms))
+        await self._replay_all(await self._inputs.advance(_list_handled(live.offsets, live.rows)))
+        self._progress.offsets = list(live.offsets.items())
+        await self._spool.read_sent(min(self._head.time_ms, self._progress.first_timestamp_ms or now_ms))
+        self._outputs.clear_provisional()
+        with Wait("selecting the outputs that may differ"):
+            await self._spool.load(self._outputs)
+        self._replay_s = clock.monotonic() - started_s
 
     async def advance(self) -> Report:
         """Replays up to a new snapshot, and compares the result with it."""
@@ -190,25 +262,31 @@ class _Session:
         started_ms = clocks.now_ms(self._process.clock)
         await self._replay_to_new_snapshot()
         now_ms = self._snapshot_ms
+        replayed_s = self._process.clock.monotonic()
 
         times_ms = dict.fromkeys(live.numbers, now_ms)
         if self._function.ordering == "time":
             times_ms = {n: origin.get_time_us(read_checkpoint(live.rows, n).frontier) // 1000 for n in live.numbers}
         self._writes = writer.Writes(live, now_ms)
-        corrections = Corrections(self._function, self._writes, self._first, self._second, self._outputs, times_ms)
+        imported = self._imported, self._progress.imported_causes
+        corrections = Corrections(
+            self._function, self._writes, self._first, self._second, self._outputs, times_ms, *imported
+        )
         self.differences.clear()
         with Wait("comparing rows and outputs"):
             corrections.compare_rows(may_agree_by_chance=bool(self._unstable_calls.descriptions))
             for number in live.numbers:
                 await corrections.compare_timers(number)
+            self._outputs.discard(self._progress.imported_causes)
             for comparison in self._outputs.compare(live.rows, self._first, range(self._head.time_ms + 1, started_ms)):
                 self._check_feedback(comparison)
                 self.differences.add(comparison)
             moved_count = self.differences.cancel_moved()
+        self._comparison_s = self._process.clock.monotonic() - replayed_s
         return Report(
             function=self._function.name,
-            events=self._inputs.count - self._dead_letters,
-            dead_letters=self._dead_letters,
+            events=self._progress.events,
+            dead_letters=self._progress.dead_letters,
             corrected_rows=corrections.corrected_count,
             unreproducible_rows=corrections.unreproducible_count,
             output_counts=self.differences.count(),
@@ -219,13 +297,18 @@ class _Session:
         )
 
     def check_stable(self, report: Report) -> None:
-        """Raises UsageError if a row of `report` may differ only because the clock or a random value does."""
-        if report.corrected_rows and self._unstable_calls.descriptions:
+        """Raises UsageError if a row of `report` may differ only because the clock, a random value or a variable does."""
+        if report.corrected_rows and (reason := next(self._list_unstable_reads(), None)):
             raise errors.UsageError(
-                f"the code calls {min(self._unstable_calls.descriptions)}, so a right row may be among the "
-                f"{report.corrected_rows:,} that differ. Check them without --apply. Then add --force, or correct them with "
-                "`sixfold tables import`"
+                f"the code {reason}, so a right row may be among the {report.corrected_rows:,} that differ. Check them "
+                "without --apply. Then add --force, or correct them with `sixfold tables import`"
             )
+
+    def _list_unstable_reads(self) -> Iterator[str]:
+        for place, variable in sorted(self._progress.environment_reads.items()):
+            yield f"reads {variable} from this shell's environment at {place}, not from that of the workers"
+        for call in sorted(self._unstable_calls.descriptions):
+            yield f"calls {call}"
 
     def save_state(self, *, force: bool) -> str | None:
         """Exports the last snapshot, because a row may differ for another reason than the bug. Raises UsageError."""
@@ -254,7 +337,7 @@ class _Session:
         revision = Revision(
             time_ms=max(clocks.now_ms(self._process.clock), live.revision.time_ms + 1),
             command=self.command,
-            base_revision_ms=self._head.revision.time_ms,
+            base_revision_ms=self._head.revision.skip_imports().time_ms,
             base_ms=self._head.time_ms,
         )
         self._writes.put_revision(self._function.tables, live.numbers, revision)
@@ -276,36 +359,74 @@ class _Session:
         if live.problem and self._function.ordering == "time" and not self.is_repeated:
             raise errors.UsageError(live.problem)  # its checkpoint may be lost too
 
-        revision = live.revision
-        is_base = revision.base_revision_ms == head.revision.time_ms and head.time_ms <= revision.base_ms
-        if revision != head.revision and not is_base and not (live.problem and revision == Revision()):
+        if ImportedKeys(live, self._function, head.revision.time_ms).digests - self._imported.digests:
+            raise errors.UsageError(f"an import has changed {live.name} meanwhile; run this command again")
+        revision = live.revision.skip_imports()
+        exported = head.revision.skip_imports()
+        is_base = revision.base_revision_ms == exported.time_ms and head.time_ms <= revision.base_ms
+        if revision != exported and not is_base and not (live.problem and live.revision == Revision()):
             raise errors.UsageError(
                 f"a repair from this export would undo `{revision.command}` of {times.format_time(revision.time_ms)}; use a "
                 "newer export, or correct the rows with `sixfold tables import`"
             )
 
-    async def _replay(self, number: int, now_ms: int) -> None:
+    async def _replay_all(self, total: int) -> None:
+        """Replays as many partitions side by side as a worker may call the handler."""
+        progress = self._progress
+        earlier_count = progress.events + progress.dead_letters
+        started_s = self._process.clock.monotonic()
+        numbers = iter(self._live.numbers)
+
+        def describe() -> str:
+            count = progress.events + progress.dead_letters - earlier_count
+            left_s = (self._process.clock.monotonic() - started_s) * (total - count) / max(count, 1)
+            return f"{count:,} of {total:,}" + f", {datetime.timedelta(seconds=round(left_s))} left" * bool(count)
+
+        async def replay_next() -> None:
+            dry_run_mode.MODE.set(dry_run_mode.Mode.REJECT)
+            for number in numbers:
+                await self._replay(number)
+
+        tasks = [asyncio.create_task(replay_next()) for _ in self._live.numbers[: self._function.concurrency]]
+        watch = app_imports.watch_environment(self._function.module, progress.environment_reads)
+        with watch, Wait("replaying events", describe):
+            try:
+                await asyncio.gather(*tasks)
+            finally:
+                await cancel_and_wait(*tasks)
+
+    async def _replay(self, number: int) -> None:
+        live = self._live.rows
         if number not in self._replays:
-            watched = dataclasses.replace(self._function, around=(self._unstable_calls.watch, *self._function.around))
-            self._replays[number] = [
-                PartitionReplay(self._function, self._process, self._first, self._outputs, replay=0, number=number),
-                PartitionReplay(watched, self._process, self._second, self._outputs, replay=1, number=number),
-            ]
-        replays = self._replays[number]
-        for replay, time_ms in zip(replays, (self._head.time_ms, now_ms), strict=True):
-            await replay.open()
-            replay.clock.advance_to(time_ms)
-        live = Replayer(self._function, self._process, self._live.rows)
-        with Wait(f"replaying partition {number}") as wait:
-            for count, entry in enumerate(self._inputs.iterate(number)):
-                wait.count(count, unit="events")
-                if await _has_failed(entry, live):
-                    self._dead_letters += 1
-                    continue
-                for replay in replays:
-                    await replay.handle(entry.record)
-        for replay in replays:
-            await replay.finish(read_checkpoint(self._live.rows, number).frontier, self._live.rows, now_ms)
+            self._replays[number] = (
+                PartitionReplay(self._function, self._process, self._first, number),
+                PartitionReplay(self._function, self._process, self._second, number, self._unstable_calls),
+            )
+        first, second = self._replays[number]
+        await first.open(self._head.time_ms)
+        await second.open(self._snapshot_ms)
+        has_handled = Replayer(self._function, self._process, live).has_handled
+        async with contextlib.aclosing(self._inputs.read(number, has_handled)) as pages:
+            async for records in pages:
+                self._note_imported(records)
+                items = to_queued(first.partition, records)
+                self._spool.add_replayed(await first.handle(items), await second.handle(items))
+                self._spool.add_causes(first.pop_causes())
+        end = read_checkpoint(live, number).frontier, live, self._snapshot_ms
+        self._spool.add_replayed(await first.finish(*end), await second.finish(*end))
+        self._spool.add_causes(first.pop_causes())
+        checkpoint = live.get_row_nowait(PROGRESS_TABLE, number, CHECKPOINT_ROW)  # it belongs to `Progress.offsets`
+        self._first.apply_writes({(PROGRESS_TABLE, number): {CHECKPOINT_ROW: checkpoint}})
+
+    def _note_imported(self, records: list[Record]) -> None:
+        for record in records if self._imported.digests else ():
+            if record.key is None:
+                raise errors.UsageError(
+                    f"{record.topic}:{record.partition}:{record.offset} has no key, so its handler may have read a row that "
+                    "was imported since the export; use a newer export, or correct the rows with `sixfold tables import`"
+                )
+            if self._imported.owns(record.key):
+                self._progress.imported_causes.add(recording.get_event_id(retry.parse_retry_record(record).record))
 
     def _check_feedback(self, comparison: Comparison) -> None:
         function = self._function
@@ -326,9 +447,18 @@ class _Session:
         function = self._function
         if count := corrections.early_timer_count:
             yield f"Timers that have fired too early: {count:,}. They are not set again, because they would fire twice."
-        for call in sorted(self._unstable_calls.descriptions):
-            yield f"The code calls {call}. A row that depends on it can differ without a bug, so --apply needs --force."
-        if self._inputs.has_unordered:
+        for reason in self._list_unstable_reads():
+            yield f"The code {reason}. A row that depends on it can differ without a bug, so --apply needs --force."
+        if _has_other_code(self._live, function):
+            yield f"{function.name} has last run with other code than --app. If that has the bug, start this code first."
+        if self._imported.digests:
+            yield (
+                "An import has changed some keys since the export. Their outputs are not compared, and their rows and timers "
+                f"are left alone: {corrections.imported_count:,} differ."
+                + " Their windows are computed without the import."
+                * bool(function.windows)
+            )
+        if self._progress.has_unordered:
             yield "Redrives and ticks are replayed at their own time. A row that depends on their place can differ without a bug."
         indexes = (
             self._first.scan(table, n, rows.INDEX_START, rows.DECLARATION_KEY, 1)
@@ -337,7 +467,7 @@ class _Session:
         )
         if function.ordering != "time" and any(map(any, indexes)):
             yield "Rows with ttl_s expire by the clock. After an outage, a row that depends on them can differ without a bug."
-        for topic in sorted(self._outputs.incomplete_topics):
+        for topic in sorted(self._progress.incomplete_topics):
             yield f"{topic} may have lost outputs, which are then listed as missing. Do not publish those again."
         if encryption.emits_encrypted_fields(function):
             yield "Encrypted fields of outputs and timers are not compared."
@@ -355,9 +485,7 @@ def _list_handled(
     return {partition: Handled(partition, entry, store) for partition, entry in sorted(offsets.items())}
 
 
-async def _has_failed(entry: Input, live: Replayer) -> bool:
-    """On Kafka, a crash can leave the dead letter of an event that then succeeds. Its redrive would be skipped."""
-    if entry.is_redriven:
-        return True
-    original = retry.parse_retry_record(entry.record).record
-    return entry.failed_ms is not None and not await live.has_handled(original)
+def _has_other_code(live: Snapshot, function: AnyFunction) -> bool:
+    """False if it is unknown, as for a function that runs inside another program."""
+    digest = app_imports.get_import(function.module).code_digest
+    return bool(digest) and any(stored.code_digest not in ("", digest) for stored in live.list_selections())

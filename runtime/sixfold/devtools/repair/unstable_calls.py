@@ -3,24 +3,31 @@
 Two replays can agree on such a result, for example on today's date, although the worker had another one. A profile of the
 handler sees into libraries, but neither other threads nor calls by compiled code, such as that of a `default_factory`.
 So the user's code and types are read too.
+
+A profile makes the handler several times as slow. So after the first calls, it has only a sample of them, unless the code
+names something that this module cannot read, such as a library.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import datetime
+import dis
+import enum
 import functools
 import gc
 import inspect
 import os
 import random
 import sys
+import threading
 import time
 import traceback
 import types
 from collections.abc import Iterator
 
-from sixfold import tracebacks
+from sixfold import app_imports, tracebacks
 from sixfold.declaration.functions import AnyFunction
 from sixfold.state import declarations
 from sixfold.worker import handler_call
@@ -34,8 +41,13 @@ _CLOCKS = (
 _DEFAULT_CLOCKS = (time.strftime, time.localtime, time.gmtime, time.ctime)
 """They read the clock unless they get a time. Libraries usually pass one."""
 _SHARED_GENERATOR = random.random.__self__  # type: ignore[attr-defined]
-_EXEMPT_PACKAGES = ("sixfold", "asyncio", "logging", "structlog", "importlib", "_frozen_importlib", "opentelemetry")
-"""What these call does not reach a row."""
+_STABLE_PACKAGES = (
+    *app_imports.EXEMPT_PACKAGES,
+    *("builtins", "collections", "contextlib", "dataclasses", "datetime", "decimal", "json", "math", "msgspec", "re"),
+)
+"""Their code needs no profile."""
+WATCHED_CALLS = 10_000
+SAMPLE_INTERVAL = 101
 
 
 class UnstableCalls:
@@ -45,9 +57,33 @@ class UnstableCalls:
         self.descriptions: set[str] = set()
         """Such as `today() at FILE:LINE`."""
         self._visited: set[object] = set()
-        self._inspect_code(inspect.unwrap(function.handler))
-        for table in function.tables:
-            self._inspect_type(declarations.get_row_type(function, table))
+        self._needs_profile = False
+        self._call_count = 0
+        self._watched_calls: collections.Counter[int] = collections.Counter()
+        """By thread: the calls that run."""
+        self._inspect(inspect.unwrap(function.handler))
+        row_types = [declarations.get_row_type(function, table) for table in function.tables]
+        for row_type in row_types:
+            self._inspect_type(row_type)
+        plain_types = [hint for cls in function.plain_inputs for hint in cls.hints]
+        self._needs_profile |= any(map(_has_user_methods, (*function.on, *plain_types, *row_types)))
+
+    def is_due(self) -> bool:
+        """Counts a call of the handler. Returns whether it must have the hook `watch`."""
+        self._call_count += 1
+        return self._needs_profile or self._call_count <= WATCHED_CALLS or not self._call_count % SAMPLE_INTERVAL
+
+    def _inspect(self, target: object) -> None:
+        """Reads an object that the code names, or notes that only a profile can see into it."""
+        if inspect.isfunction(target) and tracebacks.is_user_file(target.__code__.co_filename):
+            self._inspect_code(target)
+        elif isinstance(target, dict | list | tuple):
+            self._needs_profile |= any(map(callable, target.values() if isinstance(target, dict) else target))
+        elif models.has_fields(target) or isinstance(target, enum.EnumType):
+            self._needs_profile |= _has_user_methods(target)
+        elif not inspect.ismodule(target):
+            module = getattr(target, "__module__", None) or type(target).__module__
+            self._needs_profile |= module.partition(".")[0] not in _STABLE_PACKAGES
 
     def _inspect_code(self, target: object) -> None:
         if not inspect.isfunction(target) or target in self._visited:
@@ -55,13 +91,13 @@ class UnstableCalls:
         self._visited.add(target)
         if not tracebacks.is_user_file(target.__code__.co_filename):
             return
+        self._needs_profile |= any(step.opname == "IMPORT_NAME" for step in dis.get_instructions(target))
         for reference, place in determinism.list_references(target):
             if inspect.isbuiltin(reference) and (_is_unstable(reference) or reference in _DEFAULT_CLOCKS):
                 self.descriptions.add(f"{_format_call(reference)} at {place.file}:{place.line}")
-            elif inspect.isfunction(reference):
-                self._inspect_code(reference)
             elif models.has_fields(reference):
                 self._inspect_type(reference)
+            self._inspect(reference)
 
     def _inspect_type(self, hint: object) -> None:
         with contextlib.suppress(models.UnresolvedTypeError):
@@ -73,12 +109,15 @@ class UnstableCalls:
 
     def watch(self, event: object, ctx: object) -> Iterator[None]:
         """Profiles the handler's thread."""
-        previous = sys.getprofile()
+        thread = threading.get_ident()
+        self._watched_calls[thread] += 1
         sys.setprofile(self._on_profile_event)
         try:
             yield
         finally:
-            sys.setprofile(previous)
+            self._watched_calls[thread] -= 1
+            if not self._watched_calls[thread]:
+                sys.setprofile(None)
 
     def _on_profile_event(self, frame: types.FrameType, event: str, target: types.BuiltinFunctionType) -> None:
         if event != "c_call":
@@ -86,6 +125,17 @@ class UnstableCalls:
         is_secret = target is os.urandom and frame.f_globals is vars(random)  # `uuid4` differs in each replay
         if (is_secret or _is_unstable(target)) and _is_called_by_handler(frame):
             self.descriptions.add(f"{_format_call(target)} at {tracebacks.locate_calling_user_code()}")
+
+
+def _has_user_methods(hint: object) -> bool:
+    """Whether the user has written a method or a property of a class within `hint`."""
+    try:
+        classes = [base for part in models.list_types(hint) for base in getattr(part, "__mro__", ())]
+    except models.UnresolvedTypeError:
+        return True
+    members = (getattr(member, "fget", member) for cls in classes for member in vars(cls).values())
+    functions = filter(inspect.isfunction, (getattr(member, "__func__", member) for member in members))
+    return any(tracebacks.is_user_file(function.__code__.co_filename) for function in functions)
 
 
 def _is_unstable(target: types.BuiltinFunctionType) -> bool:
@@ -102,6 +152,6 @@ def _is_called_by_handler(innermost: types.FrameType) -> bool:
         if frame.f_code in collector_callbacks:  # they interrupt any code
             return False
         module = str(frame.f_globals.get("__name__"))
-        if module.partition(".")[0] in _EXEMPT_PACKAGES:
+        if module.partition(".")[0] in app_imports.EXEMPT_PACKAGES:
             return module == handler_call.__name__
     return False

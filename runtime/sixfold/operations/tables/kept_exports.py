@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import datetime
+import glob
 import re
 from pathlib import Path
 from typing import Literal
@@ -34,6 +35,19 @@ def prepare_path(data_dir: Path, function_name: str, command: Literal["rewind", 
     directory = data_dir / DIRECTORY / COMMANDS_DIRECTORY
     private_files.make_directory(directory)
     return directory / format_name(function_name, int(now_s * 1000), command)
+
+
+def get_replay_path(data_dir: Path, function_name: str) -> Path:
+    """Returns the file in which the preview of a repair keeps its rows and outputs."""
+    return data_dir / DIRECTORY / COMMANDS_DIRECTORY / f"{function_name}.replay.sqlite"
+
+
+def delete_replay(data_dir: Path, function_name: str) -> None:
+    """Also deletes what a killed preview has left."""
+    path = get_replay_path(data_dir, function_name)
+    with contextlib.suppress(OSError):
+        for file in path.parent.glob(f"{glob.escape(path.name)}*"):
+            file.unlink()
 
 
 def list_paths(data_dir: Path, function_name: str) -> list[Path]:
