@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import functools
 import json
 import os
 import subprocess
@@ -13,12 +14,13 @@ from typing import Any, NamedTuple
 from tests.support import brokers, programs
 
 from bench.broker import create_directory
-from bench.repair import application, exports, growth, histories, large_table
+from bench.repair import application, exports, growth, histories, large_table, speed
 from sixfold.bus import open_bus
 
 EXPORTS = 20
 PAUSE_S_MAX = 15
 PEAK_MB_MAX = 300
+REPLAY_CPU_VS_WORKER_MAX = 2.5
 MOVE_TEST = "tests/integration/test_order_service.py::test_move_to_kafka_loses_nothing_and_repeats_no_step"
 
 
@@ -64,6 +66,17 @@ async def _measure_growth(url: str) -> Result:
     return Result(report._asdict(), report.grown == report.histories and not has_mistakes)
 
 
+async def _measure_speed(url: str, events: int) -> Result:
+    with create_directory() as directory:
+        async with open_bus(url, data_dir=directory) as bus:
+            reports = await speed.measure(bus, directory, events)
+    ratio = max(report.replay_cpu_vs_worker for report in reports.values())
+    values = {"events": events, "replay_cpu_vs_worker": ratio} | {
+        name: item._asdict() for name, item in reports.items()
+    }
+    return Result(values, ratio <= REPLAY_CPU_VS_WORKER_MAX and not any(item.wrong_rows for item in reports.values()))
+
+
 def _check_move() -> Result:
     """Runs the test that moves example 11. With CI=true, a skip is a failure."""
     command = [sys.executable, "-m", "pytest", "--quiet", MOVE_TEST]
@@ -82,15 +95,18 @@ PARTS = {
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", default="", choices=["", *PARTS, "move"])
-    only = parser.parse_args().only
+    parser.add_argument("--only", default="", choices=["", *PARTS, "speed", "move"])
+    parser.add_argument("--events", type=int, default=1_000_000, help="for the part speed")
+    arguments = parser.parse_args()
+    only = arguments.only
+    parts = {**PARTS, "speed": functools.partial(_measure_speed, events=arguments.events)}
     results: dict[str, Result] = {}
     with create_directory() as directory:
         try:
             bootstrap = brokers.start_local(directory / "kafka", settings="log.cleaner.backoff.ms=100")
-            for name in (name for name in PARTS if only in ("", name)):
+            for name in (name for name in parts if only in ("", name)):
                 for bus, url in {"kafka": f"kafka://{bootstrap}", "embedded": "embedded:"}.items():
-                    result = results[f"{name}.{bus}"] = asyncio.run(PARTS[name](url))
+                    result = results[f"{name}.{bus}"] = asyncio.run(parts[name](url))
                     print(name, bus, result.values, flush=True)
         finally:
             brokers.destroy(directory / "kafka")
