@@ -109,6 +109,7 @@ class PartitionReplay(RecordProcessor):
         )
         self._outputs.update_topics({})
         self._redrive_order = self._circuit = None
+        self._monotonic = float  # always 0, because nothing reads the durations of calls
         self._has_ordinary_records = not self._preparations
         if function.batch is not None:
             self._call = self._call_with_batch

@@ -8,7 +8,6 @@ import inspect
 import os
 import shutil
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import apsw
@@ -19,7 +18,7 @@ from sixfold.bus.base import OffsetAndMetadata, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
 
-_TABLES = ("file", "second", "spool")
+_ROW_TABLES = ("file", "second")
 
 
 class Progress(msgspec.Struct, kw_only=True):
@@ -58,9 +57,11 @@ def save(database: apsw.Connection, path: Path, progress: Progress) -> bool:
         if 4 * database.pragma("page_count") * database.pragma("page_size") > shutil.disk_usage(path.parent).free:
             return False
         draft.touch(mode=0o600)
-        with _attach(database, draft):
+        with contextlib.ExitStack() as stack:
+            _attach(stack, database, draft)
+            database.pragma("page_size", 65536, schema="saved")
             database.execute("CREATE TABLE saved.progress AS SELECT ? AS value", (msgspec.msgpack.encode(progress),))
-            for table in _TABLES:
+            for table in (*_ROW_TABLES, "spool"):
                 database.execute(f"CREATE TABLE saved.{table} AS SELECT * FROM {table}")  # noqa: S608
         draft.replace(path)
     except (OSError, apsw.Error, private_files.PrivateFileError):
@@ -72,33 +73,32 @@ def save(database: apsw.Connection, path: Path, progress: Progress) -> bool:
 
 
 def load(database: apsw.Connection, path: Path, identity: str) -> Progress | None:
-    """Replaces the tables of the replay. Returns None instead, unless the file is from the same export and code."""
+    """Replaces the rows of the replays, and attaches `saved.spool`. Returns None for a file of another export or code."""
     with Wait("reading the saved replay"), contextlib.ExitStack() as stack:
         try:
             private_files.check(path)
-            stack.enter_context(_attach(database, path))
+            _attach(stack, database, path)
             progress = msgspec.msgpack.decode(database.execute("SELECT value FROM saved.progress").get, type=Progress)
         except (OSError, apsw.Error, msgspec.DecodeError, private_files.PrivateFileError):
             return None
         if progress.identity != identity or progress.code_digest != _compute_code_digest(progress):
             return None
         try:
-            for table in _TABLES:
+            for table in _ROW_TABLES:
                 database.execute(f"DELETE FROM main.{table}; INSERT INTO main.{table} SELECT * FROM saved.{table}")  # noqa: S608
         except apsw.CorruptError as error:
             raise errors.UsageError(f"the saved preview is damaged; delete {path}, and run this again") from error
+        stack.pop_all()
+    database.execute("BEGIN")
     return progress
 
 
-@contextlib.contextmanager
-def _attach(database: apsw.Connection, path: Path) -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        database.execute("COMMIT")
-        stack.callback(database.execute, "BEGIN")
-        database.execute("ATTACH ? AS saved", (str(path),))
-        stack.callback(database.execute, "DETACH saved")
-        database.pragma("journal_mode", "off", schema="saved")
-        yield
+def _attach(stack: contextlib.ExitStack, database: apsw.Connection, path: Path) -> None:
+    database.execute("COMMIT")
+    stack.callback(database.execute, "BEGIN")
+    database.execute("ATTACH ? AS saved", (str(path),))
+    stack.callback(database.execute, "DETACH saved")
+    database.pragma("journal_mode", "off", schema="saved")
 
 
 def _compute_code_digest(progress: Progress) -> str:

@@ -202,7 +202,6 @@ class _Session:
                 self._outputs.add_exported_timer(timers.decode(row).record())
 
         self._second = file.rows.copy("second")
-        database.execute(spool.SCHEMA)
         self._saved_path = kept_exports.get_replay_path(process.data_dir, function.name)
         code = function.module, app_imports.get_import(function.module).code_digest
         identity = repr((file.checksum.hexdigest(), code, sorted(self._imported.digests)))

@@ -30,7 +30,6 @@ from sixfold.process import Process
 from sixfold.worker import output_topics
 from sixfold_events import cloudevents
 
-SCHEMA = "CREATE TABLE spool (kind, buckets, entries)"
 BUCKETS_MAX = 2**23 - 1
 _get_content = operator.attrgetter("topic", "key", "value")
 
@@ -47,7 +46,7 @@ class _Replayed(NewRecord, frozen=True):
 
 
 class Spool:
-    """Needs the table of `SCHEMA`. It is sized for about `event_count` events, unless `progress` has balances."""
+    """It is sized for about `event_count` events, unless it continues from a saved replay."""
 
     def __init__(
         self, database: apsw.Connection, process: Process, function: AnyFunction, progress: Progress, event_count: int
@@ -60,7 +59,8 @@ class Spool:
         self._function = function
         self._progress = progress
         self._loaded_buckets: set[int] = set()
-        self._loaded_row = 0
+        self._loaded_rows = {schema: 0 for schema in ("saved", "main") if schema in database.db_names()}
+        self._execute("CREATE TABLE main.spool (kind, buckets, entries)")
 
     async def read_sent(self, since_ms: int) -> None:
         """Reads what the function has sent since `since_ms`, or since the last call."""
@@ -123,18 +123,19 @@ class Spool:
     def _append(self, kind: _Kind, entries: Sequence[object], buckets: list[int]) -> None:
         if entries:
             row = kind.value, array("I", buckets).tobytes(), msgspec.msgpack.encode(entries)
-            self._execute("INSERT INTO spool VALUES (?, ?, ?)", row)
+            self._execute("INSERT INTO main.spool VALUES (?, ?, ?)", row)
 
     async def load(self, outputs: Outputs) -> None:
         """Gives `outputs` all that it lacks of the buckets that have a balance, or had one at an earlier call."""
         new_buckets = set(itertools.compress(itertools.count(), self._balances)) - self._loaded_buckets
         self._loaded_buckets |= new_buckets
-        for row, kind, data in self._execute("SELECT rowid, kind, buckets FROM spool"):
-            selection = self._loaded_buckets if row > self._loaded_row else new_buckets
-            self._loaded_row = max(row, self._loaded_row)
+        queries = (f"SELECT '{schema}', rowid, kind, buckets FROM {schema}.spool" for schema in self._loaded_rows)  # noqa: S608
+        for schema, row, kind, data in self._execute(";".join(queries)):
+            selection = self._loaded_buckets if row > self._loaded_rows[schema] else new_buckets
+            self._loaded_rows[schema] = max(row, self._loaded_rows[schema])
             buckets = array("I", data)
             if not selection.isdisjoint(buckets):
-                encoded = self._execute("SELECT entries FROM spool WHERE rowid = ?", (row,)).get
+                encoded = self._execute(f"SELECT entries FROM {schema}.spool WHERE rowid = ?", (row,)).get  # noqa: S608
                 entries = msgspec.msgpack.decode(encoded, type=list[msgspec.Raw])
                 for entry in itertools.compress(entries, map(selection.__contains__, buckets)):
                     await _load_entry(outputs, _Kind(kind), entry)
