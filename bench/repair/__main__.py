@@ -99,7 +99,7 @@ def main() -> int:
     parser.add_argument("--events", type=int, default=1_000_000, help="for the part speed")
     arguments = parser.parse_args()
     only = arguments.only
-    parts = {**PARTS, "speed": functools.partial(_measure_speed, events=arguments.events)}
+    parts: dict[str, Any] = {**PARTS, "speed": functools.partial(_measure_speed, events=arguments.events)}
     results: dict[str, Result] = {}
     with create_directory() as directory:
         try:

@@ -38,7 +38,7 @@ async def change_row(incident: Incident, directory: Path, key: str, **fields: An
 
 async def test_imported_keys_keep_their_rows_timers_and_outputs_and_the_others_are_corrected(tmp_path: Path) -> None:
     async def copy_total(pay: Pay, ctx: Context, factor: int) -> None:
-        fee = Fee(account=pay.account, cents=await ctx.table("totals").get(pay.account))
+        fee = Fee(account=pay.account, cents=await ctx.table("totals").get(pay.account, 0))
         ctx.table("other").put(f"{pay.account}/copy", fee.cents)
         ctx.emit(fee)
         ctx.schedule(datetime.timedelta(days=1), fee, name=pay.account)
