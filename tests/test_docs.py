@@ -101,13 +101,13 @@ def test_the_readme_is_short_and_has_the_two_commands_on_its_first_screen() -> N
     assert "@function(" in next(block.text for block in README.blocks if block.kind == "python")
 
 
-def test_the_readme_has_the_mean_and_the_range_of_the_full_benchmark() -> None:
+def test_the_readme_has_the_mean_and_the_worst_case_of_the_full_benchmark() -> None:
     table = re.findall(r"^\|.*", (ROOT / "docs" / "benchmarks.md").read_text(), re.MULTILINE)
     rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in table]
     ratios = next(row for row in rows if row[0] == "ratio")
     mean = ratios[rows[0].index("geometric mean")]
-    lowest, *_, highest = sorted(ratios[1:], key=float)
-    assert re.search(rf"handles {mean} times .*\s+from {lowest} .* to {highest} ", README.text)
+    lowest = min(ratios[1:], key=float)
+    assert f"handles {mean} times its events; {lowest} at worst" in README.text
 
 
 def test_every_page_is_listed_in_the_index() -> None:
