@@ -1,6 +1,6 @@
 """State of a group's deployments: record types, and the table of a deployment's statuses.
 
-`rollout.py` changes this state; docs/internals/deployments.md shows the table.
+`rollout.py` changes this state.
 """
 
 from __future__ import annotations
