@@ -1,7 +1,7 @@
 """Builds the documentation site into `build/site` with Zensical: `python -m docs.site`, or `make site`.
 
 The pages are written to be read in the repository. So they are first copied with the repository's layout, together with
-the files that they link. The navigation comes from the directories; `docs/README.md` only gives labels and the order.
+the files that they link. The navigation has the headings and links of `docs/README.md`, and then all other pages.
 """
 
 from __future__ import annotations
@@ -17,21 +17,11 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[1]
-SECTIONS = {
-    "docs": "Start",
-    "docs/guides": "Write functions",
-    "docs/coming-from": "Coming from",
-    "docs/operations": "Run them",
-    "docs/services": "Services",
-    "docs/reference": "Reference",
-    "examples": "Examples",
-    "docs/internals": "Change Sixfold",
-    ".": "Project",
-}
-"""Titles of directories. Other directories follow under their own names."""
+INDEX = Path("docs/README.md")
 POLICY = "default-src 'self' 'unsafe-inline' data: blob:"
 """Content security policy of each page: the browser sends no request to another host."""
 _CODE_OR_LINK = re.compile(r"^```.*?^```$|`[^`\n]*`|(!?)\[([^\]]*)\]\((?!\w+:|#)([^)#\s]+)(#[^)\s]*)?\)", re.M | re.S)
+_HEADING_OR_LINK = re.compile(r"^(##+) (.+)$|\[([^\]]+)\]\(([^)#]+)", re.MULTILINE)
 _IMAGES = (".png", ".jpg", ".svg", ".webp", ".gif")
 _HEAD = f"""{{% extends "base.html" %}}
 {{% block site_meta %}}<meta http-equiv="Content-Security-Policy" content="{POLICY}">{{{{ super() }}}}{{% endblock %}}
@@ -54,26 +44,38 @@ def list_pages(root: Path) -> list[Path]:
     return sorted(path.relative_to(root) for path in paths)
 
 
+def _read_index(root: Path) -> tuple[list[dict[str, Any]], set[Path]]:
+    """The sections of the index with their subsections and pages, and the set of these pages."""
+    sections: list[dict[str, Any]] = []
+    section: list[dict[str, Any]] = []
+    entries = section
+    listed: set[Path] = set()
+    for level, title, label, link in _HEADING_OR_LINK.findall((root / INDEX).read_text()):
+        page = Path(os.path.normpath(INDEX.parent / link))
+        if level == "##":
+            section = []
+            entries = section
+            sections.append({title: section})
+        elif level:
+            entries = []
+            section.append({title: entries})
+        elif page not in listed:
+            listed.add(page)
+            entries.append({label[0].upper() + label[1:]: str(page)})
+    return sections, listed
+
+
 def navigation(root: Path) -> list[dict[str, Any]]:
-    """Every page in the section of its directory."""
-    links = re.findall(r"\[([^\]]+)\]\(([^)#]+)", (root / "docs" / "README.md").read_text())
-    labels = {Path("docs/README.md"): "All pages"}
-    for label, link in links:
-        labels.setdefault(Path(os.path.normpath(f"docs/{link}")), label[0].upper() + label[1:])
-    positions = {page: position for position, page in enumerate(labels)}
-    sections: dict[str, list[dict[str, str]]] = {directory: [] for directory in SECTIONS}
-    for page in sorted(
-        set(list_pages(root)) - {Path("README.md")}, key=lambda page: (positions.get(page, len(positions)), page)
-    ):
+    """The sections of the index, then the examples and the other pages that it does not link."""
+    sections, listed = _read_index(root)
+    others: dict[str, list[dict[str, str]]] = {"Examples": [], "Project": []}
+    for page in sorted(set(list_pages(root)) - listed - {Path("README.md"), INDEX}):
         heading = re.search(r"^# (.+)$", (root / page).read_text(), re.MULTILINE)
-        label = labels.get(page) or (heading[1].replace("`", "") if heading else page.stem)
-        directory = "examples" if page.parts[0] == "examples" else str(page.parent)
-        directory = "docs/reference" if directory in ("bench", "functions") else directory
-        sections.setdefault(directory, []).append({label: str(page)})
-    titled = [
-        {SECTIONS.get(name, Path(name).name.capitalize()): entries} for name, entries in sections.items() if entries
-    ]
-    return [{"Home": "README.md"}, *titled]
+        label = heading[1].replace("`", "") if heading else page.stem
+        title = "Examples" if page.parts[0] == "examples" else "Project"
+        others[title].append({label: str(page)})
+    titled = [{title: entries} for title, entries in others.items()]
+    return [{"Home": "README.md"}, {"All pages": str(INDEX)}, *sections, *titled]
 
 
 def _copy_page(root: Path, page: Path, target: Path, pages: list[Path]) -> None:

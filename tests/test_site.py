@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html.parser
+import json
 import re
 import urllib.parse
 from pathlib import Path
@@ -27,6 +28,15 @@ class Html(html.parser.HTMLParser):
             self.loads.update(attributes[name] for name in ("href", "src") if name in attributes)
         if attributes.get("http-equiv") == "Content-Security-Policy" and not self.loads:
             self.policy = attributes["content"]
+
+
+def test_the_navigation_has_a_short_path_then_the_two_parts_and_each_page_once() -> None:
+    navigation = site.navigation(pages.ROOT)
+    sections = {title: entries for section in navigation for title, entries in section.items()}
+    assert list(sections)[2:5] == ["Start here", "Framework", "Cloud"]
+    assert 0 < len(sections["Start here"]) <= 12
+    linked = re.findall(r'"([^" ]+\.md)"', json.dumps(navigation))
+    assert sorted(linked) == sorted(str(page) for page in pages.pages())
 
 
 @pytest.mark.slow
