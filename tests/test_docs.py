@@ -101,6 +101,19 @@ def test_the_readme_is_short_and_has_the_two_commands_on_its_first_screen() -> N
     assert "@function(" in next(block.text for block in README.blocks if block.kind == "python")
 
 
+def test_the_workflow_of_the_readme_is_one_that_a_test_runs() -> None:
+    [workflow] = README.select_blocks("A workflow")
+    assert any(workflow.text in block.text for block in Page(ROOT / "docs/coming-from/temporal.md").blocks)
+
+
+def test_each_test_that_the_readme_links_proves_a_guarantee() -> None:
+    """CI runs the tests of that page."""
+    proofs = Page(ROOT / "docs/internals/tests.md").links
+    tests = [link for link in README.links if link.startswith("tests/")]
+    assert tests
+    assert [test for test in tests if f"../../{test}" not in proofs] == []
+
+
 def test_the_readme_has_the_mean_and_the_worst_case_of_the_full_benchmark() -> None:
     table = re.findall(r"^\|.*", (ROOT / "docs" / "benchmarks.md").read_text(), re.MULTILINE)
     rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in table]

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from tests.support import releases
-from tests.support.pages import ROOT, Page
+from tests.support.pages import ROOT, read_first_files
 
 from sixfold import capability, extras
 
 PACKAGES_MAX = 30
 BYTES_MAX = 80_000_000
 pytestmark = pytest.mark.core
-FILES = {block.file: block.text for block in Page(ROOT / "README.md").blocks if block.file}
+FILES = read_first_files()
 ORDER = '{"customer": "ada", "amount_cents": 40000}'
 
 
@@ -132,7 +132,7 @@ def test_the_modules_of_an_extra_are_those_of_its_requirements(extra: str) -> No
 
 
 @pytest.mark.slow
-def test_the_readmes_test_passes_with_only_pytest_added(wheel: Path, tmp_path: Path) -> None:
+def test_the_quickstarts_test_passes_with_only_pytest_added(wheel: Path, tmp_path: Path) -> None:
     installation = Installation(tmp_path, wheel, releases.requirements("test"))
     assert "1 passed" in releases.run(installation.bin / "python", "-m", "pytest", cwd=tmp_path)
 

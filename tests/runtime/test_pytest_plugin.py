@@ -9,7 +9,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from tests.support.pages import ROOT, Page
+from tests.support.pages import read_first_files
 
 ANYIO = "-p anyio"
 ASYNCIO = "-p pytest_asyncio.plugin -o asyncio_default_fixture_loop_scope=function"
@@ -94,10 +94,9 @@ async def test_mixed(theirs):
 
 
 def run_pytest(directory: Path, options: str, tests: str) -> dict[str, str]:
-    """Runs the README's test and `tests` with only the named plugins. Returns each test's error, or "passed"."""
-    for block in Page(ROOT / "README.md").blocks:
-        if block.file:
-            (directory / block.file).write_text(block.text)
+    """Runs the test of the README's function and `tests` with only the named plugins. Returns each test's error, or "passed"."""
+    for name, text in read_first_files().items():
+        (directory / name).write_text(text)
     (directory / "test_more.py").write_text(tests)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"

@@ -65,6 +65,14 @@ class Page:
         return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
+def read_first_files() -> dict[str, str]:
+    """The files of the README by name, and the quickstart's test of its function as `test_app.py`."""
+    files = {block.file: block.text for block in Page(ROOT / "README.md").blocks if block.file}
+    test, *_ = Page(ROOT / "docs" / "quickstart.md").select_blocks("Test it")
+    imports = "from app import LimitReached, OrderPlaced, check_limit\nfrom sixfold.testing import Harness\n"
+    return files | {"test_app.py": imports + test.text}
+
+
 def pages() -> list[Page]:
     """Every page that a reader of the repository finds."""
     examples = sorted((ROOT / "examples").glob("*/README.md"))
