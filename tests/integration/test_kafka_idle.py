@@ -53,7 +53,7 @@ async def test_a_record_a_seek_and_a_resumed_partition_end_the_wait(kafka: Bus, 
     topic = await create_topic(kafka, names("t"), 2)
     first, second = partitions = [TopicPartition(topic, number) for number in range(2)]
     async with kafka.assign(partitions) as consumer, kafka.assign([first]) as other:
-        assert await consumer.fetch(wait_s=0) == await other.fetch(wait_s=0) == []  # the first read starts the fetches
+        assert await consumer.fetch(wait_s=0) == await other.fetch(wait_s=0) == {}  # the first read starts the fetches
         await wait_until_idle(kafka, topic, 3)
         await publish_numbers(kafka, topic, 0, 1)
         assert values(await waiting.collect(consumer, 1)) == values(await waiting.collect(other, 1)) == [0]
