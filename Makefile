@@ -8,12 +8,14 @@ PROCESSES ?= 3
 SLOW_PROCESSES ?= 2
 # After a crash of a process, xdist would run its test again, and CI may not repeat a test of data.
 PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadgroup --no-loadscope-reorder --max-worker-restart 0 $(if $(TIMES),--times="$(TIMES)")
-SEEDS ?= 500
+SEEDS ?=
 STEPS ?= 60
+KIND = ddl
+BATCH ?=
 ROUNDS ?=
 FIRST ?= 0
 MUTATION ?=
-MODEL ?= worker
+MODEL ?=
 BUS ?= embedded
 MINUTES ?= 10
 TARGETS ?=
@@ -45,7 +47,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench screenshots size compare simulate fuzz docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -86,7 +88,7 @@ test-core: $(TEST_STAMP) ## Only what depends most on Python's version: events, 
 
 test-workflows: $(TEST_STAMP) ## Only the quick tests of workflows, and their generated test (SEEDS=500)
 	$(PYTEST) -m "not slow and not kafka" tests/runtime/workflows
-	$(BIN)/python -m tests.models --model workflows --seeds $(SEEDS) --first $(FIRST)
+	$(BIN)/python -m tests.models --model workflows $(SEED_OPTIONS)
 
 # The event loop of a workflow uses private parts of asyncio, which differ between versions.
 test-pythons: ## Run `make test-workflows` on each supported Python, from conda-forge (needs micromamba; PYTHONS="3.12 3.13")
@@ -144,33 +146,23 @@ size: $(STAMP) ## Measure memory and CPU time of an idle system, its start, and 
 compare: $(STAMP) ## Measure this checkout against another revision (REV=main; commits and appends with BUS=kafka, or NAME=kms; TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
 	$(BIN)/python -m bench.compare $(REV) $(NAME) --bus $(BUS) --turns $(TURNS) --only=$(ONLY) --mode=$(COMPARE)
 
-simulate: $(TEST_STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
-	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --first $(FIRST) $(if $(MUTATION),--mutation $(MUTATION))
+# The simulations by MODEL: a module with its options. docs/internals/tests.md says what each checks.
+SEED_OPTIONS = --first $(FIRST) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(MUTATION),--mutation $(MUTATION))
+MODELS := worker careless changes event_time failover grow rate repair workflows
+$(foreach model,$(MODELS),$(eval simulate.$(model) = tests.models --model $(model) --bus $$(BUS) $$(SEED_OPTIONS)))
+simulate.volume = tests.simulation $(SEED_OPTIONS)
+simulate.mysql = tests.histories --kind $(KIND) $(if $(BATCH),--batch $(BATCH)) $(SEED_OPTIONS)
+simulate.delivery = tests.delivery --steps $(STEPS) $(SEED_OPTIONS)
+simulate.retries = tests.retries $(SCENARIOS) $(if $(MATCH),--log --match '$(MATCH)')
+simulate.faults = tests.faults --bus $(BUS) --minutes $(MINUTES) --seed $(SEED)
+MODEL_NAMES = $(sort $(patsubst simulate.%,%,$(filter simulate.%,$(.VARIABLES))))
 
-simulate-worker: $(TEST_STAMP) ## Compare workers with a sequential model (MODEL=worker, changes, event_time or workflows SEEDS=500 FIRST=0 BUS=embedded or kafka)
-	$(BIN)/python -m tests.models --model $(MODEL) --seeds $(SEEDS) --first $(FIRST) --bus $(BUS) $(if $(MUTATION),--mutation $(MUTATION))
-
-simulate-failover: ## Run failovers of a MySQL database with seeded faults (SEEDS=500 FIRST=0 MUTATION=no-fence)
-	$(MAKE) simulate-worker MODEL=failover
-
-mysql-histories: SEEDS = 40
-mysql-histories: KIND = ddl
-mysql-histories: $(TEST_STAMP) ## Run random SQL with failovers on a real database, and compare all its copies (KIND=ddl or dml, SEEDS=40 FIRST=0)
-	$(BIN)/python -m tests.histories --kind $(KIND) --seeds $(SEEDS) --first $(FIRST) $(if $(BATCH),--batch $(BATCH))
-
-delivery-histories: SEEDS = 10
-delivery-histories: $(TEST_STAMP) ## Compare Git, pipelines and deployments of a real system with a model (SEEDS=10 FIRST=0 STEPS=60)
-	$(BIN)/python -m tests.delivery --seeds $(SEEDS) --first $(FIRST) --steps $(STEPS)
-
-retries: $(TEST_STAMP) ## Fail each bus, file and HTTP call of seven scenarios once (4 minutes; SCENARIOS="push merge" MATCH=TEXT)
-	$(BIN)/python -m tests.retries $(SCENARIOS) $(if $(MATCH),--log --match '$(MATCH)')
+simulate: $(TEST_STAMP) ## Run a simulation with seeded faults (MODEL=worker, volume, failover, … SEEDS=500 FIRST=0; see docs/internals/tests.md)
+	$(BIN)/python -m $(or $(simulate.$(MODEL)),$(error MODEL=$(MODEL): expected one of $(MODEL_NAMES)))
 
 fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all together, TARGETS="policy jwt")
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[fuzz]'
 	$(BIN)/python -m tests.fuzz $(TARGETS) --minutes $(MINUTES)
-
-faults: $(STAMP) ## Inject faults into a volume and a MySQL database, and check what their clients saw (MINUTES=10 SEED=1 BUS=kafka)
-	$(BIN)/python -m tests.faults --bus $(BUS) --minutes $(MINUTES) --seed $(SEED)
 
 docs: $(TEST_STAMP) ## Write docs/reference, functions/README.md and the record of the public API from the code
 	$(BIN)/python -m docs.reference

@@ -1,4 +1,4 @@
-"""`make delivery-histories SEEDS=10 FIRST=0 STEPS=60`: compares Git, pipelines and deployments with a model.
+"""`make simulate MODEL=delivery SEEDS=10 FIRST=0 STEPS=60`: compares Git, pipelines and deployments with a model.
 
 Each seed runs on a new system. Prints the steps of a history that fails, keeps its directory, and exits with 1.
 """
@@ -36,7 +36,7 @@ def _check(seed: int, step_count: int) -> bool:
         asyncio.run(history.run(history.generate(seed, step_count), directory))
     except Exception:
         _report(f"seed {seed} FAILED: {traceback.format_exc()}The system's files and logs are in {directory}")
-        _report(f"Repeat it with: make delivery-histories FIRST={seed} SEEDS=1 STEPS={step_count}")
+        _report(f"Repeat it with: make simulate MODEL=delivery FIRST={seed} SEEDS=1 STEPS={step_count}")
         return False
     shutil.rmtree(directory)
     _report(f"seed {seed}: the system agrees with the model")

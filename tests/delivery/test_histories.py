@@ -1,4 +1,4 @@
-"""Histories of pushes, pull requests, executions and restarts. `make delivery-histories` runs more of them."""
+"""Histories of pushes, pull requests, executions and restarts. `make simulate MODEL=delivery` runs more of them."""
 
 from __future__ import annotations
 

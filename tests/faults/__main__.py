@@ -1,4 +1,4 @@
-"""`make faults MINUTES=10 SEED=1 BUS=kafka`: real faults on a volume and a MySQL database, and what their clients saw.
+"""`make simulate MODEL=faults MINUTES=10 SEED=1 BUS=kafka`: real faults on a volume and a MySQL database, and what their clients saw.
 
 Prints each round of faults as the seed has it, how often each fault hit, and what does not hold. Exits with 1
 where something does not; then the history is kept. The last line is one JSON object.

@@ -1,4 +1,4 @@
-"""`make mysql-histories KIND=ddl SEEDS=40 FIRST=0`: runs generated histories on a real database.
+"""`make simulate MODEL=mysql KIND=ddl SEEDS=40 FIRST=0`: runs generated histories on a real database.
 
 A history has random statements, session variables, and two failovers. With KIND=ddl, the replica is compared after each
 history, a clone and a restore after each batch. With KIND=dml, all DDL comes first, and the histories of a batch share
@@ -78,7 +78,7 @@ def _run_until_failure(seeds: deque[int], batch_size: int, clock: clocks.Clock, 
                 _report("\n".join([f"-- seed {history.seed}", *history.sessions.transcript]))
             _report(f"FAILED: {error}")
             _report(f"The logs are in {_save_logs(sixfold.data_dir)}")
-            _report(f"Repeat it with: make mysql-histories FIRST={suspects[0].seed} SEEDS={len(suspects)}")
+            _report(f"Repeat it with: make simulate MODEL=mysql FIRST={suspects[0].seed} SEEDS={len(suspects)}")
             return [history.seed for history in suspects]
     return []
 
@@ -94,7 +94,7 @@ def _run_batches(seeds: list[int], batch_size: int, clock: clocks.Clock) -> int:
         counts.update(kinds)
         _report(f"seed {history.seed}: {', '.join(kinds)}")
     if failed:
-        _report(f"Repeat one with: make mysql-histories KIND=dml FIRST={failed[0].seed} SEEDS=1")
+        _report(f"Repeat one with: make simulate MODEL=mysql KIND=dml FIRST={failed[0].seed} SEEDS=1")
     failed_batches = sum(bool(batch.failures) for batch in results)
     _report(f"{len(seeds)} histories in {clock.monotonic() - started_s:.0f} s, {len(failed)} failed")
     _report(" ".join([*(f"{kind}={counts[kind]}" for kind in batches.KINDS), f"failed_batches={failed_batches}"]))

@@ -1,4 +1,4 @@
-"""`make simulate-worker MODEL=worker SEEDS=5000 FIRST=0 BUS=embedded`: runs many seeds of a model.
+"""`make simulate MODEL=worker SEEDS=5000 FIRST=0 BUS=embedded`: runs many seeds of a model.
 
 Prints the first failures, and exits with 1 if there is one. On the embedded log it also prints a digest of all
 histories, which is the same in each run. With one seed, it prints the workers' log.

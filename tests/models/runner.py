@@ -46,7 +46,7 @@ def simulate(model: str, seed: int, mutation: str = "") -> object:
             return simulation.run(load(model)(seed, EMBEDDED), seed=seed)
     except Exception as error:
         options = f"FIRST={seed} SEEDS=1" + (f" MUTATION={mutation}" if mutation else "")
-        error.add_note(f"Repeat it with: make simulate-worker MODEL={model} {options}")
+        error.add_note(f"Repeat it with: make simulate MODEL={model} {options}")
         raise
 
 
@@ -61,7 +61,7 @@ async def run_on_kafka(model: str, seeds: Iterable[int], bootstrap: str) -> dict
             try:
                 await check(seed, f"kafka://{bootstrap}")
             except Exception as error:
-                error.add_note(f"Repeat it with: make simulate-worker MODEL={model} FIRST={seed} SEEDS=1 BUS=kafka")
+                error.add_note(f"Repeat it with: make simulate MODEL={model} FIRST={seed} SEEDS=1 BUS=kafka")
                 failures[seed] = error
 
     await asyncio.gather(*(run_remaining() for _ in range(CONCURRENCY)))

@@ -1,4 +1,4 @@
-"""A share of the seeds of the careless programs. `make simulate-worker MODEL=careless` runs more."""
+"""A share of the seeds of the careless programs. `make simulate MODEL=careless` runs more."""
 
 from __future__ import annotations
 

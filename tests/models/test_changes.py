@@ -1,4 +1,4 @@
-"""A share of the seeds of the model of changed declarations. `make simulate-worker MODEL=changes` runs more."""
+"""A share of the seeds of the model of changed declarations. `make simulate MODEL=changes` runs more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A share of the seeds of the model of time order. `make simulate-worker MODEL=event_time` runs more."""
+"""A share of the seeds of the model of time order. `make simulate MODEL=event_time` runs more."""
 
 from __future__ import annotations
 

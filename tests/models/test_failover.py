@@ -1,4 +1,4 @@
-"""A share of the seeds of the failover simulator, and single faults with their limits. `make simulate-failover` runs more."""
+"""A share of the seeds of the failover simulator, and single faults with their limits. `make simulate MODEL=failover` runs more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A share of the seeds of the model of `sixfold grow`. `make simulate-worker MODEL=grow` runs more."""
+"""A share of the seeds of the model of `sixfold grow`. `make simulate MODEL=grow` runs more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A share of the seeds of the model of `rate=`. `make simulate-worker MODEL=rate` runs more."""
+"""A share of the seeds of the model of `rate=`. `make simulate MODEL=rate` runs more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A share of the seeds of the model of `tables repair`. `make simulate-worker MODEL=repair` runs more."""
+"""A share of the seeds of the model of `tables repair`. `make simulate MODEL=repair` runs more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A share of the seeds of the worker's model. `make simulate-worker` runs more."""
+"""A share of the seeds of the worker's model. `make simulate MODEL=worker` runs more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The model of workflows finds planted faults, and runs on Kafka. `make simulate-worker MODEL=workflows` runs more."""
+"""The model of workflows finds planted faults, and runs on Kafka. `make simulate MODEL=workflows` runs more."""
 
 from __future__ import annotations
 

@@ -86,6 +86,14 @@ def test_each_model_is_explored() -> None:
     assert {simulation.name for simulation in simulations.SIMULATIONS} == {*names, "volume"}
 
 
+@pytest.mark.parametrize("simulation", simulations.SIMULATIONS, ids=lambda simulation: simulation.name)
+def test_make_repeats_a_seed_of_each_simulation(simulation: simulations.Simulation) -> None:
+    command = ["make", "--dry-run", "simulate", f"MODEL={simulation.name}", "FIRST=7", "SEEDS=1"]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    _, _, module, *_ = simulation.build_command(range(7, 8))
+    assert re.search(rf" -m {module} .*--first 7 --seeds 1\b", output)
+
+
 def test_the_stage_core_has_each_file_that_the_stage_slow_leaves_to_it() -> None:
     recipe = (ROOT / "Makefile").read_text().partition("\ntest-core:")[2].partition("\n\n")[0]
     marked = {f"tests/{name}" for name, text in read_sources().items() if re.search(r"mark\.core\b", text)}

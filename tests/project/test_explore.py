@@ -69,7 +69,7 @@ def test_each_seed_has_its_own_cases_and_the_printed_commands_repeat_them(
 def test_each_failed_seed_of_a_simulation_has_its_command(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.models", "--model=changes", "--seeds=1", "--mutation=key-by-unchecked"]
     commands = explore.Explorer(1, tmp_path, CLOCK).run_jobs([explore.Job("changes", command)])
-    assert commands == ["make simulate-worker MODEL=changes FIRST=0 SEEDS=1 MUTATION=key-by-unchecked"]
+    assert commands == ["make simulate MODEL=changes FIRST=0 SEEDS=1 MUTATION=key-by-unchecked"]
 
 
 @pytest.mark.parametrize(

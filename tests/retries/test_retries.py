@@ -1,4 +1,4 @@
-"""Any one call of a scenario may fail. `make retries` fails all calls; these tests fail a fixed share."""
+"""Any one call of a scenario may fail. `make simulate MODEL=retries` fails all calls; these tests fail a fixed share."""
 
 from __future__ import annotations
 

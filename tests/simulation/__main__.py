@@ -1,4 +1,4 @@
-"""`make simulate SEEDS=500`: lives of a volume, one for each seed, as many side by side as there are processors.
+"""`make simulate MODEL=volume SEEDS=500`: lives of a volume, one for each seed, as many side by side as there are processors.
 
 Prints how often each fault hit and, for a life in which something did not hold, the shortest like it that was found.
 Exits with 1 where one was found, or with `--mutation`, which breaks the volume on purpose, where none was.
@@ -124,7 +124,8 @@ def _show(outcome: Outcome) -> None:
     happened = [f"{step} {name}" for step, name in enumerate(shorter.steps, 1) if step not in shorter.plan.left_out]
     _print(f"shortened to {len(happened)} of {len(outcome.steps)} steps, {shorter.violation}")
     _print("  " + ", ".join(happened))
-    _print(f"Repeat it with: make simulate SEEDS=1 FIRST={outcome.plan.seed} MUTATION={outcome.plan.mutation}")
+    options = f"SEEDS=1 FIRST={outcome.plan.seed} MUTATION={outcome.plan.mutation}"
+    _print(f"Repeat it with: make simulate MODEL=volume {options}")
 
 
 if __name__ == "__main__":

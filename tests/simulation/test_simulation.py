@@ -32,7 +32,7 @@ link stalled, stream of a link split""".replace("\n", " ").split(", ")
 @pytest.mark.slow
 @pytest.mark.integrity
 def test_runs_keep_all_invariants_and_every_fault_happens_in_them() -> None:
-    """A few of the seeds that `make simulate` runs."""
+    """A few of the seeds that `make simulate MODEL=volume` runs."""
     hits: Counter[str] = Counter()
     acknowledged = 0
     seeds = range(12)

@@ -1,4 +1,4 @@
-"""Short generated histories, and the table of session variables. `make mysql-histories` runs many (tests/histories)."""
+"""Short generated histories, and the table of session variables. `make simulate MODEL=mysql` runs many (tests/histories)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Models of what a server reaches over the network: the topic of the reports, and the volume with its fence.
 
-`make simulate` tests the real volume against the guarantees that this model has.
+`make simulate MODEL=volume` tests the real volume against the guarantees that this model has.
 """
 
 from __future__ import annotations
