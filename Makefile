@@ -47,7 +47,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench screenshots size compare simulate fuzz docs site clean
+.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench screenshots compare simulate fuzz docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -130,6 +130,7 @@ bench.zones = bench.zones
 bench.kms = bench.kms
 bench.volume = bench.volume
 bench.deploy = bench.deploy
+bench.size = bench.size $(ONLY)
 bench.git = bench.git
 bench.mysql = bench.mysql --bus $(BUS) --only='$(ONLY)' $(if $(ROUNDS),--rounds $(ROUNDS))
 BENCH_NAMES = $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
@@ -139,9 +140,6 @@ bench: $(STAMP) ## Measure the log and the volume, or one subject (NAME=mysql, r
 
 screenshots: $(STAMP) ## Regenerate the pictures of the dashboard in docs/images, by running its tests in Chromium
 	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/dashboard/test_browser.py tests/dashboard/test_workflows.py tests/dashboard/test_releases.py
-
-size: $(STAMP) ## Measure memory and CPU time of an idle system, its start, and the command line (3 minutes)
-	$(BIN)/python -m bench.size $(ONLY)
 
 compare: $(STAMP) ## Measure this checkout against another revision (REV=main; commits and appends with BUS=kafka, or NAME=kms; TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
 	$(BIN)/python -m bench.compare $(REV) $(NAME) --bus $(BUS) --turns $(TURNS) --only=$(ONLY) --mode=$(COMPARE)

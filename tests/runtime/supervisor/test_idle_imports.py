@@ -1,4 +1,4 @@
-"""An idle system does not load large libraries that only some requests need. `make size` measures its memory."""
+"""An idle system does not load large libraries that only some requests need. `make bench NAME=size` measures its memory."""
 
 from __future__ import annotations
 
