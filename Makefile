@@ -52,9 +52,9 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
 
-$(DEMO_STAMP): requirements.lock
-$(TEST_STAMP): requirements-test.lock
-$(STAMP): requirements-dev.lock
+$(DEMO_STAMP): packaging/requirements.lock
+$(TEST_STAMP): packaging/requirements-test.lock
+$(STAMP): packaging/requirements-dev.lock
 $(DEMO_STAMP) $(TEST_STAMP) $(STAMP): pyproject.toml
 	@$(PYTHON) packaging/install.py $(VENV) $(filter %.lock,$^)
 	@touch $@
@@ -63,9 +63,9 @@ setup: $(STAMP) ## Install Sixfold and all development tools into .venv
 
 # The smaller locks have the versions of the largest, so the image has the packages that the tests ran with.
 lock: $(TEST_STAMP) ## Upgrade the locked versions (UPGRADE= changes only what pyproject.toml requires)
-	$(LOCK) $(TEST_EXTRAS) $(UPGRADE) --group dev --output-file requirements-dev.lock
-	$(LOCK) $(TEST_EXTRAS) --upgrade --group test --constraint requirements-dev.lock --output-file requirements-test.lock
-	$(LOCK) --upgrade --group build --constraint requirements-dev.lock --output-file requirements.lock
+	$(LOCK) $(TEST_EXTRAS) $(UPGRADE) --group dev --output-file packaging/requirements-dev.lock
+	$(LOCK) $(TEST_EXTRAS) --upgrade --group test --constraint packaging/requirements-dev.lock --output-file packaging/requirements-test.lock
+	$(LOCK) --upgrade --group build --constraint packaging/requirements-dev.lock --output-file packaging/requirements.lock
 
 release: $(DEMO_STAMP) ## Build the wheel, the sdist, the SBOM and the image of the last commit into dist/ (IMAGE=no needs no docker or podman)
 	@$(BIN)/python packaging/release.py dist --image=$(IMAGE)

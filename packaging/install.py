@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-UV_LOCK = ROOT / "requirements-test.lock"
+UV_LOCK = ROOT / "packaging" / "requirements-test.lock"
 """The lock file that has the version and the hashes of uv."""
 PYTHON_MIN = (3, 11)
 PROGRESS_INTERVAL_S = 5

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
+LOCK = "packaging/requirements.lock"
 LOCKED = re.compile(r"^([a-z0-9-]+)==(\S+)(?: ; (.+))? \\$", re.MULTILINE)
 ENGINES = ("docker", "podman")
 VENDOR_LIST = "runtime/sixfold/dashboard/static/vendor/README.txt"
@@ -38,7 +39,7 @@ def sbom(source: Path, wheel_sha256: str) -> dict[str, Any]:
         "licenses": [{"expression": project["license"]}],
         "hashes": [{"alg": "SHA-256", "content": wheel_sha256}],
     }
-    locked = LOCKED.findall((source / "requirements.lock").read_text())
+    locked = LOCKED.findall((source / LOCK).read_text())
     components = [_component(*fields) for fields in locked]
     extras = project["optional-dependencies"]
     requirements = [*project["dependencies"], *extras["gateway"], *extras["services"]]
@@ -90,7 +91,7 @@ def build_packages(source: Path, directory: Path) -> list[Path]:
         [wheel] = [name for name in files if name.endswith(".whl")]
         bill = sbom(source, hashlib.sha256(files[wheel]).hexdigest())
     files["-".join(wheel.split("-")[:2]) + ".cdx.json"] = f"{json.dumps(bill, indent=2)}\n".encode()
-    files["requirements.lock"] = (source / "requirements.lock").read_bytes()
+    files["requirements.lock"] = (source / LOCK).read_bytes()
     sums = [f"{hashlib.sha256(content).hexdigest()}  {name}\n" for name, content in sorted(files.items())]
     files["SHA256SUMS"] = "".join(sums).encode()
     for name, content in files.items():

@@ -50,7 +50,7 @@ def main() -> None:
     dependencies = tomllib.loads(Path("pyproject.toml").read_text())["project"]["dependencies"]
     pins = [pin_lower_bound(text) for text in dependencies]
     python = VENV / "bin" / "python"
-    subprocess.run([sys.executable, "packaging/install.py", VENV, "requirements-test.lock"], check=True)
+    subprocess.run([sys.executable, "packaging/install.py", VENV, "packaging/requirements-test.lock"], check=True)
     # Tools such as import-linter need newer versions, but do not run here.
     subprocess.run([python, "-m", "pip", "install", "--only-binary=:all:", "--no-warn-conflicts", *pins], check=True)
     sys.exit(subprocess.call([python, "-m", "pytest", "-m", "not slow", *(sys.argv[1:] or TESTS)]))

@@ -70,7 +70,7 @@ class Machine:
 
     def add_package(self) -> None:
         """Adds what `make demo` installs. Without it, the demo uses the Sixfold of the tests."""
-        for name in (*releases.WHEEL_SOURCES, "packaging", "Makefile", "requirements.lock", "requirements-test.lock"):
+        for name in (*releases.WHEEL_SOURCES, "packaging", "Makefile"):
             if (ROOT / name).is_dir():
                 shutil.copytree(ROOT / name, self.source / name)
             else:

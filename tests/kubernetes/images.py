@@ -167,7 +167,7 @@ class Registry:
     def _build_dependencies(self, extras: Sequence[str]) -> str:
         project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
         # Without the hashes, with which pip would accept no requirement that is a range.
-        pins = re.findall(r"^(\w.*?) *\\$", (ROOT / "requirements.lock").read_text(), re.MULTILINE)
+        pins = re.findall(r"^(\w.*?) *\\$", (ROOT / "packaging/requirements.lock").read_text(), re.MULTILINE)
         files = {
             "Containerfile": CONTAINERFILE.read_text(),
             "constraints.txt": "\n".join(pins),

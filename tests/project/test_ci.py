@@ -62,7 +62,8 @@ def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
     script = (ROOT / ".ci" / "run").read_text()
     # With the lowest priority, the test would wait for as long as the machine is busy.
     (clone / ".ci" / "run").write_text(script.replace("/proc/self/autogroup", os.devnull))
-    shutil.copy(ROOT / "requirements-dev.lock", clone)
+    (clone / "packaging").mkdir(exist_ok=True)
+    shutil.copy(ROOT / "packaging" / "requirements-dev.lock", clone / "packaging")
     calls = directory / "calls"
     calls.touch()
     environment = {"PATH": f"{tools}:{os.environ['PATH']}", "CALLS": str(calls), **variables}

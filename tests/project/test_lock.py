@@ -30,7 +30,7 @@ PACKAGE = re.compile(r"^([a-z0-9-]+)==(\S+)(?: ; .+)? \\\n(?:    --hash=sha256:[
 
 def read_lock(lock: str) -> str:
     """The lock file without its comments; empty where there is none."""
-    path = ROOT / lock
+    path = ROOT / "packaging" / lock
     return re.sub(r"^ *#.*\n", "", path.read_text(), flags=re.MULTILINE) if path.is_file() else ""
 
 
