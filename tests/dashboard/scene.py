@@ -76,7 +76,7 @@ class Scene:
         pipeline = self.checkout.directory / "pipeline.yaml"
         pipeline.write_text(pipeline.read_text().replace("  - name: deploy\n", APPROVAL).replace('"**"', "main"))
         await self.push("Ask before each deployment")
-        server = self.checkout.service / "server.py"
+        server = self.checkout.directory / "server.py"
         server.write_text(server.read_text().replace("import json\n", "import json\nimport logging\n", 1))
         await self.push("Log each request", "logging")
         await self.sixfold("pr", "create", "--repository", "web", "--from", "logging", "--title", "Log each request")

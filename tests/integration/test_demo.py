@@ -21,7 +21,7 @@ import pytest
 from examples.demo import context, data_directory, steps, system
 from tests.conftest import missing
 from tests.support import leftovers, releases
-from tests.support.checkout import ROOT, Checkout
+from tests.support.checkout import ROOT, SERVICE, Checkout
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
@@ -62,7 +62,6 @@ class Machine:
         self.source = directory / "source archive"
         for name in ("examples", "tests/kafka"):
             shutil.copytree(ROOT / name, self.source / name)
-        shutil.copy(ROOT / "pipeline.yaml", self.source)
         self.data_dir = self.source / ".sixfold" / "demo"
         unwanted = ("SIXFOLD_", "DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith(unwanted)}
@@ -213,10 +212,10 @@ async def test_only_the_function_runs_on_macos_and_a_skip_fails_in_ci(machine: M
 async def test_a_failed_step_reports_its_cause_and_stops_the_deployed_services(machine: Machine, git: None) -> None:
     """Also without a sandbox, which the release and the pipeline do not need."""
     machine.remove_programs("apt-get", "bwrap")
-    checkout = Checkout(machine.source)
+    checkout = Checkout(machine.source / SERVICE)
     checkout.break_script("validate.sh", "i-2", 7)
     checkout.break_script("stop.sh", "i-1", 8)
-    start = checkout.service / "scripts" / "start.sh"
+    start = checkout.directory / "scripts" / "start.sh"
     start.write_text(start.read_text().replace('"$(dirname "$0")/stop.sh"\n', ""))
     run = await machine.run()
     assert run.exit_code == 1

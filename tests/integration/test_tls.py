@@ -32,7 +32,7 @@ async def add_aws_calls(tree: ProcessTree, checkout: Checkout) -> None:
     await sixfold(tree, "iam", "roles", "create", "server", "--for-instances", "--policy", str(policy))
     await sixfold(tree, "deploy", "instances", "associate-profile", "server", "i-1")
     pipeline_file = checkout.directory / "pipeline.yaml"
-    script = checkout.service / "scripts" / "validate.sh"
+    script = checkout.directory / "scripts" / "validate.sh"
     pipeline = yaml.safe_load(pipeline_file.read_text()) | {"role": "builder"}
     pipeline["on"] = pipeline.pop(True)  # YAML 1.1 reads `on` as a boolean
     pipeline["stages"][0]["actions"][0]["commands"].append(call)

@@ -16,13 +16,13 @@ class Checkout:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.service = directory / SERVICE
 
     async def create(self) -> Checkout:
-        shutil.copytree(ROOT / SERVICE, self.service, ignore=shutil.ignore_patterns("__pycache__", "REVISION"))
+        ignore = shutil.ignore_patterns(".git", "__pycache__", "README.md", "REVISION", "pipeline.yaml")
+        shutil.copytree(ROOT / SERVICE, self.directory, ignore=ignore, dirs_exist_ok=True)
         await self.git("init", "--quiet", "--initial-branch", "main")
         await self.commit("A web service")
-        shutil.copy(ROOT / "pipeline.yaml", self.directory)
+        shutil.copy(ROOT / SERVICE / "pipeline.yaml", self.directory)
         await self.commit("Its pipeline")
         return self
 
@@ -40,6 +40,6 @@ class Checkout:
 
     def break_script(self, name: str, instance: str, code: int) -> None:
         """Make one script of the service fail on one instance."""
-        script = self.service / "scripts" / name
+        script = self.directory / "scripts" / name
         failing = f'[ "$INSTANCE_ID" != {instance} ] || {{ echo "no good here" >&2; exit {code}; }}\n'
         script.write_text(script.read_text().replace("set -eu\n", f"set -eu\n{failing}", 1))

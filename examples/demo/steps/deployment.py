@@ -7,7 +7,6 @@ import json
 import os
 import shutil
 from collections import Counter
-from pathlib import Path
 
 import httpx
 from examples.demo.context import ROOT, Demo, SkipError
@@ -15,7 +14,7 @@ from examples.demo.system import CLOCK, StepError, deadline
 
 from sixfold_functions.shared import sandbox
 
-SERVICE = Path("examples") / "05-web-service"
+SERVICE = ROOT / "examples" / "05-web-service"
 INSTANCES = ("i-1", "i-2", "i-3")
 BALANCER = "web"
 CLIENTS = 4
@@ -23,8 +22,7 @@ CLIENTS = 4
 
 async def push(demo: Demo) -> str:
     """Creates a repository with the web service and pipeline.yaml, and pushes it."""
-    shutil.copytree(ROOT / SERVICE, demo.shell.repository / SERVICE)
-    shutil.copy(ROOT / "pipeline.yaml", demo.shell.repository)
+    shutil.copytree(SERVICE, demo.shell.repository, ignore=shutil.ignore_patterns(".git"))
     await demo.create_repository(demo.shell.repository)
     demo.commit = await demo.push(demo.shell.repository, "Add a web service and its pipeline")
     return f"main is at {demo.commit[:12]}"
@@ -68,7 +66,7 @@ async def release(demo: Demo) -> str:
     """Releases a second revision behind HAProxy while clients send requests. No request may fail."""
     await demo.require_program("haproxy")
     url = await _start_balancer(demo)
-    directory = demo.shell.repository / SERVICE
+    directory = demo.shell.repository
     revision = f"{demo.commit[:12]}-2"
     (directory / "REVISION").write_text(revision)
     demo.log(f"{CLIENTS} clients send requests to {url}, while {revision} is released to one instance at a time")

@@ -1,6 +1,5 @@
-# What a push of this repository to Sixfold sets off: the web service of examples/05 is checked, built and deployed.
+# Each push checks the web service, builds it and deploys it.
 version: 1
-name: sixfold
 on:
   branches: ["**"]
 
@@ -11,10 +10,9 @@ stages:
         category: Build
         timeout_s: 120
         commands:
-          - echo "$SIXFOLD_COMMIT" > examples/05-web-service/REVISION
-          - python3 examples/05-web-service/check.py
+          - echo "$SIXFOLD_COMMIT" > REVISION
+          - python3 check.py
         artifact:
-          base_directory: examples/05-web-service
           files: [appspec.yml, server.py, REVISION, "scripts/*"]
 
   - name: deploy
