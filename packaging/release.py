@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+import urllib.parse
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
@@ -27,6 +28,13 @@ LOCKED = re.compile(r"^([a-z0-9-]+)==(\S+)(?: ; (.+))? \\$", re.MULTILINE)
 ENGINES = ("docker", "podman")
 VENDOR_LIST = "runtime/sixfold/dashboard/static/vendor/README.txt"
 VENDORED = re.compile(r"^\S+\.js +(\S+) (\d+\.\d+\.\d+)", re.MULTILINE)
+CODE_OR_LINK = re.compile(
+    r"""
+    (?P<code> ^```.*?^``` | `[^`]+` )
+    | (?P<image>!)? \[ (?P<text> (?: `[^`]+` | [^][`] )* ) \] \( (?P<target>[^\s)]+) \)
+    """,
+    re.MULTILINE | re.DOTALL | re.VERBOSE,
+)
 
 
 def sbom(source: Path, wheel_sha256: str) -> dict[str, Any]:
@@ -77,6 +85,40 @@ def export_commit(source: Path) -> str:
     archive = subprocess.check_output(["git", *options, "archive", commit], cwd=ROOT)
     subprocess.run(["tar", "--extract", "--same-permissions", "--directory", source], input=archive, check=True)
     return commit
+
+
+def resolve_links(readme: str, repository_url: str | None, commit: str) -> str:
+    """Returns the Markdown `readme` without relative links, which lead nowhere on a package index.
+
+    They point to the files of `commit` at `repository_url`, in GitHub's layout. Without a URL, a link becomes its text,
+    and a picture is left out.
+    """
+
+    def resolve(match: re.Match[str]) -> str:
+        if match["code"] or urllib.parse.urlsplit(match["target"]).scheme:
+            return match[0]
+        if repository_url is None:
+            return "" if match["image"] else match["text"]
+
+        view = "raw" if match["image"] else "blob"
+        readme_url = f"{repository_url.rstrip('/')}/{view}/{commit}/README.md"
+        url = urllib.parse.urljoin(readme_url, match["target"])
+        return f"{match['image'] or ''}[{match['text']}]({url})"
+
+    return CODE_OR_LINK.sub(resolve, readme)
+
+
+def prepare_readme(source: Path, commit: str) -> None:
+    """Rewrites the README in `source` for a package index, with the repository that its `pyproject.toml` names."""
+    project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+    repository_url = project.get("urls", {}).get("Repository")
+    if repository_url is None:
+        sys.stderr.write(
+            "pyproject.toml names no repository, so the README of the packages has no links to files and no pictures. "
+            'Before you publish them, commit `urls.Repository = "URL"` in its table [project].\n'
+        )
+    readme = source / "README.md"
+    readme.write_text(resolve_links(readme.read_text("utf-8"), repository_url, commit), "utf-8")
 
 
 def build_packages(source: Path, directory: Path) -> list[Path]:
@@ -147,6 +189,7 @@ def build_release(directory: Path, engines: Sequence[str]) -> list[Path]:
     with tempfile.TemporaryDirectory() as scratch:
         source = Path(scratch)
         commit = export_commit(source)
+        prepare_readme(source, commit)
         paths = build_packages(source, directory)
         if engine is not None:
             paths += build_image(engine, source, commit, directory)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -12,6 +14,7 @@ from pathlib import Path
 
 import jsonschema
 import pytest
+from markdown_it import MarkdownIt
 from referencing import Registry, Resource
 from tests.conftest import missing
 from tests.project.test_lock import IMAGE, versions
@@ -20,6 +23,25 @@ from tests.support import npm, releases
 from tests.support.releases import ROOT, run
 
 PACKAGES = (ROOT / "runtime/sixfold", ROOT / "events/sixfold_events", ROOT / "functions/sixfold_functions")
+RELEASE = runpy.run_path(str(ROOT / "packaging" / "release.py"))
+REPOSITORY_URL = "https://example.org/team/sixfold"
+
+
+def list_targets(markdown: str) -> list[str]:
+    """Returns the target of each link and picture of the rendered `markdown`, also of those that are written in HTML."""
+    html = MarkdownIt().enable("table").render(markdown)
+    return re.findall(r"""<\w+ [^>]*?\b(?:href|src|srcset)=["']([^"']*)""", html)
+
+
+def list_relative_targets(markdown: str) -> list[str]:
+    return [target for target in list_targets(markdown) if not re.match(r"https?://", target)]
+
+
+def read_description(wheel: Path) -> str:
+    """Returns the text that a package index shows for `wheel`."""
+    with zipfile.ZipFile(wheel) as archive:
+        [name] = [name for name in archive.namelist() if name.endswith(".dist-info/METADATA")]
+        return archive.read(name).decode().partition("\n\n")[2]
 
 
 def test_the_wheel_has_every_file_of_the_three_packages_the_pytest_plugin_and_no_other(tmp_path: Path) -> None:
@@ -33,6 +55,41 @@ def test_the_wheel_has_every_file_of_the_three_packages_the_pytest_plugin_and_no
     with zipfile.ZipFile(releases.build_wheel(ROOT, tmp_path)) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == {*expected, "pytest_sixfold.py"}
     assert {f"{package.name}/py.typed" for package in PACKAGES} <= expected
+
+
+def test_each_link_of_the_readme_leads_from_a_package_index_to_a_file_of_the_commit(tmp_path: Path) -> None:
+    (tmp_path / "pyproject.toml").write_text(f'[project]\nurls.Repository = "{REPOSITORY_URL}"\n')
+    readme = (ROOT / "README.md").read_text()
+    (tmp_path / "README.md").write_text(readme)
+    RELEASE["prepare_readme"](tmp_path, "c0ffee")
+
+    published = (tmp_path / "README.md").read_text()
+    assert list_relative_targets(published) == [], "write each link as [TEXT](TARGET)"
+    paths = re.findall(rf"{REPOSITORY_URL}/(?:blob|raw)/c0ffee/([^#\s]+)", " ".join(list_targets(published)))
+    assert len(paths) == len(list_relative_targets(readme)) > 0
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+@pytest.mark.parametrize(
+    ("markdown", "with_repository", "without_repository"),
+    [
+        ("[`a[0]`](docs/a.md#b)", "[`a[0]`](URL/blob/c0ffee/docs/a.md#b)", "`a[0]`"),
+        ("![A picture](docs/a.webp)", "![A picture](URL/raw/c0ffee/docs/a.webp)", ""),
+        ("[below](#services)", "[below](URL/blob/c0ffee/README.md#services)", "below"),
+    ],
+)
+def test_a_relative_link_gets_the_repository_or_is_removed(
+    markdown: str, with_repository: str, without_repository: str
+) -> None:
+    expected = with_repository.replace("URL", REPOSITORY_URL)
+    assert RELEASE["resolve_links"](markdown, f"{REPOSITORY_URL}/", "c0ffee") == expected
+    assert RELEASE["resolve_links"](markdown, None, "c0ffee") == without_repository
+
+
+@pytest.mark.parametrize("markdown", ["[Kafka](https://kafka.apache.org)", "`a[0](b)`", "```python\n\na[0](b)\n```"])
+@pytest.mark.parametrize("repository_url", [REPOSITORY_URL, None])
+def test_code_and_absolute_links_of_the_readme_do_not_change(markdown: str, repository_url: str | None) -> None:
+    assert RELEASE["resolve_links"](markdown, repository_url, "c0ffee") == markdown
 
 
 @pytest.fixture(scope="module")
@@ -62,6 +119,14 @@ def test_two_builds_of_a_commit_are_the_same_bytes(built: list[Path]) -> None:
     assert sorted(Path(name).suffix for name in first.split()[1::2]) == [".gz", ".json", ".lock", ".whl"]
     for directory in built:
         run("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=directory)
+
+
+@pytest.mark.slow
+def test_the_description_of_the_wheel_has_no_relative_link(built: list[Path]) -> None:
+    [wheel] = built[0].glob("*.whl")
+    description = read_description(wheel)
+    assert description.startswith("# Sixfold")
+    assert list_relative_targets(description) == []
 
 
 @pytest.mark.slow
