@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import concurrent.futures
 import contextlib
 import itertools
 import os
@@ -21,7 +22,7 @@ from bench.deploy.system import Connection
 from bench.outbox import app, web
 from bench.runtime.sides import ROOT, start_process
 from bench.workflows.load import list_descendants
-from sixfold.supervisor import function_processes
+from sixfold.supervisor import control
 
 CLIENTS = 8
 """Concurrent requests."""
@@ -58,8 +59,12 @@ class Workers:
         if self._canary is not None:
             _kill_tree(self._canary.pid)
             self._canary.wait()
-        if status := function_processes.read_detached_status(self._place.data_dir):
+        if status := self._fetch_status():
             _kill_tree(status.pid)
+
+    def _fetch_status(self) -> control.SystemStatus | None:
+        with concurrent.futures.ThreadPoolExecutor() as pool:  # this thread already runs an event loop
+            return pool.submit(asyncio.run, control.find_status(self._place.data_dir, control.DETACHED)).result()
 
     def _create_command(self, name: str, *options: str) -> list[str]:
         command = [sys.executable, "-m", "sixfold", "run", f"{app.__name__}:{name}", *options]
@@ -67,7 +72,7 @@ class Workers:
 
     def list_running(self, function: str) -> list[int]:
         """Returns the pids of the function's workers that are ready."""
-        status = function_processes.read_detached_status(self._place.data_dir)
+        status = self._fetch_status()
         assert status is not None, "sixfold run has ended"
         running = [process for process in status.processes if process.state == "running"]
         return [process.pid for process in running if process.pid and process.name[:-2] == f"bench.{function}"]

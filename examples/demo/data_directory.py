@@ -106,7 +106,7 @@ async def _has_dependent_events(directory: Path, bus_url: str) -> bool:
 @contextlib.asynccontextmanager
 async def _locked(directory: Path) -> AsyncIterator[None]:
     """Holds every lock in `directory`, so that no process runs or starts there. Raises DirectoryError."""
-    supervisor_lock = directory / control.DIRECTORY / f"{supervisor.NAME}.lock"
+    supervisor_lock = directory / control.DIRECTORY / f"{control.SYSTEM}.lock"
     other_locks = {*(directory / control.DIRECTORY).glob("*.lock"), directory / "bus" / "lock"} - {supervisor_lock}
     async with contextlib.AsyncExitStack() as stack:
 

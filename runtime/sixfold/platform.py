@@ -607,21 +607,6 @@ def has_process_ended(pid: int, pid_namespace: str) -> bool:
     return False
 
 
-def lock_holders(descriptor: int) -> set[int] | None:
-    """Returns the pids that hold a lock on the file of `descriptor`; None if the system does not list locks.
-
-    The list includes processes in other sandboxes, whose open files cannot be read. Source: proc_locks(5).
-    """
-    try:
-        lines = Path("/proc/locks").read_text().splitlines()
-    except OSError:
-        return None
-    inode = os.fstat(descriptor).st_ino
-    # 1: FLOCK  ADVISORY  WRITE 708 08:01:1048 0 EOF
-    locks = [line.split()[-4:-2] for line in lines]
-    return {int(pid) for pid, file in locks if file.endswith(f":{inode}")}
-
-
 def find_file_system_type(path: Path) -> str | None:
     """Returns the type of the file system of `path`, such as `tmpfs`; None if the system does not list its mounts."""
     try:

@@ -30,10 +30,9 @@ from sixfold.cli import base, output, progress
 from sixfold.cli.command import Markup, Result, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
-from sixfold.files import system_file
 from sixfold.files.lock import FileLock
 from sixfold.schema_registry import settings as registry_settings
-from sixfold.supervisor import control, entrypoint, formats, function_processes, plan, spawn, supervisor
+from sixfold.supervisor import control, entrypoint, formats, plan, spawn, supervisor
 from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs
 from sixfold.tls import settings as tls_settings
@@ -93,23 +92,27 @@ async def _count_stuck_runs(settings: base.Settings) -> dict[str, int] | None:
 async def _read_status(ctx: typer.Context) -> Result:
     from sixfold.cli import functions as function_commands
 
-    detached = function_processes.read_detached_status(base.get_settings(ctx).data_dir)
-    try:
-        system_status, functions = await _fetch_status(ctx, detached)
-    except control.NoSystemError:
+    data_dir = base.get_settings(ctx).data_dir
+    statuses = await _list_supervisors(data_dir)
+    if not statuses:
         result = await _read_foreground_status(ctx)
         if result is None:
-            raise
+            raise control.no_system_error(data_dir)
         return result
+
+    first_status = next(iter(statuses.values()))
+    processes = tuple(process for status in statuses.values() for process in status.processes)
+    system_status = msgspec.structs.replace(first_status, processes=processes)
     views: list[View] = [render_table(system_status)]
-    if detached is not None and system_status.pid == detached.pid:
-        is_same_bus = detached.bus_url == base.get_settings(ctx).bus_url
+    if control.SYSTEM not in statuses:
+        is_same_bus = system_status.bus_url == base.get_settings(ctx).bus_url
         running = await function_commands.read_status_from_bus(ctx) if is_same_bus else {}
         running_functions = [running[name] for name in sorted(running)]
         if running_functions:
             views.append(function_commands.render_running(running_functions))
         views.append("started by `sixfold run --detach`; `sixfold top` shows rates and lags, `sixfold down` stops them")
         return Result({**msgspec.structs.asdict(system_status), "functions": running_functions}, views)
+    functions = await fetch_function_statuses(ctx)
     if functions is None:
         views.append("function status unavailable: gateway not responding")
     elif active_functions := [function for function in functions if function.status != "idle"]:
@@ -141,24 +144,10 @@ async def _read_foreground_status(ctx: typer.Context) -> Result | None:
     )
 
 
-async def _fetch_status(
-    ctx: typer.Context, detached: SystemStatus | None
-) -> tuple[SystemStatus, list[FunctionStatus] | None]:
-    """Returns the supervisor's status of the processes and the gateway's status of the functions.
-
-    The first value includes the processes of `detached`. The second is None if no gateway responds.
-    """
-    try:
-        system_status = await control.send_request(base.get_settings(ctx).data_dir, "status", timeout_s=10.0)
-    except control.NoSystemError:
-        if detached is None:
-            raise
-        return detached, None
-    if detached is not None:
-        system_status = msgspec.structs.replace(
-            system_status, processes=(*system_status.processes, *detached.processes)
-        )
-    return system_status, await fetch_function_statuses(ctx)
+async def _list_supervisors(data_dir: Path) -> dict[str, SystemStatus]:
+    """Returns the status of each supervisor that runs on `data_dir`, by its name. That of `sixfold up` is the first."""
+    statuses = {name: await control.find_status(data_dir, name) for name in (control.SYSTEM, control.DETACHED)}
+    return {name: status for name, status in statuses.items() if status is not None}
 
 
 async def fetch_function_statuses(ctx: typer.Context) -> list[FunctionStatus] | None:
@@ -198,43 +187,31 @@ async def down(ctx: typer.Context) -> Result:
 
     Example:  sixfold down
     """
-    await _stop_system(ctx)
+    data_dir = base.get_settings(ctx).data_dir
+    functions_ran = await control.shut_down(data_dir, control.DETACHED)
+    system_ran = await control.shut_down(data_dir, control.SYSTEM, _DOWN_WAIT_S)
+    if not (functions_ran or system_ran):
+        raise control.no_system_error(data_dir)
     subject = f"zone {zones.get_name()}" if zones.is_multi_zone() else "the system"
     return Result({"stopped": True}, f"{subject} is stopped")
 
 
-async def _stop_system(ctx: typer.Context) -> None:
-    data_dir = base.get_settings(ctx).data_dir
-    functions_ran = await function_processes.stop_detached(data_dir)
-    try:
-        system_status = await control.send_request(data_dir, "down", timeout_s=10.0)
-    except control.NoSystemError:
-        if functions_ran:
-            return
-        raise
-    with Wait(f"stopping {len(system_status.processes)} processes", lambda: _describe_pending(data_dir)):
-        # The supervisor holds this lock until it exits.
-        async with entrypoint.hold_process_lock(data_dir, supervisor.NAME, clocks.SystemClock(), wait_s=_DOWN_WAIT_S):
-            pass
-
-
-def _describe_pending(data_dir: Path) -> str:
-    """Asks the supervisor which processes it waits for; empty if it does not respond. It blocks for up to a second."""
-    try:
-        return asyncio.run(control.status(data_dir)).describe_pending()
-    except errors.SixfoldError:
-        return ""
-
-
 async def _send_request(ctx: typer.Context, action: control.Action, names: list[str]) -> Result:
     data_dir = base.get_settings(ctx).data_dir
-    if system_file.read_if_running(data_dir) is None and function_processes.read_detached_status(data_dir) is not None:
-        raise UsageError(
-            f"`sixfold {action}` controls the processes of `sixfold up`, but those on {data_dir} belong to `sixfold run "
-            "--detach`; repeat that command to restart them, or stop them with `sixfold down`"
-        )
-    states = await control.request(data_dir, action, names)
+    states = await control.request(data_dir, action, names, supervisor=await _find_supervisor(data_dir, names))
     return Result(states, table(states, {"Process": str, "State": lambda name: Markup(_colorize(states[name]))}))
+
+
+async def _find_supervisor(data_dir: Path, names: list[str]) -> str:
+    """Returns the first supervisor that has processes for all `names`. If none has, returns the first that runs."""
+    if await control.find_status(data_dir, control.DETACHED) is None:
+        return control.SYSTEM
+    statuses = await _list_supervisors(data_dir)
+    for name, status in statuses.items():
+        with contextlib.suppress(UsageError):
+            control.select_names(names, [process.name for process in status.processes])
+            return name
+    return next(iter(statuses), control.SYSTEM)
 
 
 def render_table(status: SystemStatus) -> Table:
@@ -468,7 +445,7 @@ async def _run_system(
     is_detached: bool,
     dashboard: bool,
 ) -> None:
-    logs.to_file(settings.data_dir / logs.DIRECTORY / f"{supervisor.NAME}.log", process=supervisor.NAME)
+    logs.to_file(settings.data_dir / logs.DIRECTORY / f"{control.SYSTEM}.log", process=control.SYSTEM)
 
     def on_started(status: SystemStatus) -> None:
         _print_started(status, settings, as_json=as_json)
@@ -476,7 +453,7 @@ async def _run_system(
             threading.Thread(target=_open_dashboard, args=(settings.data_dir, as_json), daemon=True).start()
 
     with StartupProgress(output.errors, started=on_started, is_detached=is_detached) as watch:
-        system_supervisor = supervisor.Supervisor(settings, catalog, status_listener=watch, first=server)
+        system_supervisor = supervisor.SystemSupervisor(settings, catalog, status_listener=watch, first=server)
         loop = asyncio.get_running_loop()
 
         def on_stop_signal() -> None:
@@ -609,7 +586,8 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
     os.close(log_descriptor)
     _print_warnings(settings)
     wait = Wait(
-        "starting the system", lambda: _describe_pending(settings.data_dir) or "loading the code and opening the bus"
+        "starting the system",
+        lambda: control.describe_pending(settings.data_dir) or "loading the code and opening the bus",
     )
     with os.fdopen(read_fd, "rb") as pipe, progress.report_waits(), wait:
         line = pipe.readline()

@@ -18,7 +18,7 @@ from sixfold.cli.command import Result
 from sixfold.dashboard import tokens
 from sixfold.errors import UsageError
 from sixfold.files import private_files, system_file
-from sixfold.supervisor import function_processes
+from sixfold.supervisor import control
 
 
 def dashboard(
@@ -42,7 +42,7 @@ def dashboard(
     """
     data_dir = base.get_settings(ctx).data_dir
     if url is None:
-        system = system_file.read_if_running(data_dir) or function_processes.read_detached_status(data_dir)
+        system = system_file.read_if_running(data_dir) or base.run(control.find_status(data_dir, control.DETACHED))
         if system is None or not system.gateway_url:
             extras.require("gateway", "the dashboard")
             raise UsageError(f"no gateway runs on {data_dir}; start it with `sixfold up`, or name one with --url")

@@ -2,12 +2,16 @@
 
 Processes have the names that `sixfold status` shows. Any other name selects all processes that start with it:
 `volume.storage.a` selects the storage nodes of zone a.
+
+`sixfold up` and `sixfold run --detach` can share a data directory, so each supervisor has its own socket and lock.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
+import os
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -24,16 +28,29 @@ Action = Literal["start", "stop", "remove", "plan", "status", "down"]
 """`plan` adds the processes that are new since the start to the list, without starting them."""
 
 DIRECTORY = "run"
-SOCKET = "control.sock"
+SYSTEM = "supervisor"
+"""Name of the supervisor of `sixfold up`, and of its lock and its log."""
+DETACHED = "run"
+"""The same for `sixfold run --detach`."""
+SOCKETS = {SYSTEM: "control.sock", DETACHED: "run.sock"}
 CRASHES_MAX = 3
 """After this many crashes in a row, a command stops waiting for a process. The supervisor continues to restart it."""
 _REPLY_BYTES_MAX = 1 << 20
 _STATUS_TIMEOUT_S = 1.0
 """Time limit of `status`, and the interval at which a slow request calls it."""
+_REPLY_TIMEOUT_S = 10.0
+"""Time limit of a request that waits for no process."""
+_LOCK_INTERVAL_S = 0.02
 
 
 class NoSystemError(errors.UsageError):
     """No system is running for this data directory."""
+
+
+def no_system_error(data_dir: Path) -> NoSystemError:
+    return NoSystemError(
+        f"no system runs on {data_dir}; start it with `sixfold up` or `sixfold run --detach`, or check --data-dir"
+    )
 
 
 class ControlError(errors.SixfoldError):
@@ -140,31 +157,31 @@ def select_names(names: Sequence[str], process_names: Sequence[str]) -> tuple[st
 
 
 async def request(
-    data_dir: Path, action: Action, names: Sequence[str] = (), *, timeout_s: float = 60.0
+    data_dir: Path, action: Action, names: Sequence[str] = (), *, timeout_s: float = 60.0, supervisor: str = SYSTEM
 ) -> dict[str, str]:
     """Sends a request to the running system. Returns the states of the processes that `names` selects.
 
     For the action "stop", it returns when the processes have ended; for "start", when they are ready. Raises UsageError
     if no system is running or a name is unknown, and ControlError if the request failed.
     """
-    system = await send_request(data_dir, action, names, timeout_s=timeout_s)
+    system = await send_request(data_dir, action, names, timeout_s=timeout_s, supervisor=supervisor)
     states = {process.name: process.state for process in system.processes}
     return {name: states[name] for name in select_names(names, list(states))}
 
 
 async def send_request(
-    data_dir: Path, action: Action, names: Sequence[str] = (), *, timeout_s: float = 60.0
+    data_dir: Path, action: Action, names: Sequence[str] = (), *, timeout_s: float = 60.0, supervisor: str = SYSTEM
 ) -> SystemStatus:
     """Sends `action` for the processes `names` to the supervisor. Returns the system's status afterwards.
 
     Raises UsageError if no system runs or a name is unknown, and ControlError if the action fails or times out.
     """
     wait = Wait(f"waiting for the supervisor ({action})")
-    explain_task = asyncio.create_task(_explain(data_dir, wait))
+    explain_task = asyncio.create_task(_explain(data_dir, supervisor, wait))
     try:
         with wait:
             async with asyncio.timeout(timeout_s):
-                reply = await _exchange(data_dir, Request(action=action, names=tuple(names)))
+                reply = await _exchange(data_dir, supervisor, Request(action=action, names=tuple(names)))
     except TimeoutError:
         raise ControlError(
             f"the system did not complete {action} {' '.join(names)} within {timeout_s:g} s; see `sixfold "
@@ -177,11 +194,11 @@ async def send_request(
     return reply.system
 
 
-async def status(data_dir: Path) -> SystemStatus:
+async def status(data_dir: Path, supervisor: str = SYSTEM) -> SystemStatus:
     """Returns the system's status within a second. Raises NoSystemError and ControlError."""
     try:
         async with asyncio.timeout(_STATUS_TIMEOUT_S):
-            reply = await _exchange(data_dir, Request(action="status"))
+            reply = await _exchange(data_dir, supervisor, Request(action="status"))
     except TimeoutError:
         raise ControlError("the supervisor does not respond") from None
     if reply.system is None:
@@ -189,12 +206,53 @@ async def status(data_dir: Path) -> SystemStatus:
     return reply.system
 
 
-async def _explain(data_dir: Path, wait: Wait) -> None:
+async def find_status(data_dir: Path, supervisor: str) -> SystemStatus | None:
+    """Returns the status of `supervisor`; None if it does not run. Raises ControlError."""
+    try:
+        return await send_request(data_dir, "status", timeout_s=_REPLY_TIMEOUT_S, supervisor=supervisor)
+    except NoSystemError:
+        return None
+
+
+async def shut_down(data_dir: Path, supervisor: str, timeout_s: float | None = None) -> bool:
+    """Stops `supervisor` with its processes, and waits for its end. Returns whether it ran. Raises ControlError."""
+    try:
+        system = await send_request(data_dir, "down", timeout_s=_REPLY_TIMEOUT_S, supervisor=supervisor)
+    except NoSystemError:
+        return False
+
+    try:
+        with Wait(f"stopping {len(system.processes)} processes", lambda: describe_pending(data_dir, supervisor)):
+            await asyncio.wait_for(_wait_until_unlocked(data_dir / DIRECTORY / f"{supervisor}.lock"), timeout_s)
+    except TimeoutError:
+        raise ControlError(f"process {system.pid} has not ended within {timeout_s:g} s; see `sixfold logs`") from None
+    return True
+
+
+async def _wait_until_unlocked(path: Path) -> None:
+    # On an instance, scripts can write to this directory. So do not follow a link, and do not change the file.
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as file:
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                return
+            await asyncio.sleep(_LOCK_INTERVAL_S)
+
+
+def describe_pending(data_dir: Path, supervisor: str = SYSTEM) -> str:
+    """Asks the supervisor which processes it waits for; empty if it does not respond. It blocks for up to a second."""
+    try:
+        return asyncio.run(status(data_dir, supervisor)).describe_pending()
+    except errors.SixfoldError:
+        return ""
+
+
+async def _explain(data_dir: Path, supervisor: str, wait: Wait) -> None:
     """Keeps the reason of a slow request up to date, until it is cancelled."""
     while True:
         await asyncio.sleep(_STATUS_TIMEOUT_S)
         try:
-            wait.update((await status(data_dir)).describe_pending())
+            wait.update((await status(data_dir, supervisor)).describe_pending())
         except errors.SixfoldError as error:
             wait.update(str(error))
 
@@ -221,14 +279,12 @@ async def remove(data_dir: Path, name: str) -> None:
         await send_request(data_dir, "remove", [name])
 
 
-async def _exchange(data_dir: Path, control_request: Request) -> Reply:
+async def _exchange(data_dir: Path, supervisor: str, control_request: Request) -> Reply:
     try:
-        with platform.open_socket_address(data_dir / DIRECTORY / SOCKET) as path:
+        with platform.open_socket_address(data_dir / DIRECTORY / SOCKETS[supervisor]) as path:
             reader, writer = await asyncio.open_unix_connection(path, limit=_REPLY_BYTES_MAX)
     except OSError as error:
-        raise NoSystemError(
-            f"no system runs on {data_dir}; start it with `sixfold up` or `sixfold run --detach`, or check --data-dir"
-        ) from error
+        raise no_system_error(data_dir) from error
     try:
         writer.write(msgspec.json.encode(control_request) + b"\n")
         await writer.drain()
@@ -266,29 +322,29 @@ class ControlTarget(Protocol):
 class ControlServer:
     """Serves the supervisor's control socket, for commands such as `sixfold stop`. An async context manager."""
 
-    def __init__(self, data_dir: Path, target: ControlTarget) -> None:
-        self._data_dir = data_dir
+    def __init__(self, data_dir: Path, target: ControlTarget, supervisor: str = SYSTEM) -> None:
+        self._socket = data_dir / DIRECTORY / SOCKETS[supervisor]
         self._target = target
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
-        directory = self._data_dir / DIRECTORY
+        directory = self._socket.parent
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        (directory / SOCKET).unlink(missing_ok=True)  # left by a killed supervisor; this one holds the lock
+        self._socket.unlink(missing_ok=True)  # left by a killed supervisor; this one holds the lock
         directory.chmod(0o700)
         # From 3.13, asyncio deletes the socket by its address, which is no longer valid by then.
         options: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
-        with platform.open_socket_address(directory / SOCKET) as path:
+        with platform.open_socket_address(self._socket) as path:
             self._server = await asyncio.start_unix_server(self._accept, path, limit=_REQUEST_BYTES_MAX, **options)
-        (directory / SOCKET).chmod(0o600)
+        self._socket.chmod(0o600)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         if self._server is not None:
             self._server.close()
         await cancel_and_wait(*self._tasks)
-        (self._data_dir / DIRECTORY / SOCKET).unlink(missing_ok=True)
+        self._socket.unlink(missing_ok=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))

@@ -31,6 +31,7 @@ from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.services import Service
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn, zone_member
+from sixfold.supervisor.base import Supervisor, stop_in_order
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer
 from sixfold.supervisor.zone_member import Role
@@ -38,7 +39,6 @@ from sixfold.telemetry import logs
 from sixfold.worker import start_offsets
 from sixfold_events.types.zones import ZoneSyncRequested
 
-NAME = "supervisor"
 BUS_WAIT_S = 30.0
 """Timeout for the bus at the start of `sixfold up`."""
 START_WAIT_S = 60.0
@@ -59,7 +59,7 @@ class SupervisorListener(Protocol):
         """Called when the system is asked to stop."""
 
 
-class Supervisor:
+class SystemSupervisor(Supervisor):
     """Runs the system for `sixfold up`: opens the bus, starts all processes, and restarts those that crash."""
 
     def __init__(
@@ -78,24 +78,16 @@ class Supervisor:
         `first` is a running fork server, the process from which the other processes are forked. Without `first`, the
         supervisor starts one.
         """
-        self._settings = settings
+        super().__init__(settings, self._on_child_change, clock=clock, rng=rng, policy=policy)
         self._catalog = catalog
         self._status_listener = status_listener
-        self._clock = clock or clocks.SystemClock()
-        self._rng = rng or random.Random()  # noqa: S311 (jitter, no secret)
-        self._policy = policy
-        self._children: dict[str, Child] = {}
-        self._stopped_children: set[Child] = set()
-        """Those whose last command was a stop. The start of the system leaves them out."""
         self._bus: bus.Bus | None = None
         self._role = Role.HOME
         self._role_changes = 0
         self._reconciled_role_changes = 0
         self._listening = contextlib.ExitStack()
         self._listen: socket.socket | None = None
-        self._gateway_url = ""
         self._environment = _build_environment()
-        self._directory = settings.data_dir / logs.DIRECTORY
         self._spawner = spawn.ForkSpawner(
             self._environment,
             _get_forkserver_log(settings),
@@ -104,8 +96,6 @@ class Supervisor:
             first=first,
         )
         self._started = asyncio.Event()
-        self.stopping = asyncio.Event()
-        """Set this event to stop the system."""
 
     async def run(self) -> None:
         """Starts all processes, and stops them when `self.stopping` is set. Raises SixfoldError if the start fails."""
@@ -120,7 +110,7 @@ class Supervisor:
             stack.enter_context(self._listening)
             listen = self._listening.enter_context(listener.open_listener(settings.host, settings.port))
             has_tls = settings.tls.is_enabled(listen.getsockname()[0])
-            self._gateway_url = listener.get_local_url(listen, has_tls=has_tls)
+            self.gateway_url = listener.get_local_url(listen, has_tls=has_tls)
             if has_tls:
                 self._prepare_tls()
             await stack.enter_async_context(self._spawner)
@@ -133,7 +123,7 @@ class Supervisor:
             self._listen = listen
             member = None
             if zones.is_multi_zone():
-                member = zone_member.ZoneMember(self._create_process(), settings.host, self._gateway_url)
+                member = zone_member.ZoneMember(self._create_process(), settings.host, self.gateway_url)
                 await member.join()
                 stack.push_async_callback(member.leave)
                 self._role = member.role
@@ -144,7 +134,7 @@ class Supervisor:
             system_file.write(data_dir, self._describe_system())
             stack.callback(system_file.clear, data_dir)
             await stack.enter_async_context(ControlServer(data_dir, self))
-            stack.push_async_callback(self._stop_all)
+            stack.push_async_callback(self.stop_all)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._start_all()), reraise=True)
             await race(self._wait_for_stop(), *([member.run(self._reconcile, self._change_role)] if member else []))
             _notify(self._status_listener.on_stopping)
@@ -154,7 +144,9 @@ class Supervisor:
 
     def _create_process(self) -> Process:
         data_dir = self._settings.data_dir
-        return Process(name=NAME, data_dir=data_dir, registry=self._catalog.registry, bus=self._bus, clock=self._clock)
+        return Process(
+            name=control.SYSTEM, data_dir=data_dir, registry=self._catalog.registry, bus=self._bus, clock=self._clock
+        )
 
     async def _sync_capabilities(self) -> list[str]:
         """Calls each `Capability.sync_zone`, and returns their errors. Raises BusError."""
@@ -183,7 +175,7 @@ class Supervisor:
             for child in children:
                 child.kill()
         elif self._role is Role.SUSPENDED:
-            port = urllib.parse.urlsplit(self._gateway_url).port or 0
+            port = urllib.parse.urlsplit(self.gateway_url).port or 0
             self._listen = self._listening.enter_context(listener.open_listener(self._settings.host, port))
         self._role = role
         await asyncio.gather(*(self.remove([child.spec.name]) for child in children))
@@ -206,7 +198,7 @@ class Supervisor:
 
         needed = {spec.name for spec in await self._list_specs()}
         obsolete = [child for child in select(services) if child.spec.name not in needed]
-        await _stop_in_order(obsolete)
+        await stop_in_order(obsolete)
         await self.remove([child.spec.name for child in obsolete])
 
         problems = await self._sync_capabilities()
@@ -215,7 +207,7 @@ class Supervisor:
         starting = {child for child in select(services) if child.status().is_in_first_start}
         for request in requests:
             self._stopped_children.update(select(request.stop))
-            await _stop_in_order(select(request.stop))
+            await stop_in_order(select(request.stop))
             self._stopped_children.difference_update(select(request.start))
             starting.update(select(request.start))
         for child in starting - self._stopped_children:
@@ -234,54 +226,9 @@ class Supervisor:
 
         settings = self._settings
         if not zones.get_first_home_url():
-            certificates.ServerCertificates(settings.tls, settings.data_dir, self._gateway_url, self._clock)
+            certificates.ServerCertificates(settings.tls, settings.data_dir, self.gateway_url, self._clock)
         elif settings.tls.certificate_file:  # the zones' secret may not exist yet, so the gateway writes the files
             certificates.read_chain(settings.tls)
-
-    def status(self) -> control.SystemStatus:
-        """Returns the system's addresses and the status of each process, as `sixfold status` shows them."""
-        return control.SystemStatus(
-            pid=os.getpid(),
-            bus_url=self._settings.bus_url,
-            gateway_url=self._gateway_url,
-            data_dir=str(self._settings.data_dir),
-            processes=tuple(child.status() for child in self._children.values()),
-        )
-
-    async def start(self, names: Sequence[str]) -> None:
-        """Starts the processes with the given names or name prefixes. Returns when they are ready.
-
-        Raises UsageError for an unknown name, and ControlError if a process crashes repeatedly.
-        """
-        if not all(name in self._children for name in names):
-            await self.plan()
-        children = self._select(names)
-        self._stopped_children.difference_update(children)
-        await asyncio.gather(*(child.start(crashes_max=control.CRASHES_MAX) for child in children))
-
-    async def stop(self, names: Sequence[str]) -> None:
-        """Stops the processes that `names` select. Returns when they have ended. Raises UsageError for an unknown name."""
-        children = self._select(names)
-        self._stopped_children.update(children)
-        await _stop_in_order(children)
-
-    def _select(self, names: Sequence[str]) -> list[Child]:
-        return [self._children[name] for name in control.select_names(names, list(self._children))]
-
-    async def remove(self, names: Sequence[str]) -> None:
-        """Stops the processes with exactly these names and forgets them. Ignores unknown names."""
-        for name in names:
-            if child := self._children.get(name):
-                self._stopped_children.add(child)
-                await child.stop()
-                self._children.pop(name, None)
-                self._stopped_children.discard(child)
-                await child.close()
-
-    def kill(self) -> None:
-        """Kills all processes."""
-        for child in self._children.values():
-            child.kill()
 
     async def _list_specs(self) -> tuple[plan.ProcessSpec, ...]:
         """Returns the processes that this machine needs now."""
@@ -313,17 +260,7 @@ class Supervisor:
         """Works out which processes the system needs now, and adds the missing ones to its list. Starts none."""
         for spec in await self._list_specs():
             if spec.name not in self._children:
-                self._children[spec.name] = Child(
-                    spec,
-                    log=self._directory / f"{spec.name}.log",
-                    clock=self._clock,
-                    rng=self._rng,
-                    environment=self._environment,
-                    listen=self._listen,
-                    policy=self._policy,
-                    spawner=self._spawner,
-                    on_change=self._on_child_change,
-                )
+                self.add(spec, self._spawner, self._environment, self._listen)
 
     @contextlib.asynccontextmanager
     async def _open_bus(self) -> AsyncIterator[bus.Bus]:
@@ -381,7 +318,7 @@ class Supervisor:
         return system_file.System(
             pid=os.getpid(),
             bus_url=self._settings.bus_url,
-            gateway_url=self._gateway_url,
+            gateway_url=self.gateway_url,
             tls_certificate_file=self._settings.tls.certificate_file,
             tls_key_file=self._settings.tls.key_file,
             zone_address=zone_member.list_names(self._settings.host)[0] if zones.is_multi_zone() else "",
@@ -437,12 +374,6 @@ class Supervisor:
             with contextlib.suppress(control.ControlError):
                 await child.start(crashes_max=crashes_max)
 
-    async def _stop_all(self) -> None:
-        for stage in sorted({child.spec.stage for child in self._children.values()}, reverse=True):
-            await _stop_in_order([child for child in self._children.values() if child.spec.stage == stage])
-        for child in list(self._children.values()):
-            await child.close()
-
 
 async def _is_empty(event_bus: bus.Bus, topic: str) -> bool:
     """Whether `topic` has never had a record."""
@@ -458,16 +389,6 @@ async def _wait_for_first_record(event_bus: bus.Bus, topic: str) -> None:
             contextlib.aclosing(reader.follow(consumer)) as batches,
         ):
             await anext(batches)
-
-
-async def _stop_in_order(children: Sequence[Child]) -> None:
-    """Stops `children` at the same time, except those that must stop after others."""
-
-    async def stop(child: Child) -> None:
-        await asyncio.gather(*(stop(other) for other in children if child.spec.is_stopped_after(other.spec)))
-        await child.stop()
-
-    await asyncio.gather(*map(stop, children))
 
 
 def start_fork_server(settings: plan.Settings) -> spawn.ForkServer | None:
@@ -504,7 +425,7 @@ def _notify(callback: Callable[[], None]) -> None:
 async def _hold_supervisor_lock(data_dir: Path, clock: clocks.Clock) -> AsyncIterator[None]:
     async with contextlib.AsyncExitStack() as stack:
         try:
-            await stack.enter_async_context(entrypoint.hold_process_lock(data_dir, NAME, clock, wait_s=0.0))
+            await stack.enter_async_context(entrypoint.hold_process_lock(data_dir, control.SYSTEM, clock, wait_s=0.0))
         except entrypoint.AlreadyRunsError as error:
             raise entrypoint.AlreadyRunsError(
                 f"Sixfold is already running on {data_dir}, with pid {error.holder}; stop it with `sixfold "

@@ -70,11 +70,34 @@ def test_detached_functions_are_replaced_by_a_working_version_and_stopped_by_dow
         [process] = sixfold.json("status")["processes"]
         assert (process["name"].startswith("run.accept."), process["state"]) == (True, "running")
         assert "sixfold down" in sixfold.run_ok("status")
-        assert "run --detach" in sixfold.run_failing("stop", "run.accept", code=2)
+        assert sixfold.json("stop", "run.accept") == {process["name"]: "stopped"}
+        sixfold.app.write_text(ORDERS.replace("order_id=order.order_id", 'order_id="v3"'))
+        assert sixfold.json("start", "run.accept") == {process["name"]: "running"}
+        check("v1", "v2", "v2", "v3")
+        assert process["name"] in sixfold.run_failing("stop", "gateway", code=2)
     finally:
         result = sixfold.spawn("down")
     assert result.returncode == 0, result.stderr
     assert "sixfold up" in sixfold.run_failing("down", code=2), "nothing runs any more"
+    assert "no system runs" in sixfold.run_failing("status", code=2)
+
+
+@pytest.mark.slow
+def test_the_commands_reach_a_system_and_detached_functions_on_one_data_directory(sixfold: Sixfold) -> None:
+    def list_states() -> dict[str, str]:
+        return {process["name"].split(".")[0]: process["state"] for process in sixfold.json("status")["processes"]}
+
+    try:
+        sixfold.spawn("up", "--detach", "--port", "0", "--only", "schema_registry").check_returncode()
+        sixfold.spawn("run", "--detach", str(sixfold.app)).check_returncode()
+        sixfold.run_ok("stop", "run.accept")
+        assert list_states().items() >= {"gateway": "running", "run": "stopped"}.items()
+        sixfold.run_ok("start", "run.accept")
+        sixfold.run_ok("stop", "gateway")
+        assert list_states().items() >= {"gateway": "stopped", "run": "running"}.items()
+    finally:
+        result = sixfold.spawn("down")
+    assert result.returncode == 0, result.stderr
     assert "no system runs" in sixfold.run_failing("status", code=2)
 
 

@@ -22,7 +22,8 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
 from sixfold.process import Process
-from sixfold.supervisor import child, control, entrypoint, function_processes, member_names, supervisor_channel
+from sixfold.supervisor import child, control, entrypoint, function_processes, member_names, plan, supervisor_channel
+from sixfold.supervisor.base import Supervisor
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, RestartPolicy
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.worker import settings
@@ -275,20 +276,27 @@ async def test_a_process_has_a_stable_member_name_on_kafka(bus_location: buses.B
     assert (member_names[0] is not None) is bus_location.is_kafka
 
 
-async def test_only_the_process_that_holds_the_lock_is_stopped(tmp_path: Path) -> None:
-    """Scripts on an instance can write to the lock file, and could name another process."""
-    lock = tmp_path / control.DIRECTORY / f"{function_processes.DETACHED}.lock"
-    lock.parent.mkdir()
+async def test_down_neither_signals_the_process_that_a_lock_names_nor_follows_a_link(tmp_path: Path) -> None:
+    """Scripts on an instance can write to the lock file, and could name another process or another file."""
+    lock = tmp_path / control.DIRECTORY / f"{control.DETACHED}.lock"
+    supervisor = Supervisor(plan.Settings(data_dir=tmp_path), lambda child: None)
     other = await asyncio.create_subprocess_exec("sleep", "60")
-    with lock.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        file.write(str(other.pid))
-        file.flush()
-        with pytest.raises(control.ControlError, match=f"names process {other.pid}, which does not use it"):
-            await function_processes.stop_detached(tmp_path)
-        assert other.returncode is None
+    async with control.ControlServer(tmp_path, supervisor, control.DETACHED):
+        with lock.open("w") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            file.write(str(other.pid))
+            file.flush()
+            with pytest.raises(control.ControlError, match="has not ended within"):
+                await control.shut_down(tmp_path, control.DETACHED, timeout_s=0.1)
+        assert supervisor.stopping.is_set()
         other.kill()
         assert await other.wait() == -signal.SIGKILL
+
+        target = lock.rename(tmp_path / "another file")
+        lock.symlink_to(target)
+        with pytest.raises(OSError, match="symbolic links"):
+            await control.shut_down(tmp_path, control.DETACHED)
+        assert target.read_text() == str(other.pid)
 
 
 async def test_a_stop_also_ends_a_start_that_waits_for_an_earlier_stop(tmp_path: Path) -> None:

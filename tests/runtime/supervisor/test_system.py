@@ -23,7 +23,7 @@ from sixfold.catalog import SYSTEM, Catalog, load_catalog
 from sixfold.clock import SystemClock
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold.supervisor import child, control, plan, supervisor
+from sixfold.supervisor import base, child, control, plan, supervisor
 from sixfold_functions.deploy import signed_command
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 
@@ -143,7 +143,7 @@ async def running(data_dir: Path, *capabilities: Capability, functions: Any = ()
     """A system whose only process is the gateway."""
     settings = plan.Settings(data_dir=data_dir, port=0, **options)
     catalog = Catalog((SYSTEM, *capabilities), functions)
-    system = supervisor.Supervisor(settings, catalog, status_listener=Quiet(data_dir / "said"), policy=QUICK)
+    system = supervisor.SystemSupervisor(settings, catalog, status_listener=Quiet(data_dir / "said"), policy=QUICK)
     work = asyncio.create_task(system.run())
 
     def up() -> bool:
@@ -158,7 +158,7 @@ async def running(data_dir: Path, *capabilities: Capability, functions: Any = ()
         await asyncio.wait_for(work, HANG_TIMEOUT_S)
 
 
-def _pid(system: supervisor.Supervisor) -> int | None:
+def _pid(system: supervisor.SystemSupervisor) -> int | None:
     """Process id of the gateway while it runs."""
     [gateway] = system.status().processes
     return gateway.pid if gateway.state == "running" else None
@@ -169,7 +169,7 @@ def _read_recorded_pid(data_dir: Path) -> int | None:
     return recorded.processes.get("gateway") if recorded else None
 
 
-async def _kill_gateway(system: supervisor.Supervisor) -> int:
+async def _kill_gateway(system: supervisor.SystemSupervisor) -> int:
     """Kill the gateway. Returns the process id of the next one."""
     before = _pid(system)
     assert before is not None
@@ -183,7 +183,7 @@ async def test_a_service_starts_at_the_first_record_of_its_topic_and_then_with_t
     capabilities = [provider for provider in load_catalog(only=["serverless"]).capabilities if provider is not SYSTEM]
     options = {"only": ("serverless",), "without": ("functions", "gateway")}
 
-    def list_processes(system: supervisor.Supervisor) -> list[tuple[str, str]]:
+    def list_processes(system: supervisor.SystemSupervisor) -> list[tuple[str, str]]:
         return [(process.name, process.state) for process in system.status().processes]
 
     async with running(tmp_path, *capabilities, **options) as system:
@@ -235,7 +235,7 @@ async def test_a_process_that_is_stopped_during_the_start_stays_stopped(tmp_path
 
     settings = plan.Settings(data_dir=tmp_path, port=0)
     catalog = Catalog((SYSTEM, AGENTS))
-    system = supervisor.Supervisor(settings, catalog, status_listener=Listener(tmp_path / "said"), policy=QUICK)
+    system = supervisor.SystemSupervisor(settings, catalog, status_listener=Listener(tmp_path / "said"), policy=QUICK)
     work = asyncio.create_task(system.run())
     try:
         states = {process.name: process.state for process in (await started).processes}
@@ -275,5 +275,5 @@ async def test_a_volume_stops_its_writer_then_its_backup_then_its_nodes() -> Non
         return types.SimpleNamespace(spec=spec, stop=stop)
 
     specs = plan.plan(load_catalog().capabilities, SETTINGS)
-    await supervisor._stop_in_order([create_child(spec) for spec in specs if spec.name.startswith("volume.")])
+    await base.stop_in_order([create_child(spec) for spec in specs if spec.name.startswith("volume.")])
     assert list(dict.fromkeys(ended))[:3] == ["volume.writer", "volume.backup", "volume.storage.a1"]
