@@ -7,18 +7,6 @@ import msgspec
 from sixfold_events.event import Event
 
 
-class ExternalPrimary(msgspec.Struct, frozen=True, kw_only=True):
-    """A MariaDB server that runs outside Sixfold, and whose commits a database records."""
-
-    host: str
-    port: int
-    user: str
-    sealed_password: bytes
-    """The user's password, encrypted with the database's data key."""
-    ca_pem: str = ""
-    """Certificates that the server's own must be signed by; empty for a connection without TLS."""
-
-
 class RowSubscription(msgspec.Struct, frozen=True, kw_only=True):
     """A table whose changes are published as events."""
 
@@ -64,8 +52,6 @@ class DatabaseDefined(Event, topic="mysql.databases", key="name"):
     snapshot_every_s: int = 3600
     retention_days: int = 7
     """The database can be restored to any second of so many days."""
-    external: ExternalPrimary | None = None
-    """If set, the servers run no MariaDB. One of them records this one."""
     rows: list[RowSubscription] = msgspec.field(default_factory=list)
     deleted: bool = False
     secret_versions: dict[str, int] = msgspec.field(default_factory=dict)

@@ -68,10 +68,8 @@ async def connect(
 
 
 async def load_database(process: Process, name: str) -> tuple[DatabaseDefined, Keys]:
-    """Returns the definition and the keys of the database `name`. Raises UsageError for a protected server."""
+    """Returns the definition and the keys of the database `name`."""
     database = await topics.load_definition(process, name)
-    if database.external:
-        raise errors.UsageError(f"{database.name} is a server of your own; use your own client and user")
     return database, await unlock(process, database, wait=False)
 
 

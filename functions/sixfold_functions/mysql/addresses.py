@@ -52,7 +52,7 @@ def get_server_ports(database: DatabaseDefined) -> dict[str, int]:
 
 def list_ports(database: DatabaseDefined) -> list[int]:
     """Returns the fixed ports of the endpoint and the servers."""
-    if database.deleted or database.external:
+    if database.deleted:
         return []
     return [*range(database.port, database.port + ENDPOINT_PORTS), *get_server_ports(database).values()]
 

@@ -73,12 +73,7 @@ def find_commit_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
     if primary and primary.unverified_ms:
         fix = f"check those values, and end this warning with: sixfold mysql verify {name}"
         yield Problem(f"{name}: {client.describe_unverified(primary)}", fix, is_warning=True)
-    if status.problem:
-        yield Problem(
-            f"the server of {name} at {status.host}:{status.port} is not protected: {status.problem}",
-            f"correct the cause, or run `sixfold mysql protect` again; see: sixfold mysql status {name}",
-        )
-    elif primary is None:
+    if primary is None:
         yield Problem(
             f"{name} has no primary: {client.describe(status.servers)}",
             f"start its servers with `sixfold up`; if they run, see: sixfold mysql status {name}",
@@ -93,7 +88,7 @@ def find_commit_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
 
 def find_server_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
     """Finds servers that could not take over now, or soon cannot."""
-    if len(status.servers) == 1 and not status.external:
+    if len(status.servers) == 1:
         yield Problem(
             f"{status.name} has no replica, so it stops while its only server does, and only the next test restore "
             "finds a gap in its backup",
@@ -187,7 +182,7 @@ def list_warnings(status: client.DatabaseStatus) -> list[str]:
 def find_repairs(status: client.DatabaseStatus, known_gaps: Sequence[DatabaseGapFound]) -> Iterator[Problem]:
     """Finds the first gap since all tables were last compared. Its repair may have removed acknowledged rows."""
     primary = client.find_primary(status.servers)
-    if primary is None or status.external:
+    if primary is None:
         return
     if new_gaps := [gap for gap in known_gaps if gap.at_ms > primary.compared_ms]:
         first = min(new_gaps, key=lambda gap: gap.good)

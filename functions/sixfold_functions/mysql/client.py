@@ -44,7 +44,7 @@ class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     host: str
     port: int
-    """The port for connections to the primary. For a protected server, `host` and `port` are that server's address."""
+    """The port for connections to the primary."""
     primary: str
     """The server that can commit; empty if there is none."""
     gtid: str
@@ -53,10 +53,6 @@ class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
     volume: volumes.VolumeState
     backup_check: DatabaseBackupChecked | None = None
     """The result of the last test restore of the database's backup."""
-    external: bool = False
-    """Whether the database protects an external server. Its primary is then the recorder; its replicas are standbys."""
-    problem: str = ""
-    """Why the external server is not protected now; empty if it is protected."""
     endpoints: list[str] = []
     """`HOST:PORT` of the endpoint in each zone; empty for a database on one machine."""
     placement_problems: list[Problem] = []
@@ -105,31 +101,22 @@ async def status(
             client.poll_status(timeout_s=timeout_s), load_server_reports(process, database)
         )
     primary = find_primary(servers)
-    address = database.external or database
-    if not database.external:
-        problem = ""
-    elif primary:
-        problem = primary.message
-    else:
-        problem = "no recorder runs, so commits wait"
     zones = await zone_client.load_reports(process.require_bus())
     is_spread = bool(zones and database.zones)
     placement_problems = await volumes.find_placement_problems(process.require_bus(), volume) if zones else []
-    if zones and not database.zones and not database.external:
+    if zones and not database.zones:
         fix = 'see "Move existing data into the zones" in docs/operations/zones.md'
         placement_problems.append(Problem(f"only the home zone runs servers and an endpoint of {database.name}", fix))
     return DatabaseStatus(
         name=database.name,
         endpoints=addresses.list_endpoints(database, zones),
         placement_problems=placement_problems,
-        host=addresses.read_client_host(database, process.data_dir) if is_spread else address.host,
-        port=address.port,
+        host=addresses.read_client_host(database, process.data_dir) if is_spread else database.host,
+        port=database.port,
         primary=primary.server if primary else "",
         gtid=primary.gtid if primary else "",
         servers=servers,
         volume=volume,
-        external=database.external is not None,
-        problem=problem,
         backup_check=await topics.load_last_check(process, database.volume),
     )
 

@@ -662,7 +662,7 @@ class Engine:
         if logged.sequence > after.sequence:  # see `read_gtid`; the recorder must not get these transactions
             await self.admin.execute("RESET MASTER", f"SET GLOBAL gtid_binlog_state='{after}'")
         self._replica_marker.unlink(missing_ok=True)
-        domain = after.domain  # a database that was restored from a protected server continues in its domain
+        domain = after.domain
         await self.admin.execute(f"SET GLOBAL gtid_domain_id={domain}, SESSION gtid_domain_id={domain}")
         await self.admin.execute("SET GLOBAL rpl_semi_sync_master_enabled=1")
         await self.disconnect(await diagnostics.list_clients(self.admin))  # they came to read, and could soon write

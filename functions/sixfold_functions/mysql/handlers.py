@@ -59,7 +59,7 @@ async def run_storage(process: Process) -> None:
 )
 async def run_server(process: Process) -> None:
     """Runs one MariaDB of a database with its binlog server. The primary also writes the database's volume."""
-    from sixfold_functions.mysql import addresses, connection_files, engine, keys, member, monitor, protect, server
+    from sixfold_functions.mysql import addresses, connection_files, engine, keys, member, monitor, server
 
     async def run(database: DatabaseDefined, database_keys: keys.Keys) -> None:
         name = process.options.get("server", "")
@@ -95,15 +95,12 @@ async def run_server(process: Process) -> None:
 
         database_keys.on_rotation = on_rotation
         local_member.update(secret_versions=database.secret_versions)
-        if database.external:
-            await local_member.run(protect.Protector(local_member, database.external).serve)
-        else:
-            programs = await asyncio.to_thread(engine.find_programs)
-            directory = topics.get_database_directory(process.data_dir, database.name) / "servers" / name
-            mariadb = engine.Engine(programs, directory, database_keys, process.clock)
-            server_monitor = monitor.Monitor(local_member, mariadb)
-            serving = local_member.run(server.Server(local_member, mariadb).serve)
-            await race(serving, server_monitor.run(), *([follow_zones()] if zone else []))
+        programs = await asyncio.to_thread(engine.find_programs)
+        directory = topics.get_database_directory(process.data_dir, database.name) / "servers" / name
+        mariadb = engine.Engine(programs, directory, database_keys, process.clock)
+        server_monitor = monitor.Monitor(local_member, mariadb)
+        serving = local_member.run(server.Server(local_member, mariadb).serve)
+        await race(serving, server_monitor.run(), *([follow_zones()] if zone else []))
 
     await keys.run_with_keys(process, run)
 

@@ -31,11 +31,11 @@ async def list_databases(bus: Bus, registry: TypeRegistry) -> Options:
 
 
 async def list_endpoints(bus: Bus, registry: TypeRegistry) -> Options:
-    """Returns the options of each proxy process to start: one for each database whose server Sixfold runs itself."""
+    """Returns the options of each proxy process to start: one for each database that runs in this zone."""
     return [
         {"database": name}
         for name, database in (await topics.load_definitions(bus, registry)).items()
-        if not database.external and any(map(_runs_here, database.zones or [""]))
+        if any(map(_runs_here, database.zones or [""]))
     ]
 
 

@@ -151,9 +151,7 @@ class Member:
         """Changes fields of this server's status report. If the role changes, the report is published at once."""
         role, self.report = self.report.role, msgspec.structs.replace(self.report, **fields)
         if self.report.role != role:
-            if self.report.role == election.PRIMARY or (
-                self.report.role == election.REPLICA and self.database.external
-            ):
+            if self.report.role == election.PRIMARY:
                 self.report = msgspec.structs.replace(self.report, failures=0)
             self._report_changed.set()
             self.logger.info("new role", action="mysql.server.role", role=self.report.role, gtid=self.report.gtid)

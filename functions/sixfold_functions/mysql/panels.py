@@ -36,8 +36,6 @@ _TONES: dict[str, Tone] = {
 def _summarize_status(state: client.DatabaseStatus) -> Status:
     if not state.volume.writable and not state.volume.is_quorum_unknown:
         return Status("no quorum", "bad")
-    if state.problem:
-        return Status("not protected", "bad")
     if not state.primary:
         return Status("no primary", "bad")
     if state.volume.is_quorum_unknown:

@@ -111,8 +111,6 @@ async def wait_until_gaps_close(process: Process, database: DatabaseDefined, pro
         GAP_TIMEOUT_S + max((snapshot.size_bytes for snapshot in await backup.all()), default=0) / GAP_BYTES_PER_S
     )
     while gap := await gaps.load_open(process, database.volume):
-        if database.external:
-            raise DatabaseError(f"{gaps.describe(gap)}; make a new snapshot with: sixfold mysql protect")
         await snapshots.check_primary_attempt(process, database.volume, gap.at_ms)
         if clock.monotonic() - started_s > timeout_s:
             raise DatabaseError(
@@ -226,7 +224,7 @@ class _Cycle:
                 )
                 self._damaged.append(snapshot)
                 await asyncio.to_thread(snapshots.clear_directory, data)
-        if not await snapshots.can_start_empty(self._backup, self._database):
+        if not await snapshots.can_start_empty(self._backup):
             raise DatabaseError(f"cannot restore {self._database.name}: {reason}")
         await self._engine.install(data)
         return None

@@ -71,8 +71,7 @@ def _read_first_start_ms(process: Process, database: DatabaseDefined) -> int:
 async def _check(process: Process, database: DatabaseDefined, last_check: DatabaseBackupChecked | None) -> None:
     """Checks the database's backup by restoring it. `last_check` is the result of the previous check.
 
-    Does nothing if the previous check was recent and successful, and the database has not changed since. Also skips an
-    external server that has no snapshot yet, because `sixfold mysql protect` makes the first snapshot.
+    Does nothing if the previous check was recent and successful, and the database has not changed since.
     """
     from sixfold_functions.mysql import keys  # the log's backup needs neither these modules nor KMS
     from sixfold_functions.mysql.backup import cycle, snapshots
@@ -82,8 +81,6 @@ async def _check(process: Process, database: DatabaseDefined, last_check: Databa
         process, database.name
     )  # a change of its settings does not restart this service
     database = latest if latest.volume == database.volume else database
-    if database.external and not await backup.all():
-        return
     if last_check and not last_check.error and 0 <= clocks.now_ms(process.clock) - last_check.at_ms < IDLE_MS:
         end = await snapshots.read_end_position(backup)
         if end and str(end.gtid) == last_check.gtid:

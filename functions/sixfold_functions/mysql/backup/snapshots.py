@@ -167,13 +167,9 @@ async def save(
     return await volumes.Backup(process, database.volume).save(lsn, chunks, label=str(label))
 
 
-async def can_start_empty(backup: volumes.Backup, database: DatabaseDefined) -> bool:
+async def can_start_empty(backup: volumes.Backup) -> bool:
     """Whether the database can be restored without a snapshot, from an empty server and the log in `backup`."""
-    if database.external or (window := await backup.window()).first_lsn > 1:
-        return False
-    # The log of a protected server starts with a run without transactions, also in a database restored from it.
-    first_headers = [parse_header(record) async for _, record in backup.records(1, min(window.last_lsn, 1))]
-    return not any(header.last and header.before == header.after for header in first_headers)
+    return (await backup.window()).first_lsn <= 1
 
 
 async def read_end_position(backup: volumes.Backup) -> LogPosition | None:

@@ -40,7 +40,6 @@ from sixfold_functions.mysql.cli import (
     creation,
     importing,
     processes,
-    protect,
     queries,
     restart,
     rows,
@@ -57,7 +56,6 @@ app = typer.Typer(
     help="MySQL databases: MariaDB, with commits that four of six copies have.",
     epilog="Example:  sixfold mysql create shop",
 )
-app.command("protect")(protect.protect_server)
 app.command("list-backups")(backups.backups)
 for _command in (backups.snapshot, backups.retain, backups.restore, backups.clone, verify.verify):
     app.command()(_command)
@@ -145,8 +143,6 @@ async def _bring_up(
             fields = {"name": name, "origin": name, "servers": servers, "zones": zones, **changes}
             database = DatabaseDefined(volume=volume, kms_key=arn, data_key=data_key, **fields)
             database = await creation.add(process, database, previous=previous, requested_port=changes.get("port"))
-        elif previous.external:
-            raise errors.UsageError(f"{name} protects a server of your own; change it with: sixfold mysql protect")
         else:
             zones = await _choose_zones_of_existing(process, previous)
             _check_host(zones, changes)
@@ -235,9 +231,6 @@ async def status(process: Process, name: Name = "") -> Result:
 
 
 def _render_status(database_status: client.DatabaseStatus) -> RenderableType:
-    if database_status.external:
-        backup = Text("backup: ") + backups.format_check(database_status.backup_check)
-        return Group(protect.render_status(database_status), _render_quorum(database_status), backup)
     table = Table("server", "role", "address", "GTID", "behind", "", box=None)
     durable = binlog.parse_gtid(database_status.gtid).sequence
     for server in database_status.servers:
@@ -275,7 +268,7 @@ def _render_quorum(database_status: client.DatabaseStatus) -> Text:
             f"{count}: commits wait. See: sixfold volume status --volume {database_status.volume.volume}", "red"
         )
     if not database_status.primary:
-        return line.append(f"{count}, but there is no {'recorder' if database_status.external else 'primary'}", "red")
+        return line.append(f"{count}, but there is no primary", "red")
     return line.append(f"{count}; durable to {database_status.gtid}")
 
 
@@ -289,15 +282,11 @@ async def list_all(process: Process) -> Result:
     table = Table("database", "address", "primary", "replicas", "quorum", box=None)
     for database_status in statuses:
         replicas = sum(server.role == election.REPLICA for server in database_status.servers)
-        roles = (
-            (protect.render_protection(database_status), "")
-            if database_status.external
-            else (database_status.primary or "none", str(replicas))
-        )
         table.add_row(
             database_status.name,
             output.escape_markup(database_status.address),
-            *roles,
+            database_status.primary or "none",
+            str(replicas),
             _render_quorum(database_status),
         )
     return Result(statuses, table if statuses else "no databases; make one: sixfold mysql create")
@@ -376,11 +365,8 @@ async def delete(
     ctx: typer.Context,
     name: Annotated[str, typer.Argument(help="Name of the database.")],
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="Also if its protected server is out of reach.")] = False,
 ) -> Result:
     """Delete a database with its servers and its volume. Its backup stays.
-
-    A server of your own keeps its data, and its commits stop waiting.
 
     Example:  sixfold mysql delete experiment --yes
     """
@@ -395,7 +381,6 @@ async def delete(
         with Wait(""):
             if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):
                 raise errors.UsageError("nothing was deleted")
-        await protect.release(process, database, force=force)
         with Wait("stopping its processes"):
             await processes.remove(process, [f"mysql.endpoint.{database.name}"])
             with contextlib.suppress(errors.SixfoldError):  # the last seconds stay restorable too

@@ -91,7 +91,7 @@ async def _load_backup_status(process: Process, database: DatabaseDefined) -> Ba
     stored = await backup.all()
     known_gaps = await gaps.load(process, database.volume)
     labels = [parse_label(stored_snapshot.label) for stored_snapshot in stored]
-    empty_ms = window.earliest_ms if window.earliest_ms and await snapshots.can_start_empty(backup, database) else None
+    empty_ms = window.earliest_ms if window.earliest_ms and await snapshots.can_start_empty(backup) else None
     return BackupStatus(
         name=database.name,
         url=f"{window.url}/{database.volume}",
@@ -170,8 +170,6 @@ async def backups(process: Process, name: Name = "") -> Result:
 
 
 async def _has_replica(process: Process, database: DatabaseDefined) -> bool:
-    if database.external:  # its standby recorder has the role of a replica, but runs no MariaDB
-        return False
     reports = await client.load_server_reports(process, database)
     return any(report.role == election.REPLICA for report in reports)
 
@@ -207,10 +205,6 @@ async def _check_backup(process: Process, database: DatabaseDefined) -> None:
 
 async def _request_primary_snapshot(process: Process, database: DatabaseDefined) -> None:
     """Asks the primary for a snapshot of its files, and waits until it is stored. Raises SixfoldError."""
-    if database.external:
-        raise errors.UsageError(
-            f"expected a database whose servers Sixfold runs, but {database.name} protects your own"
-        )
     backup = volumes.Backup(process, database.volume)
     requested_ms = clock.now_ms(process.clock)
 
@@ -428,7 +422,7 @@ async def _check_time(process: Process, source: DatabaseDefined, at_ms: int | No
 
 async def _wait_for_primary_snapshot(process: Process, source: DatabaseDefined) -> None:
     """Waits until the present of `source` can be restored, if it has a primary that can take a snapshot."""
-    if source.deleted or source.external or not client.find_primary(await client.load_server_reports(process, source)):
+    if source.deleted or not client.find_primary(await client.load_server_reports(process, source)):
         return
     with Wait(f"backing up {source.name}") as wait:
         await cycle.wait_until_gaps_close(process, source, wait.update)

@@ -55,7 +55,7 @@ async def show(
 
     Example:  sixfold mysql settings show --all
     """
-    definition = await _load_definition(process, database)
+    definition = await topics.load_definition(process, database)
     current: dict[str, str] = {}
     if show_all:
         async with access.open_session(process, definition.name) as session:
@@ -82,7 +82,7 @@ async def set_values(
         if not separator:
             raise errors.UsageError(f"expected NAME=VALUE, found {assignment[:100]!r}")
         values[settings.parse_name(name)] = value
-    definition = await _load_definition(process, database)
+    definition = await topics.load_definition(process, database)
     async with access.open_session(process, definition.name) as session:
         checked = {name: await settings.validate(session.primary, name, value) for name, value in values.items()}
     return await _change(process, definition.name, checked)
@@ -101,17 +101,10 @@ async def reset(
     return await _change(process, database, dict.fromkeys(map(settings.parse_name, names)))
 
 
-async def _load_definition(process: Process, name: str) -> DatabaseDefined:
-    database = await topics.load_definition(process, name)
-    if database.external:
-        raise errors.UsageError(f"{database.name} is a server of your own; change its option file instead")
-    return database
-
-
 async def _change(process: Process, name: str, changes: Mapping[str, str | None]) -> Result:
     """Stores changed settings, and waits until the running servers have them. None stands for the default."""
     async with topics.lock_database(process, name):
-        previous = await _load_definition(process, name)
+        previous = await topics.load_definition(process, name)
         values = {name: value for name, value in {**previous.settings, **changes}.items() if value is not None}
         database = msgspec.structs.replace(previous, settings=values, settings_revision=previous.settings_revision + 1)
         await topics.define(process, database, previous=previous)

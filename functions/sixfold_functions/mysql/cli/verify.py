@@ -7,7 +7,6 @@ import asyncio
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
@@ -45,8 +44,6 @@ async def verify(process: Process, name: Name = "") -> Result:
     Example:  sixfold mysql verify shop
     """
     database = await topics.load_definition(process, name)
-    if database.external:
-        raise errors.UsageError(f"{database.name} is a server of your own, and has no replicas to compare")
     comparison = await _compare(process, database)
     lines = [f"server {server} has the rows and definitions of the primary" for server in comparison.equal]
     lines += [
@@ -95,7 +92,7 @@ async def _compare(process: Process, database: DatabaseDefined) -> Comparison:
 
 async def wait_until_compared(process: Process, database: DatabaseDefined, secrets: Keys) -> None:
     """Waits up to `ABSENCE_S_MAX` until the primary of `database` has logged the comparison for its last DDL."""
-    if database.external or database.deleted:
+    if database.deleted:
         return
     deadline_s = process.clock.monotonic() + ABSENCE_S_MAX
     durable = 0

@@ -235,13 +235,6 @@ class Recorder:
         started_s = self._append_started_s
         return 0 if started_s is None else int(1000 * (self._writer.clock.monotonic() - started_s))
 
-    async def append_marker(self) -> None:
-        """Appends a record that contains no transaction to the volume.
-
-        In an empty volume, this record notes the GTID after which the stored binlog starts.
-        """
-        await self._append(log.Encoder(self._keys, self.gtid), b"", self.gtid)
-
     async def run(
         self,
         primary: protocol.Connection,

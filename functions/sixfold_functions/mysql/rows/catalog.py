@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.mysql import access, protect
+from sixfold_functions.mysql import access
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, protocol
@@ -74,13 +74,7 @@ async def open_connection(
     Raises RowError if a query on it names a table that cannot be read. Also raises DatabaseError.
     """
     try:
-        async with contextlib.AsyncExitStack() as stack:
-            if external := database.external:
-                password = keys.unseal(protect.PASSWORD, external.sealed_password).decode()
-                primary = await stack.enter_async_context(protect.connect(external, password))
-            else:
-                primary = await _connect(process, database, keys)
-                stack.callback(primary.close)
+        with contextlib.closing(await _connect(process, database, keys)) as primary:
             await primary.execute(_SESSION)
             yield primary
     except SqlError as error:
