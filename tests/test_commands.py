@@ -11,7 +11,6 @@ from sixfold.cli.command import Command
 
 COMMANDS = commandline.commands()
 WITHOUT_JSON = {
-    "audit prove": "prints a proof, which is JSON",
     "completion": "prints a shell script",
     "help": "prints the help",
     "mysql shell": "becomes MariaDB's own client",

@@ -14,7 +14,7 @@ from sixfold.auth import sigv4
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.sts import oidc
 from sixfold_functions.kms import aws_json
-from sixfold_functions.kms.audit import checkpoints, entries, proofs
+from sixfold_functions.kms.audit import checkpoints, entries
 from sixfold_functions.kms.crypto import ciphertext as blob
 from sixfold_functions.kms.crypto import encryption_context
 from sixfold_functions.shared.policy import document, trust_policy
@@ -118,7 +118,7 @@ def request(data: bytes) -> None:
 
 
 def note(data: bytes) -> None:
-    """Signed notes, checkpoints, verifier keys and proofs of the audit trail, as files that someone hands over."""
+    """Signed notes, checkpoints and verifier keys of the audit trail, as files that someone hands over."""
     text = decode_text(data)
     for parse in (
         checkpoints.split_checkpoints,
@@ -128,9 +128,6 @@ def note(data: bytes) -> None:
     ):
         with contextlib.suppress(checkpoints.NoteError):
             parse(text)
-    with contextlib.suppress(proofs.ProofError):
-        proofs.check(proofs.parse(data), [VERIFIER])
-        raise AssertionError("a proof was found right that nobody made")
 
 
 def trail(data: bytes) -> None:

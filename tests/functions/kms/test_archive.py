@@ -6,7 +6,6 @@ import asyncio
 import base64
 import contextlib
 import dataclasses
-import functools
 import itertools
 import json
 import random
@@ -35,7 +34,7 @@ from sixfold_events.types.kms import AuditRecordAppended
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.backup import inventory
 from sixfold_functions.kms import handlers
-from sixfold_functions.kms.audit import archiver, checkpoints, checks, entries, merkle, segments, trail
+from sixfold_functions.kms.audit import archiver, checkpoints, checks, entries, segments, trail
 from sixfold_functions.kms.audit.segments import ArchiveError
 from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.root_key import root_key
@@ -275,18 +274,6 @@ async def test_an_entry_with_other_fields_does_not_keep_its_batch_out_of_the_tre
     await audited.check_complete()
 
 
-def test_proofs_need_only_the_frontier_of_earlier_leaves() -> None:
-    leaves = [merkle.hash_leaf(bytes([number])) for number in range(21)]
-    for size, earlier in itertools.combinations(range(len(leaves), -1, -1), 2):
-        start = functools.reduce(merkle.Frontier.add, leaves[:earlier], merkle.EMPTY)
-        for index in range(earlier, size):
-            proof = merkle.prove_inclusion(leaves[earlier:size], index, start)
-            assert proof == merkle.prove_inclusion(leaves[:size], index)
-        for first in range(max(1, earlier), size + 1):
-            proof = merkle.prove_consistency(leaves[earlier:size], first, start)
-            assert proof == merkle.prove_consistency(leaves[:size], first)
-
-
 @pytest.fixture
 async def archiving(tmp_path: Path) -> AsyncIterator[Audited]:
     async with open_audited(buses.BusLocation("embedded:", tmp_path / "data"), handlers.archive) as system:
@@ -302,7 +289,6 @@ async def test_the_system_archives_without_configuration_and_commands_read_the_a
     sixfold = Sixfold(tmp_path / "data")
     rng = random.Random(5)
     saved = tmp_path / "saved.txt"
-    proof = tmp_path / "proof.json"
     cold = tmp_path / "cold"
 
     async def run(*args: object, exit_code: int = 0) -> str:
@@ -323,16 +309,11 @@ async def test_the_system_archives_without_configuration_and_commands_read_the_a
     lines = (await run("tail", "-n", 1_000_000, "--json")).split("\n")[:-1]
     assert [msgspec.json.decode(line, type=AuditRecordAppended) for line in lines] == audited.expected
     assert [row["segment"] for row in json.loads(await run("list-segments", "--json"))] == [1, 2]
-    for event_id in (["call-0"], []):
-        proof.write_text(await run("prove", *event_id, "--from-checkpoint", saved))
-        await run("verify", "--proof", proof, "--from-checkpoint", saved)
     await run("verify", "--from-checkpoint", saved)
 
     assert "Deleted 0 segments" in await run("expire", "--before", "2000-01-01", "--delete")
     assert "Moved 2 segments" in await run("expire", "--before", "3000-01-01", "--move-to", cold)
     assert "were removed with" in await run("verify")
-    proof.write_text(await run("prove"))
-    await run("verify", "--proof", proof)
     assert "expired: the saved checkpoint" in await run("verify", "--from-checkpoint", saved, exit_code=1)
     await run("verify", "--from-checkpoint", saved, "--archive", cold)
     (cold / segments.format_name(2)).unlink()

@@ -1,8 +1,9 @@
-"""The Merkle tree, signed checkpoints and proofs of the audit trail."""
+"""The Merkle tree and the signed checkpoints of the audit trail."""
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,59 +21,16 @@ from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import checkpoints, entries, merkle
 from sixfold_functions.shared.root_key.vault import open_vault
 
-SIZE_MAX = 17
-LEAVES = [merkle.hash_leaf(b"leaf %d" % number) for number in range(SIZE_MAX)]
-
 
 def test_roots_are_those_of_certificate_transparency() -> None:
     """The leaves and roots of its own tests."""
     texts = "", "00", "10", "2021", "3031", "40414243", "5051525354555657", "606162636465666768696a6b6c6d6e6f"
     leaves = [merkle.hash_leaf(bytes.fromhex(text)) for text in texts]
-    assert [merkle.compute_root(leaves[:size]).hex() for size in (3, 7, 8)] == [
+    assert [functools.reduce(merkle.Frontier.add, leaves[:size], merkle.EMPTY).root.hex() for size in (3, 7, 8)] == [
         "aeb6bcfe274b70a14fb067a5e5578264db0fa9b51af5e0ba159158f329e06e77",
         "ddb89be403809e325750d3d263cd78929c2942b7942a34b77e122c9594a74c8c",
         "5dc9da79a70659a9ad559cb701ded9a2ab9d823aad2f4960cfe370eff4604328",
     ]
-
-
-def test_inclusion_proof_is_valid_for_one_leaf_and_index_only() -> None:
-    for size in range(1, SIZE_MAX + 1):
-        leaves = LEAVES[:size]
-        root = merkle.compute_root(leaves)
-        for index, leaf in enumerate(leaves):
-            proof = merkle.prove_inclusion(leaves, index)
-            valid_indexes = [at for at in range(-1, size + 2) if merkle.verify_inclusion(leaf, at, size, proof, root)]
-            assert valid_indexes == [index]
-            assert not merkle.verify_inclusion(merkle.hash_leaf(b"other"), index, size, proof, root)
-            assert not merkle.verify_inclusion(leaf, index, size, proof, merkle.EMPTY_ROOT)
-            assert not merkle.verify_inclusion(leaf, index, size, [*proof, root], root)
-            for position in range(len(proof)):
-                assert not merkle.verify_inclusion(leaf, index, size, proof[:position] + proof[position + 1 :], root)
-                changed = [*proof[:position], merkle.hash_leaf(proof[position]), *proof[position + 1 :]]
-                assert not merkle.verify_inclusion(leaf, index, size, changed, root)
-
-
-def test_consistency_proof_is_valid_for_its_two_trees_only() -> None:
-    for size in range(1, SIZE_MAX + 1):
-        leaves = LEAVES[:size]
-        root = merkle.compute_root(leaves)
-        for first in range(1, size):
-            old = merkle.compute_root(leaves[:first])
-            proof = merkle.prove_consistency(leaves, first)
-            assert merkle.verify_consistency(first, old, size, root, proof)
-            for position in range(first):
-                forged = [*leaves[:position], merkle.hash_leaf(b"forged"), *leaves[position + 1 :]]
-                assert not merkle.verify_consistency(
-                    first, old, size, merkle.compute_root(forged), merkle.prove_consistency(forged, first)
-                )
-            assert not merkle.verify_consistency(first, root, size, old, proof)
-            assert not merkle.verify_consistency(first, old, size, root, [*proof, root])
-            for position in range(len(proof)):
-                assert not merkle.verify_consistency(first, old, size, root, proof[:position] + proof[position + 1 :])
-        assert merkle.verify_consistency(size, root, size, root, merkle.prove_consistency(leaves, size))
-        assert not merkle.verify_consistency(size, root, size, merkle.EMPTY_ROOT, [])
-        assert not merkle.verify_consistency(size + 1, root, size, root, [])
-        assert not merkle.verify_consistency(0, merkle.EMPTY_ROOT, size, root, [])
 
 
 # The note of Go's golang.org/x/mod/sumdb/note, whose format C2SP's is.
@@ -178,14 +136,14 @@ async def get_verifier(system: System) -> checkpoints.Verifier:
 
 
 async def test_every_call_is_covered_by_a_checkpoint_also_after_a_restart(tmp_path: Path) -> None:
-    """Key and checkpoints are saved; later the log is held to them, and an old call is proved from it."""
+    """Key and checkpoints are saved; later the log is held to them."""
     place = buses.BusLocation("embedded:", tmp_path / "data")
     command = Sixfold(place.data_dir)
 
     async def sixfold(*args: str) -> str:
         return await asyncio.to_thread(command.run_ok, "audit", *args)
 
-    key, saved, proof, exported = (tmp_path / name for name in ("key", "saved", "proof", "exported"))
+    key, saved, exported = (tmp_path / name for name in ("key", "saved", "exported"))
     async with run_kms(place) as system:
         await system.create_key()
         session = await system.operator()
@@ -206,13 +164,5 @@ async def test_every_call_is_covered_by_a_checkpoint_also_after_a_restart(tmp_pa
         report = json.loads(await sixfold("verify", *args, "--json"))
         assert report["problems"] == []
         assert sum(report["covered"].values()) == report["entries"] > 0
-        chains = {
-            checkpoints.open_checkpoint(note, [verifier]).chain
-            for note in checkpoints.split_checkpoints(saved.read_text())
-        }
-        event = next(entry for entry in await system.events(AuditRecordAppended) if entry.chain in chains)
-        proof.write_text(await sixfold("prove", json.loads(event.record)["eventID"], *args))
         exported.write_text(await sixfold("tail", "-n", "1000", "--json"))
-    await sixfold("verify", "--file", str(exported), *args)
-    output = await sixfold("verify", "--proof", str(proof), *args)
-    assert output.startswith(f"Proved: {event.event_name}"), "with nothing but files: the system is stopped"
+    await sixfold("verify", "--file", str(exported), *args)  # with nothing but files: the system is stopped

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import subprocess
-from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -176,13 +175,6 @@ def test_saved_checkpoint_of_another_key_is_rejected(files: Files) -> None:
     assert SIGNER.verifier.key_hash.hex() in outcome.output
 
 
-def check_proof(files: Files, proof: str) -> tuple[Result, subprocess.CompletedProcess[str]]:
-    """What both verifiers say of a proof."""
-    (files.directory / "proof").write_text(proof)
-    ours = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
-    return ours, node("proof", files.path("key"), files.path("proof"), files.path("saved"))
-
-
 def node(*args: str) -> subprocess.CompletedProcess[str]:
     """The verifier in another language."""
     try:
@@ -197,44 +189,10 @@ def node(*args: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.integrity
 def test_javascript_verifier_agrees_on_every_case(files: Files) -> None:
     files.write([*LINKS, *chain(2, "other")], NOTES, NOTES[1:2])
-    outcome = node("trail", files.path("key"), files.path("links"), files.path("notes"))
+    outcome = node(files.path("key"), files.path("links"), files.path("notes"))
     assert json.loads(outcome.stdout) == {"ok": True, "chains": 2, "checkpoints": 3}, outcome
     for name, case in CASES.items():
         files.write(case.links, [*case.notes, NOTES[1]], NOTES[1:2])
-        outcome = node("trail", files.path("key"), files.path("links"), files.path("notes"))
+        outcome = node(files.path("key"), files.path("links"), files.path("notes"))
         if name != "no checkpoints":  # it knows nothing of what should be there and is not
             assert (outcome.returncode, json.loads(outcome.stdout)["ok"]) == (1, False), (name, outcome)
-
-
-@pytest.mark.parametrize(("event", "saved"), [(1, [1]), (12, [1]), (6, [0, 1]), (5, [2, 0, 1, 1])])
-def test_a_proof_is_checked_with_nothing_but_the_key(event: int, saved: list[int], files: Files) -> None:
-    files.write(LINKS, NOTES, [NOTES[index] for index in saved])
-    outcome, other = check_proof(files, files.on_files("prove", f"{CHAIN}/{event}").output)
-    assert (outcome.exit_code, f"{CHAIN}/{event}, is included" in outcome.output) == (0, True), outcome.output
-    assert json.loads(other.stdout) == {"ok": True, "chain": CHAIN, "event": f"{CHAIN}/{event}"}, other
-
-
-TAMPERED_PROOFS: dict[str, Callable[[dict[str, object]], object]] = {
-    "record": lambda proof: {**proof, "record": str(proof["record"]).replace("Decrypt", "Encrypt")},
-    "index": lambda proof: {**proof, "index": 5},
-    "path": lambda proof: {**proof, "path": list(proof["path"])[:-1]},  # type: ignore[call-overload]
-    "checkpoint": lambda proof: {**proof, "checkpoint": note(LINKS, 9).note},
-    "signer": lambda proof: {**proof, "checkpoint": note(LINKS, 12, FORGER).note},
-    "since": lambda proof: {**proof, "since": {"size": 9, "path": list(proof["path"])}},  # type: ignore[call-overload]
-}
-
-
-@pytest.mark.parametrize("name", TAMPERED_PROOFS)
-def test_tampered_proof_is_rejected(name: str, files: Files) -> None:
-    files.write(LINKS, NOTES, NOTES[1:2])
-    proof = json.loads(files.on_files("prove", f"{CHAIN}/7").output)
-    outcome, other = check_proof(files, json.dumps(TAMPERED_PROOFS[name](proof)))
-    assert (outcome.exit_code, other.returncode, "is not a valid proof" in outcome.output) == (1, 1, True), (
-        outcome.output
-    )
-
-
-def test_a_proof_must_continue_every_saved_checkpoint(files: Files) -> None:
-    files.write(LINKS, NOTES, [note([corrupt(LINKS[0]), *LINKS[1:]], 5), NOTES[1]])
-    outcome, _ = check_proof(files, files.on_files("prove", f"{CHAIN}/7").output)
-    assert "not a continuation of the saved one with 5 entries" in " ".join(outcome.output.split())

@@ -1,8 +1,7 @@
 // A second opinion on the audit trail: written from RFC 6962, RFC 8032 and C2SP's signed-note alone, in another language,
 // sharing nothing with the code that it judges. Prints one JSON line; exit code 1 where something is wrong.
 //
-//   node verify_audit.mjs trail KEY LINKS.jsonl NOTES.txt
-//   node verify_audit.mjs proof KEY PROOF.json [SAVED.txt]
+//   node verify_audit.mjs KEY LINKS.jsonl NOTES.txt
 import { createHash, createPublicKey, verify } from "node:crypto";
 import { readFileSync } from "node:fs";
 
@@ -47,65 +46,20 @@ function checkpoint(note, by) {
 const notesOf = (path) =>
   readFileSync(path, "utf8").split(/(?<=\n\u2014 [^\n]*\n)\n*(?!\u2014 )/).filter((note) => note.trim());
 
-// RFC 6962 2.1.1, from the root down: which sibling belongs to which side follows from index and size alone.
-function rootOf(index, size, path, leaf) {
-  if (size === 1n) return path.length === 0 ? leaf : null;
-  let split = 1n;
-  while (split * 2n < size) split *= 2n;
-  const sibling = path.at(-1);
-  if (!sibling) return null;
-  const left = index < split;
-  const inner = rootOf(left ? index : index - split, left ? split : size - split, path.slice(0, -1), leaf);
-  return inner && (left ? nodeHash(inner, sibling) : nodeHash(sibling, inner));
-}
-
-// RFC 6962 2.1.2: the roots of the old and of the new tree that a consistency proof leads to.
-function rootsOf(first, size, path, whole, old) {
-  if (first === size) {
-    if (whole) return path.length === 0 ? [old, old] : null;
-    return path.length === 1 ? [path[0], path[0]] : null;
-  }
-  let split = 1n;
-  while (split * 2n < size) split *= 2n;
-  const sibling = path.at(-1);
-  if (!sibling) return null;
-  const left = first <= split;
-  const inner = left
-    ? rootsOf(first, split, path.slice(0, -1), whole, old)
-    : rootsOf(first - split, size - split, path.slice(0, -1), false, old);
-  if (!inner) return null;
-  return left ? [inner[0], nodeHash(inner[1], sibling)] : [nodeHash(sibling, inner[0]), nodeHash(sibling, inner[1])];
-}
-
-const [, , mode, keyFile, file, more] = process.argv;
+const [, , keyFile, file, notesFile] = process.argv;
 const by = verifier(readFileSync(keyFile, "utf8"));
-if (mode === "trail") {
-  const chains = new Map();
-  for (const line of readFileSync(file, "utf8").split("\n").filter(Boolean)) {
-    const { chain, event_name, error_code, record } = JSON.parse(line);
-    const links = chains.get(chain) ?? chains.set(chain, []).get(chain);
-    const said = JSON.parse(record);
-    links.push(leafHash(record));
-    if (said.eventName !== event_name || (said.errorCode ?? "") !== error_code) fail(`changed: ${chain} ${links.length}`);
-  }
-  const notes = notesOf(more).map((note) => checkpoint(note, by));
-  for (const { chain, size, root: signed } of notes) {
-    const leaves = (chains.get(chain) ?? []).slice(0, Number(size));
-    if (BigInt(leaves.length) !== size) fail(`missing: ${chain} ${size}`);
-    if (!root(leaves).equals(signed)) fail(`rewritten: ${chain} ${size}`);
-  }
-  console.log(JSON.stringify({ ok: true, chains: chains.size, checkpoints: notes.length }));
-} else {
-  const proof = JSON.parse(readFileSync(file, "utf8"));
-  const tree = checkpoint(proof.checkpoint, by);
-  const decoded = (texts) => texts.map((text) => Buffer.from(text, "base64"));
-  const found = rootOf(BigInt(proof.index), tree.size, decoded(proof.path), leafHash(proof.record));
-  if (BigInt(proof.index) >= tree.size || !found?.equals(tree.root)) fail("path");
-  for (const old of more ? notesOf(more).map((note) => checkpoint(note, by)) : []) {
-    if (old.chain !== tree.chain) continue;
-    const since = proof.earlier?.find((each) => BigInt(each.size) === old.size) ?? proof.since;
-    const roots = rootsOf(old.size, tree.size, decoded(since.path), true, old.root);
-    if (!roots || !roots[0].equals(old.root) || !roots[1].equals(tree.root)) fail("fork");
-  }
-  console.log(JSON.stringify({ ok: true, chain: tree.chain, event: JSON.parse(proof.record).eventID }));
+const chains = new Map();
+for (const line of readFileSync(file, "utf8").split("\n").filter(Boolean)) {
+  const { chain, event_name, error_code, record } = JSON.parse(line);
+  const links = chains.get(chain) ?? chains.set(chain, []).get(chain);
+  const said = JSON.parse(record);
+  links.push(leafHash(record));
+  if (said.eventName !== event_name || (said.errorCode ?? "") !== error_code) fail(`changed: ${chain} ${links.length}`);
 }
+const notes = notesOf(notesFile).map((note) => checkpoint(note, by));
+for (const { chain, size, root: signed } of notes) {
+  const leaves = (chains.get(chain) ?? []).slice(0, Number(size));
+  if (BigInt(leaves.length) !== size) fail(`missing: ${chain} ${size}`);
+  if (!root(leaves).equals(signed)) fail(`rewritten: ${chain} ${size}`);
+}
+console.log(JSON.stringify({ ok: true, chains: chains.size, checkpoints: notes.length }));

@@ -1,1 +1,1 @@
-"""The tamper-evident audit log: entries, signed checkpoints and proofs."""
+"""The tamper-evident audit log: entries and signed checkpoints."""

@@ -21,7 +21,7 @@ from sixfold.cli.command import Result, Verbatim, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
-from sixfold_functions.kms.audit import archiver, entries, proofs
+from sixfold_functions.kms.audit import archiver, entries
 from sixfold_functions.kms.audit import trail as trails
 from sixfold_functions.kms.audit.checkpoints import (
     NoteError,
@@ -29,7 +29,6 @@ from sixfold_functions.kms.audit.checkpoints import (
     Verifier,
     check,
     derive_signer,
-    filter_verified,
     open_checkpoint,
     parse_checkpoint,
     parse_verifier,
@@ -37,7 +36,6 @@ from sixfold_functions.kms.audit.checkpoints import (
 )
 from sixfold_functions.kms.audit.entries import unpack_entries
 from sixfold_functions.kms.audit.records import format_time
-from sixfold_functions.kms.audit.segments import Position
 from sixfold_functions.kms.audit.trail import Trail
 from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.root_key import root_key
@@ -146,61 +144,6 @@ def _count_entries(trail: Trail) -> dict[str, int]:
     return {chain: trail.start.get_size(chain) + count for chain, count in counts.items()}
 
 
-def prove(
-    ctx: typer.Context,
-    event_id: Annotated[
-        str,
-        typer.Argument(
-            help="eventID of the record (see `sixfold audit tail --json`). Default: the newest with a checkpoint."
-        ),
-    ] = "",
-    key: KeyOption = None,
-    file: EntriesOption = None,
-    checkpoints: CheckpointsOption = None,
-    from_checkpoint: SavedOption = None,
-    archive: ArchiveOption = None,
-) -> None:
-    """Print a proof (JSON) that a call is in the audit trail.
-
-    `verify --proof` checks it with only the verifier key. With --from-checkpoint, it also proves that the audit trail
-    is a continuation of a saved checkpoint.
-
-    Example:  sixfold audit prove 5d2f0a5c0f8d4d0b9c1e2f3a4b5c6d7e > proof.json
-    """
-
-    async def run() -> proofs.Proof:
-        verifiers = load_verifiers(ctx, key)
-        saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
-        start = Position()
-        if file:
-            entries = read_entries(file)
-            signed = load_saved_checkpoints(checkpoints, verifiers)
-            if not signed:
-                raise errors.UsageError("--file needs --checkpoints, because a proof contains a signed checkpoint")
-        else:
-            trail = await read_trail(ctx, verifiers, archive)
-            trail.read_back(lambda part: _is_enough_for_proof(part, event_id, saved))
-            entries = trail.entries
-            signed = filter_verified(trail.checkpoints, verifiers)
-            start = trail.start
-        try:
-            target_id = event_id or proofs.find_newest_event_id(entries, signed, start.trees)
-            return proofs.create(entries, target_id, signed, saved, start.trees)
-        except proofs.ProofError as error:
-            raise errors.SixfoldError(str(error)) from error
-
-    output.print_json(base.run(run()))
-
-
-def _is_enough_for_proof(trail: Trail, event_id: str, saved: Sequence[VerifiedCheckpoint]) -> bool:
-    """Whether `trail` has the entry to prove, and all entries after the `saved` checkpoints."""
-    if any(checkpoint.size < trail.start.get_size(chain) for chain, checkpoint in saved):
-        return False
-    if not event_id:
-        return any(event.size > trail.start.get_size(event.chain) for event in trail.checkpoints)
-    return proofs.find_entry(trail.entries, event_id) is not None
-
-
 app = typer.Typer(
     no_args_is_help=True,
     help="Show and verify the audit trail of KMS, IAM and STS calls.",
@@ -255,7 +198,6 @@ async def verify(
     key: KeyOption = None,
     from_checkpoint: SavedOption = None,
     archive: ArchiveOption = None,
-    proof: Annotated[Path | None, typer.Option(help="Check only this proof (`sixfold audit prove`).")] = None,
 ) -> Result:
     """Verify the audit trail, with its archive, against all signed checkpoints.
 
@@ -263,8 +205,6 @@ async def verify(
 
     Example:  sixfold audit verify --from-checkpoint saved.txt
     """
-    if proof:
-        return _verify_proof(ctx, proof, key, from_checkpoint)
     if checkpoints and not file:
         raise errors.UsageError(
             "--checkpoints can only be used with --file; otherwise the checkpoints are read from the system"
@@ -274,7 +214,7 @@ async def verify(
             "--file needs --checkpoints or --from-checkpoint, because changes are detected with checkpoints"
         )
     verifiers = load_verifiers(ctx, key)
-    saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
+    saved = load_saved_checkpoints(from_checkpoint, verifiers)
     if file is None:
         report = trails.verify(await read_trail(ctx, verifiers, archive), saved, _track_segments)
     else:
@@ -361,21 +301,6 @@ async def expire(
     return Result({"segments": count, "entries": entry_count}, text)
 
 
-def _verify_proof(ctx: typer.Context, path: Path, key: Path | None, from_checkpoint: Path | None) -> Result:
-    verifiers = load_verifiers(ctx, key)
-    saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
-    try:
-        record, signed = proofs.check(proofs.parse(_read(path)), verifiers, saved)
-    except proofs.ProofError as error:
-        raise errors.SixfoldError(f"{path} is not a valid proof: {error}") from error
-    data = {"proved": True, "chain": signed.chain, "size": signed.checkpoint.size, "record": record}
-    text = (
-        f"Proved: {record.get('eventName')} at {record.get('eventTime')}, event {record.get('eventID')}, is included in "
-        f"a signed checkpoint with {signed.checkpoint.size} entries of {signed.chain}."
-    )
-    return Result(data, output.escape_control(text))
-
-
 def _format_report(report: trails.Report) -> str:
     lines = [f"segment {problem.segment}: {problem.message}" for problem in report.segment_problems]
     lines += [f"{problem.chain}, entry {problem.seq}: {problem.message}" for problem in report.problems]
@@ -410,7 +335,6 @@ def _print_entry(entry: AuditRecordAppended, *, as_json: bool) -> None:
 
 app.command("show-key")(key)
 app.command("list-checkpoints")(checkpoints)
-app.command()(prove)
 
 
 # Reading entries, checkpoints and verifier keys, from topics or files.
@@ -483,12 +407,12 @@ def load_verifiers(ctx: typer.Context, path: Path | None) -> tuple[Verifier, ...
     return verifiers
 
 
-def load_saved_checkpoints(path: Path | None, verifiers: tuple[Verifier, ...]) -> list[tuple[str, VerifiedCheckpoint]]:
-    """Reads and verifies the checkpoints in a file. Returns (signed text, content) for each. Raises UsageError."""
+def load_saved_checkpoints(path: Path | None, verifiers: tuple[Verifier, ...]) -> list[VerifiedCheckpoint]:
+    """Reads and verifies the checkpoints in a file. Raises UsageError."""
     if path is None:
         return []
     try:
-        verified = [(note, open_checkpoint(note, verifiers)) for note in split_checkpoints(_read_text(path))]
+        verified = [open_checkpoint(note, verifiers) for note in split_checkpoints(_read_text(path))]
     except NoteError as error:
         raise errors.UsageError(f"{path}: {error}") from error
     if not verified:
