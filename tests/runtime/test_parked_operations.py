@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator
@@ -26,7 +25,6 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.devtools import recording, replay
 from sixfold.devtools.repair import session
-from sixfold.devtools.shadow import Shadow
 from sixfold.operations import grow, rewind
 from sixfold.operations.tables import exporting, importing
 from sixfold.release.checks import continuity
@@ -171,22 +169,6 @@ async def test_a_recording_says_that_its_rows_include_some_events(tmp_path: Path
     async with open_parked(tmp_path, customers) as harness:
         capture = await recording.capture(harness.process, customers.function, {CALLS: 0})
         assert replay.compute_snapshot_timing(capture) == {0: replay.SnapshotTiming.SOME}
-
-
-@simulated
-async def test_a_shadow_compares_the_events_behind_a_parked_key(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sixfold.devtools.shadow.PENDING_MAX", 100)
-    customers = Customers("hot")
-    async with open_parked(tmp_path, customers) as harness:
-        shadow = Shadow(Customers().function, customers.function, harness.process, identifier="1")
-        running = asyncio.create_task(shadow.run(asyncio.Event(), count=1))
-        harness.start()
-        await harness.clock.sleep(1)
-        await harness.publish(Call(customer="late"))
-        report = await asyncio.wait_for(running, BACKLOG_S_MAX)
-        assert (report.compared, report.differing, report.waiting) == (1, 0, HOT)
 
 
 @simulated

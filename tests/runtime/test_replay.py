@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import datetime
 import json
 import operator
@@ -15,7 +14,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 from tests.runtime.sample_events import Bill, batched
-from tests.support.waiting import deliver, eventually
+from tests.support.waiting import deliver
 
 from sixfold import Context, Event, Function, PermanentError, Tumbling, function, origin, publisher
 from sixfold import clock as clocks
@@ -23,8 +22,6 @@ from sixfold.bus import NewRecord, Record, TopicPartition
 from sixfold.declaration.topology import Topology
 from sixfold.devtools import recording, replay
 from sixfold.devtools.dry_run import DryRun
-from sixfold.devtools.shadow import Shadow
-from sixfold.errors import UsageError
 from sixfold.testing import Harness
 from sixfold.worker import retry
 from sixfold_events.type_registry import TypeRegistry
@@ -152,8 +149,6 @@ async def test_replay_closes_the_same_windows_and_finds_the_same_late_events() -
         (letter,) = await harness.dead_letters(summing_minutes())
         assert "is late" in letter.error_message
         recorded = await record_function(harness, summing_minutes())
-        with pytest.raises(UsageError, match="sixfold replay"):
-            Shadow(summing_minutes(), summing_minutes(), harness.process, identifier="1")
     assert await compare_replay(recorded, summing_minutes()) == ([], 4)
     (difference,), _ = await compare_replay(recorded, summing_minutes(factor=2))
     assert (difference.what, difference.actual[0]["data"]["cents"]) == ("windows", 60)
@@ -282,59 +277,3 @@ async def test_a_dry_run_of_a_retried_record_sees_its_attempt(in_batches: bool) 
         retried = Record(again.topic, 0, 0, 0, again.key, again.value, again.headers)
         await DryRun(batched(count) if in_batches else count, harness.process).call([retried])
     assert attempts == [1, 3]
-
-
-async def run_shadow(harness: Harness, new: Function[..., Any], old: Function[..., Any], *events: Paid) -> Shadow:
-    """A shadow that has compared `events`."""
-    differences: list[replay.Difference] = []
-    started = asyncio.Event()
-    shadow = Shadow(new, old, harness.process, identifier="t", on_start=started.set, on_difference=differences.append)
-    running = asyncio.create_task(shadow.run(asyncio.Event(), count=len(events)))
-    await started.wait()
-    await deliver(harness, *events)
-
-    def is_finished() -> bool:
-        harness.clock.advance(1)  # type: ignore[attr-defined]
-        return running.done()
-
-    await eventually(is_finished, "all are compared")
-    report = await running
-    assert report.differences == differences
-    return shadow
-
-
-@pytest.mark.parametrize("in_batches", [False, True])
-async def test_a_shadow_of_the_same_version_does_not_differ_and_leaves_nothing(in_batches: bool) -> None:
-    """Also if a timer of one has fired before the other is compared."""
-    same = summing(delay_s=1)
-    async with Harness(same, allow_dead_letters=True) as harness:
-        await deliver(harness, Paid(who="a", cents=100))
-        events = [Paid(who=who, cents=cents) for who, cents in (("a", 1), ("a", -1), ("b", 2), ("c", 5))]
-        shadow = await run_shadow(harness, batched(same) if in_batches else same, same, *events)
-        assert (shadow.report.compared, shadow.report.differing) == (4, 0)
-        assert shadow.group == "summing.shadow.t"
-        assert await harness.bus.committed(shadow.group) == {}
-        assert len(await harness.emitted(Summed)) == 4
-        assert await harness.table(same, "sums") == {"a": 101, "b": 2, "c": 5}
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "differences", "expected_text"),
-    [
-        ({}, {"factor": 2}, ["outputs"], "'cents': 106"),
-        ({}, {"limit": 10}, ["error", "outputs"], "actual=['PermanentError: below the limit']"),
-        ({"limit": 10}, {}, ["error", "outputs"], "expected=['PermanentError: below the limit']"),
-        ({"limit": 10}, {"limit": 10}, [], ""),
-    ],
-)
-async def test_a_shadow_reports_different_outputs_and_errors(
-    old: Any, new: Any, differences: list[str], expected_text: str
-) -> None:
-    async with Harness(summing(**old), allow_dead_letters=True) as harness:
-        await deliver(harness, Paid(who="a", cents=100))
-        report = (await run_shadow(harness, summing(**new), summing(**old), Paid(who="a", cents=3))).report
-    assert (report.compared, report.differing) == (1, bool(differences))
-    assert [(difference.what, difference.where[-2:]) for difference in report.differences] == [
-        (what, ":1") for what in differences
-    ]
-    assert expected_text in str(report.differences)

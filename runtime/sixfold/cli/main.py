@@ -218,7 +218,7 @@ _NAMES_COLUMNS = 23
 _UP_DOWN = "Start or stop the whole system."
 _STATUS_TOP = "Show the processes; watch the functions' rate and lag."
 _EVENT_TYPES = "List event types; check and register their schemas."
-_COMPARE = "Compare new code on recorded or live events."
+_COMPARE = "Compare new code on recorded events."
 _PAUSE_RESUME = "Pause or resume a function."
 _REWIND_GROW = "Move a function to other offsets, or more partitions."
 _START_STOP = "Start or stop single processes of the running system."
@@ -261,7 +261,6 @@ COMMANDS = {
     ),
     "record": CommandEntry("sixfold.cli.replay:record", _COMPARE, _FUNCTIONS),
     "replay": CommandEntry("sixfold.cli.replay:replay", _COMPARE, _FUNCTIONS),
-    "shadow": CommandEntry("sixfold.cli.replay:shadow", _COMPARE, _FUNCTIONS),
     "pause": CommandEntry("sixfold.cli.pause:pause_function", _PAUSE_RESUME, _FUNCTIONS),
     "resume": CommandEntry("sixfold.cli.pause:resume_function", _PAUSE_RESUME, _FUNCTIONS),
     "rewind": CommandEntry("sixfold.cli.pause:rewind_function", _REWIND_GROW, _FUNCTIONS),

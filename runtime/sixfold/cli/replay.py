@@ -1,12 +1,9 @@
-"""`sixfold record`, `replay` and `shadow`: record a function's outputs and compare versions."""
+"""`sixfold record` and `replay`: record a function's outputs and compare versions."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import dataclasses
 import re
-import signal
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,19 +14,15 @@ from rich.console import Group
 from rich.text import Text
 
 from sixfold import bus, encryption, user_code
-from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
-from sixfold.cli import base, completion, invoke, output, topics
+from sixfold.cli import base, completion, invoke, topics
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.devtools import recording
 from sixfold.devtools import replay as local_replay
-from sixfold.devtools.replay import Difference
-from sixfold.devtools.shadow import Report, Shadow, generate_run_id
-from sixfold.errors import UsageError, unknown_name_error
-from sixfold.process import Process
+from sixfold.errors import UsageError
 
 # `sixfold record`: writes a function's inputs and outputs, or the records of a topic, to a file.
 
@@ -233,101 +226,4 @@ def format_difference(difference: local_replay.Difference) -> Text:
     for sign, items, style in (("-", difference.expected, "red"), ("+", difference.actual, "green")):
         for item in items:
             text.append(f"\n  {sign} {msgspec.json.encode(item).decode()}", style=style)
-    return text
-
-
-# `sixfold shadow`: runs a new version of a function on live traffic, and compares the outputs.
-
-IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
-
-
-@command()
-def shadow(
-    ctx: typer.Context,
-    new: Annotated[str, typer.Argument(help="The new version: MODULE:FUNCTION or FILE.py:FUNCTION.")],
-    against: Annotated[str, typer.Option("--against", help="Name of the running function.")],
-    count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after this many compared records.")] = None,
-    seconds: Annotated[float | None, typer.Option("--duration-s", min=0.1, help="Stop after this time.")] = None,
-    identifier: Annotated[
-        str | None,
-        typer.Option("--id", help="Suffix of its consumer group NAME.shadow.ID.", show_default="the current time"),
-    ] = None,
-    as_json: output.JsonOption = False,
-) -> Result:
-    """Run a new version of a function on live traffic and report where its outputs would differ.
-
-    It writes nothing to the bus. Runs until --count, --duration-s or Ctrl-C. Exit code 1 on a difference.
-
-    The handler's resources are real. A function with an inbox is rejected.
-
-    Example:  sixfold shadow examples/01-minimal/orders.py:accept --against accept --count 1000
-    """
-    if not user_code.is_reference(new) and not user_code.is_module(new, base.get_catalog(ctx)):
-        raise UsageError(f"{new} is not a new version; expected FILE.py:FUNCTION or MODULE:FUNCTION")
-    if identifier is not None and not IDENTIFIER.fullmatch(identifier):
-        raise UsageError(f"--id {identifier!r}: expected up to 64 letters, digits, - and _")
-    version = invoke.resolve_function(ctx, new)
-    invoke.print_resources_note(version)
-    report = base.run(_run_shadow(ctx, version, against, count, seconds, identifier, as_json=as_json))
-    counts = {name: getattr(report, name) for name in ("handled", "compared", "skipped", "differing", "waiting")}
-    data = {"function": against, **counts, "differences": report.differences}
-    return Result(data, _format_shadow_summary(counts), exit_code=1 if report.differing else 0)
-
-
-async def _run_shadow(
-    ctx: typer.Context,
-    new: AnyFunction,
-    against: str,
-    count: int | None,
-    seconds: float | None,
-    identifier: str | None,
-    *,
-    as_json: bool,
-) -> Report:
-    catalog = base.get_catalog(ctx)
-    # If the running function is unknown here, use the declaration of its new version, with the other name.
-    running = catalog.functions.get(against) or dataclasses.replace(new, name=against)
-    registry = load_catalog([running, new, *catalog.user_functions]).registry
-    stopping = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for signal_number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signal_number, stopping.set)
-    if seconds is not None:
-        loop.call_later(seconds, stopping.set)
-    async with base.process(ctx) as cli_process:
-        if against not in catalog.functions and not await cli_process.require_bus().committed(against):
-            raise unknown_name_error(
-                "function", against, catalog.functions, "start it first (`sixfold functions list --all` lists all)"
-            )
-        process = Process(name="shadow", data_dir=cli_process.data_dir, registry=registry, bus=cli_process.bus)
-        name = identifier or generate_run_id(clocks.SystemClock())
-        shadow_run = Shadow(
-            new,
-            running,
-            process,
-            identifier=name,
-            on_start=lambda: output.errors.print(
-                f"shadow: {shadow_run.group} is comparing", highlight=False, soft_wrap=True
-            ),
-            on_difference=lambda difference: None if as_json else _print_difference(difference),
-        )
-        try:
-            with Wait(f"waiting for events that {against} handles; stop with Ctrl-C", is_endless=True):
-                return await shadow_run.run(stopping, count=count)
-        finally:
-            await process.resources.close()
-
-
-def _print_difference(difference: Difference) -> None:
-    output.print_view(format_difference(difference))
-
-
-def _format_shadow_summary(counts: dict[str, Any]) -> Text:
-    text = Text(f"{counts['compared']:,} records compared: ")
-    if counts["differing"]:
-        text.append(f"{counts['differing']:,} differ", style="bold red")
-    else:
-        text.append("no difference", style="green")
-    if counts["waiting"]:
-        text.append(f"; {counts['waiting']:,} more were not handled by the running version yet")
     return text

@@ -1,1 +1,1 @@
-"""Runs functions on real records without side effects: invoke, record, replay, shadow."""
+"""Runs functions on real records without side effects: invoke, record, replay."""

@@ -1,6 +1,6 @@
 """Calls a function as a worker does, but without publishing, storing or committing. Returns the results.
 
-Used by the commands `sixfold invoke`, `replay` and `shadow`. A call sees the table rows of earlier calls if their
+Used by the commands `sixfold invoke` and `replay`. A call sees the table rows of earlier calls if their
 results were passed to the method `DryRun.commit`. External side effects of a handler (files, calls to other systems) do
 happen, and failed attempts are not retried. An inbox commits only for Lambda's Invoke, which is a real delivery.
 """

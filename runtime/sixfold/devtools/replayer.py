@@ -1,4 +1,4 @@
-"""Handles a series of records as a worker would, on a copy of the tables. `replay`, `shadow` and `tables repair` use it."""
+"""Handles a series of records as a worker would, on a copy of the tables. `replay` and `tables repair` use it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`sixfold invoke`, `record`, `replay`, `shadow` and `topics`."""
+"""`sixfold invoke`, `record`, `replay` and `topics`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ import stat
 from pathlib import Path
 
 import pytest
-from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, running
-from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, running
 
 from sixfold import bus
 
@@ -95,20 +94,6 @@ def test_a_recording_is_replayed_and_shows_changed_outputs(sixfold: Sixfold, app
     assert "--update" in elsewhere.run_failing(*args, *expected, code=2)
     elsewhere.run_ok(*args, *expected, "--update")
     elsewhere.run_ok(*args, *expected)
-
-
-@pytest.mark.slow
-@pytest.mark.integrity
-def test_shadow_shows_where_a_new_version_differs_and_emits_nothing(sixfold: Sixfold, app: list[str]) -> None:
-    new = sixfold.data_dir.parent / "orders_2.py"
-    new.write_text(ORDERS.replace("order_id=order.order_id", "order_id=order.order_id.upper()"))
-    with running(sixfold, "run", str(sixfold.app), ready="ready"):
-        shadow = sixfold.start(*app, "shadow", f"{new}:accept", "--against", "accept", "--count", "1")
-        read_until(shadow, "is comparing")
-        sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
-        output, _ = shadow.communicate(timeout=HANG_TIMEOUT_S)
-    assert (shadow.returncode, '+ {"topic":"order.accepted"' in output) == (1, True), output
-    assert sixfold.json(*app, "tail", "order.accepted")["data"] == {"order_id": "o-1"}
 
 
 OWNED = ("accept.retry", "accept.totals.changelog")

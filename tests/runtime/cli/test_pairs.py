@@ -189,18 +189,6 @@ def test_replay_reports_differences_and_changes_nothing(shop: Shop, tmp_path: Pa
     assert shop.read_state() == state
 
 
-@checks({"shadow": "The handler's resources are real. A function with an inbox is rejected"})
-def test_shadow_reports_differences_and_changes_nothing(shop: Shop) -> None:
-    for name, reason in (("book", "without an inbox"), ("relay", "found the relay"), ("count", 'ordering="time"')):
-        command = ("shadow", f"{shop.file}:{name}", "--against", name, "--duration-s", "1")
-        assert reason in shop.call(*shop.app, *command, code=2)
-    shadow = shop.sixfold.start("shadow", f"{shop.new_file}:charge", "--against", "charge", "--count", "1")
-    assert "resources are real" in read_until(shadow, "is comparing")
-    shop.order()
-    assert "1 differ" in read_until(shadow, "compared")
-    shop.wait_for_orders()
-
-
 @checks({"workflows check": "No step runs, and nothing is changed", "workflows cancel": "can undo its steps"})
 def test_a_check_runs_no_step_and_a_cancellation_undoes_once(shop: Shop) -> None:
     state = shop.read_state()
