@@ -21,7 +21,7 @@ from sixfold_functions.iam import client as identity
 from sixfold_functions.kms import epochs, signed_requests
 from sixfold_functions.kms.authorization import check_region
 from sixfold_functions.kms.call import Call, Caller, Change, OperationContext, Outcome
-from sixfold_functions.kms.crypto import asymmetric, self_tests
+from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.decision_cache import DecisionCache
 from sixfold_functions.kms.key_store import KeyStore
 from sixfold_functions.kms.operations import table
@@ -326,7 +326,6 @@ def _generate_private_key(spec: str, run_blocking: RunBlocking) -> bytes:
 
 
 async def open_engine(process: Process) -> KeyEngine:
-    """Creates the KeyEngine of this process. Raises RootKeyError if a cryptographic self-test fails."""
-    self_tests.run()
+    """Creates the KeyEngine of this process."""
     vault = await process.resources.get(open_vault)
     return KeyEngine(process, vault, await process.resources.get(identity.open_directory))

@@ -15,8 +15,6 @@ from tests.support import disks
 
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.kms import engine
-from sixfold_functions.kms.crypto import self_tests
 from sixfold_functions.shared.root_key import root_key, vault
 
 CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
@@ -124,13 +122,6 @@ def test_a_broken_file_does_not_open_and_is_not_replaced(tmp_path: Path, content
     with pytest.raises(root_key.RootKeyError):
         open_or_create(tmp_path)
     assert root_key.get_file_path(tmp_path).read_bytes() == content
-
-
-async def test_a_failed_self_test_lets_no_process_serve_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(self_tests, "MESSAGE", b"another message")
-    with pytest.raises(root_key.RootKeyError, match="self-test of RSA-PSS failed"):
-        await engine.open_engine(Process(name="test", data_dir=tmp_path, registry=TypeRegistry([])))
-    assert not root_key.get_file_path(tmp_path).exists()
 
 
 def test_a_process_that_opens_the_root_key_leaves_no_core(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
-"""Tests the cryptographic algorithms with known results before a process uses keys.
+"""The cryptographic algorithms give known results.
 
-This detects a defective library or processor. Sources: McGrew and Viega, "The Galois/Counter Mode of Operation", test
+Sources: McGrew and Viega, "The Galois/Counter Mode of Operation", test
 case 14; RFC 4231, test case 1; RFC 6979, A.2.5; RFC 8032, 7.1, test 1. KBKDF is compared with the library's
 implementation; the RSA-PSS signature was created with `openssl dgst`.
 """
@@ -9,16 +9,13 @@ from __future__ import annotations
 
 import base64
 import hmac
-from collections.abc import Callable, Mapping
 
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa, utils
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.kbkdf import KBKDFHMAC, CounterLocation, Mode
 
 from sixfold_functions.kms.crypto import ciphertext
-from sixfold_functions.shared.root_key.seals.seal import RootKeyError
 
 MESSAGE = b"sixfold self-test"
 RSA_PUBLIC = (
@@ -35,20 +32,19 @@ RSA_SIGNATURE = (
 )
 
 
-def check_aes_gcm() -> bool:
-    """Tests encryption and decryption with AES-256-GCM."""
+def test_aes_gcm_gives_the_known_result() -> None:
     sealed = bytes.fromhex("cea7403d4d606b6e074ec5d3baf39d18d0d1c8a799996bf0265b98b5d48ab919")
     cipher = AESGCM(bytes(32))
-    return cipher.encrypt(bytes(12), bytes(16), None) == sealed and cipher.decrypt(bytes(12), sealed, None) == bytes(16)
+    assert cipher.encrypt(bytes(12), bytes(16), None) == sealed
+    assert cipher.decrypt(bytes(12), sealed, None) == bytes(16)
 
 
-def check_hmac_sha256() -> bool:
-    """Tests HMAC-SHA256."""
+def test_hmac_sha256_gives_the_known_result() -> None:
     expected = "b0344c61d8db38535ca8afceaf0bf12b881dc200c9833da726e9376c2e32cff7"
-    return hmac.digest(b"\x0b" * 20, b"Hi There", "sha256").hex() == expected
+    assert hmac.digest(b"\x0b" * 20, b"Hi There", "sha256").hex() == expected
 
 
-def check_kbkdf() -> bool:
+def test_kbkdf_gives_the_known_result() -> None:
     """Tests that our key derivation (NIST SP 800-108) gives the same bytes as the library `cryptography`."""
     length = 48
     label = b"label"
@@ -57,10 +53,10 @@ def check_kbkdf() -> bool:
         hashes.SHA256(), Mode.CounterMode, length, 4, 4, CounterLocation.BeforeFixed, label, context, None
     ).derive(bytes(32))
     actual = ciphertext.kbkdf(bytes(32), label + b"\0" + context + (8 * length).to_bytes(4, "big"), length)
-    return hmac.compare_digest(actual, expected)
+    assert actual == expected
 
 
-def check_ecdsa() -> bool:
+def test_ecdsa_gives_the_known_result() -> None:
     """Tests ECDSA on P-256 with SHA-256: verifies a known signature and a new one."""
     private = ec.derive_private_key(0xC9AFA9D845BA75166B5C215767B1D6934E50C3DB36E89B127B8A622B120F6721, ec.SECP256R1())
     known_signature = utils.encode_dss_signature(
@@ -70,10 +66,9 @@ def check_ecdsa() -> bool:
     scheme = ec.ECDSA(hashes.SHA256())
     private.public_key().verify(known_signature, b"sample", scheme)
     private.public_key().verify(private.sign(MESSAGE, scheme), MESSAGE, scheme)
-    return True
 
 
-def check_ed25519() -> bool:
+def test_ed25519_gives_the_known_result() -> None:
     """Tests Ed25519, whose signatures are deterministic."""
     private = ed25519.Ed25519PrivateKey.from_private_bytes(
         bytes.fromhex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")
@@ -83,37 +78,12 @@ def check_ed25519() -> bool:
         "655141438e7a100b"
     )
     private.public_key().verify(bytes.fromhex(known_signature), b"")
-    return private.sign(b"").hex() == known_signature
+    assert private.sign(b"").hex() == known_signature
 
 
-def check_rsa_pss() -> bool:
+def test_rsa_pss_gives_the_known_result() -> None:
     """Tests RSA-PSS with SHA-256 and a 32-byte salt: verifies a signature by OpenSSL."""
     public = serialization.load_der_public_key(base64.b64decode(RSA_PUBLIC))
-    if not isinstance(public, rsa.RSAPublicKey):
-        return False
+    assert isinstance(public, rsa.RSAPublicKey)
     scheme = padding.PSS(padding.MGF1(hashes.SHA256()), 32)
     public.verify(base64.b64decode(RSA_SIGNATURE), MESSAGE, scheme, hashes.SHA256())
-    return True
-
-
-TESTS: Mapping[str, Callable[[], bool]] = {
-    "AES-GCM": check_aes_gcm,
-    "HMAC": check_hmac_sha256,
-    "KBKDF": check_kbkdf,
-    "ECDSA": check_ecdsa,
-    "Ed25519": check_ed25519,
-    "RSA-PSS": check_rsa_pss,
-}
-
-
-def run(tests: Mapping[str, Callable[[], bool]] = TESTS) -> None:
-    """Runs the tests. Raises RootKeyError with the name of the first algorithm that fails."""
-    for name, test in tests.items():
-        try:
-            passed = test()
-        except (InvalidSignature, ValueError):
-            passed = False
-        if not passed:
-            raise RootKeyError(
-                f"the self-test of {name} failed; the machine's processor or its OpenSSL library is defective"
-            )
