@@ -19,9 +19,7 @@ MODEL ?=
 BUS ?= embedded
 MINUTES ?= 10
 TARGETS ?=
-TURNS ?= 5
 ONLY ?=
-COMPARE ?=
 SEED ?= 1
 FAULTS_S ?= 0
 SCENARIOS ?=
@@ -47,7 +45,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench screenshots compare simulate fuzz docs site clean
+.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench screenshots simulate fuzz docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -140,9 +138,6 @@ bench: $(STAMP) ## Measure the log and the volume, or one subject (NAME=mysql, r
 
 screenshots: $(STAMP) ## Regenerate the pictures of the dashboard in docs/images, by running its tests in Chromium
 	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/dashboard/test_browser.py tests/dashboard/test_workflows.py tests/dashboard/test_releases.py
-
-compare: $(STAMP) ## Measure this checkout against another revision (REV=main; commits and appends with BUS=kafka, or NAME=kms; TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
-	$(BIN)/python -m bench.compare $(REV) $(NAME) --bus $(BUS) --turns $(TURNS) --only=$(ONLY) --mode=$(COMPARE)
 
 # The simulations by MODEL: a module with its options. docs/internals/tests.md says what each checks.
 SEED_OPTIONS = --first $(FIRST) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(MUTATION),--mutation $(MUTATION))

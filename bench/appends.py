@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from bench import load
-from bench.compare.work import log_work, measures
+from bench.parts import measures
 from sixfold.bus import Bus
 from sixfold.catalog import Catalog, load_catalog
 from sixfold_functions.volume.capability import capability as volume
@@ -33,7 +33,6 @@ async def appends(bus: Bus, directory: Path, *, seconds: float = 4.0) -> dict[st
     }
 
 
-@log_work("append")
 async def run(writer: VolumeWriter, *, tasks: int, seconds: float) -> list[float]:
     """Milliseconds of each append."""
     latencies_ms: list[float] = []

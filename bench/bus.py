@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from bench import load
-from bench.compare.work import measures
+from bench.parts import measures
 from bench.processes import background, finish, role, start
 from sixfold.bus import Bus, TopicSpec
 

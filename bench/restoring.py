@@ -12,7 +12,6 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.compare.work import log_work
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
@@ -44,7 +43,6 @@ def batches(payload_bytes: int, record_bytes: int) -> Iterator[BackupBatch]:
         lsn = last_lsn + 1
 
 
-@log_work("restore")
 async def restore_1gb_s(
     directory: Path, *, payload_bytes: int = GIGABYTE, record_bytes: int = RECORD_BYTES
 ) -> dict[str, float]:

@@ -13,7 +13,6 @@ from typing import Any
 import uvloop
 
 from bench import load
-from bench.compare.work import log_work
 from sixfold import Context, function
 from sixfold.bus import Bus, open_bus
 from sixfold.process import Process
@@ -24,7 +23,6 @@ BATCH = 500
 TASKS = 32
 
 
-@log_work("publish_batch")
 async def publish_batches(bus: Bus, count: int) -> dict[str, float]:
     """Publish `count` readings in batches of 500, two on the way at a time; encoding is part of the time."""
     start_s = time.perf_counter()
@@ -37,7 +35,6 @@ async def publish_batches(bus: Bus, count: int) -> dict[str, float]:
     return {"per_s": count / (time.perf_counter() - start_s)}
 
 
-@log_work("publish_awaited")
 async def publish_awaited(bus: Bus, count: int) -> dict[str, float]:
     """32 tasks publish one reading at a time and wait for each."""
 
@@ -55,7 +52,6 @@ async def count_committed(bus: Bus) -> int:
     return sum((await bus.committed(load.noop.name)).values())
 
 
-@log_work("consume")
 async def consume(bus: Bus, directory: Path, count: int) -> dict[str, float]:
     """A worker runs a no-op function over `count` readings that lie there; done when all offsets are committed."""
     process = Process(name="bench", data_dir=directory, registry=TypeRegistry([load.Reading]), bus=bus)
@@ -95,7 +91,6 @@ async def handle(bus: Bus, directory: Path, count: int) -> dict[str, float]:
     }
 
 
-@log_work("latency")
 async def pace(bus: Bus, count: int) -> dict[str, float]:
     """Publish 100 readings a second, each on its own tick."""
     start_s = time.perf_counter()

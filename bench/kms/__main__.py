@@ -14,7 +14,6 @@ from typing import Any
 
 import uvloop
 
-from bench.compare.work import log_work
 from bench.kms import servers
 from bench.kms.job import Job
 from bench.runtime import rounds, scale
@@ -33,7 +32,6 @@ CLIENT_TIMEOUT_S = 60.0
 Server = Callable[[], AbstractAsyncContextManager[Job]]
 
 
-@log_work("wrapped")
 async def run_program(*command: str, line: str = "") -> dict[str, Any]:
     """The JSON line of a Python program, which gets `line` by standard input. Raises SideError."""
     process = await asyncio.create_subprocess_exec(

@@ -10,7 +10,6 @@ import time
 
 import uvloop
 
-from bench.compare.work import log_work
 from bench.kms.job import Job, read_job
 from bench.kms.signed import Signer
 from bench.load import percentile
@@ -37,7 +36,6 @@ class Clients:
         self._counting = False
         self.latencies_ms: list[float] = []
 
-    @log_work("data_keys")
     async def run(self) -> float:
         """Warm up, then count; how many seconds were counted. Raises ValueError for an invalid response."""
         job = self.job

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 
-from bench.compare.work import log_work
 from bench.runtime import load, rounds
 from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
@@ -29,7 +28,6 @@ async def publishing(lab: Lab) -> Outcome:
     return outcome
 
 
-@log_work("published")
 async def _rate(lab: Lab, side: str, mode: str) -> float:
     topic = lab.name("published")
     count = lab.scale.records(RECORDS)

@@ -9,7 +9,6 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.compare.work import log_work
 from bench.runtime import load, rounds
 from bench.runtime.job import REPORT_EVERY
 from bench.runtime.lab import Lab
@@ -39,7 +38,6 @@ async def restarts(lab: Lab) -> Outcome:
     return outcome
 
 
-@log_work("restart")
 async def _restart_s(url: str, directory: Path, topic: str) -> float:
     command = [sys.executable, "-m", "sixfold", "--data-dir", str(directory), "--bus", url]
     command += ["run", "bench/runtime/restarting.py"]

@@ -19,7 +19,6 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.compare.work import log_work
 from bench.runtime import environments, load
 from bench.runtime.job import Job
 from bench.runtime.lab import Lab
@@ -150,7 +149,6 @@ async def run(lab: Lab, side: str, work: Job, *, first: int = 0) -> Run:
     return Run(count / (end_s - result["first_s"]), result.get("cpu_s", 0.0) / count, result.get("piece_s", 0.0))
 
 
-@log_work("handled")
 async def rate(lab: Lab, side: str, work: Job, *, first: int = 0) -> float:
     """Records a second of one `run`."""
     return (await run(lab, side, work, first=first)).per_s

@@ -12,7 +12,6 @@ import sys
 import time
 from typing import NamedTuple
 
-from bench.compare.work import log_work
 from bench.load import percentile
 from bench.runtime import rounds
 from bench.runtime.lab import Lab
@@ -64,7 +63,6 @@ class Lag(NamedTuple):
     """Acknowledged."""
 
 
-@log_work("replica_lag")
 async def measure_lag(test_volume: Volume, *, per_s: int, seconds: float) -> Lag:
     """Of every append but the first. Raises SideError where the replica lacks one."""
     job = test_volume.job()

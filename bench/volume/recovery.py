@@ -6,7 +6,6 @@ import functools
 import signal
 import time
 
-from bench.compare.work import log_work
 from bench.runtime import rounds
 from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
@@ -30,7 +29,6 @@ async def recovery(lab: Lab, broker: int | None) -> Outcome:
     return outcome
 
 
-@log_work("recovery")
 async def recovery_s(test_volume: Volume, *, under_load_s: float = UNDER_LOAD_S) -> float:
     """Of one writer. Raises SideError where its successor has not got all that was acknowledged."""
     async with test_volume.writing(clients=(CLIENTS,), say_s=REPORT_INTERVAL_S) as (running, _):
