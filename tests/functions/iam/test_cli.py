@@ -70,19 +70,18 @@ async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) 
     sts = principals.client(system, "sts", key)
     assert (await call(sts.get_caller_identity))["Arn"].endswith(":user/alice")
     await run_json(system, "iam", "users", "put-policy", "alice", "all", str(policy))
-    assert (await run_json(system, "iam", "users", "list-policies", "alice")) == [
-        {"PolicyName": "all", "Kind": "inline"}
-    ]
-    assert (await run_json(system, "iam", "users", "show-policy", "alice", "all"))["Statement"] == [ALLOW_ALL]
+    iam = await principals.operator(system)
+    shared = (await call(iam.create_policy, PolicyName="shared", PolicyDocument=policy.read_text()))["Policy"]
+    await call(iam.attach_user_policy, UserName="alice", PolicyArn=shared["Arn"])
     user = await run_json(system, "iam", "users", "show", "alice")
-    assert (user["Policies"], len(user["AccessKeys"])) == (["all"], 1)
-    assert (await run_json(system, "iam", "users", "list-keys", "alice"))[0]["LastService"] == "sts"
+    assert {name: document["Statement"] for name, document in user["Policies"].items()} == {"all": [ALLOW_ALL]}
+    assert user["AttachedPolicies"] == [{"PolicyName": "shared", "PolicyArn": shared["Arn"]}]
+    assert [shown_key["LastService"] for shown_key in user["AccessKeys"]] == ["sts"]
     await run_json(system, "iam", "users", "disable-key", "alice", key["AccessKeyId"])
     assert (await rejected(sts.get_caller_identity))[1] == 403
     await run_json(system, "iam", "users", "enable-key", "alice", key["AccessKeyId"])
     conflict = await run_command(system, "iam", "users", "delete", "alice")
     assert (conflict.exit_code, "DeleteConflict: " in conflict.output) == (1, True)
-    iam = await principals.operator(system)
     await call(iam.create_group, GroupName="team")
     await call(iam.add_user_to_group, GroupName="team", UserName="alice")
     await run_json(system, "iam", "users", "delete", "alice", "--force")
@@ -104,7 +103,7 @@ async def test_role_is_created_its_trust_replaced_and_its_sessions_revoked(syste
     assert (row["Arn"], row["Trusts"]) == (role["Arn"], [f"{principals.ACCOUNT}:user/bob"])
     await run_json(system, "iam", "users", "delete", "bob")
     assert (await run_json(system, "iam", "roles", "list"))[0]["Trusts"][0].startswith("AIDA")
-    assert (await run_json(system, "iam", "roles", "show-policy", "reader", "own"))["Statement"] == [ALLOW_ALL]
+    assert (await run_json(system, "iam", "roles", "show", "reader"))["Policies"]["own"]["Statement"] == [ALLOW_ALL]
     assume_role = principals.client(system, "sts", key).assume_role
     names = {"RoleArn": role["Arn"], "RoleSessionName": "batch"}
     assert (await rejected(assume_role, **names))[0] == "AccessDenied"
@@ -116,7 +115,8 @@ async def test_role_is_created_its_trust_replaced_and_its_sessions_revoked(syste
     system.clock.ahead_s += 2
     assert (await rejected(kms.list_keys))[0] == "AccessDeniedException"
     assert await call(principals.client(system, "kms", (await call(assume_role, **names))["Credentials"]).list_keys)
-    assert (await run_json(system, "iam", "roles", "show", "reader"))["Policies"] == ["AWSRevokeOlderSessions", "own"]
+    policies = (await run_json(system, "iam", "roles", "show", "reader"))["Policies"]
+    assert list(policies) == ["AWSRevokeOlderSessions", "own"]
     await run_json(system, "iam", "roles", "delete", "reader", "--force")
     assert await run_json(system, "iam", "roles", "list") == []
 

@@ -68,7 +68,7 @@ RECORDED_COMMANDS = (
     "releases show greeter",
     "kms list-keys",
     "iam roles show reader",
-    "iam users list-keys ada",
+    "iam users show ada",
     "git log site",
     "pr show 1 --repository site",
     "pipeline list",

@@ -10,7 +10,7 @@ import typer
 
 from sixfold import errors
 from sixfold.cli import base
-from sixfold.cli.command import Result, command, table
+from sixfold.cli.command import Result, command
 from sixfold_functions.iam import policy_check
 from sixfold_functions.shared.aws import gateway_client
 from sixfold_functions.shared.policy import document
@@ -48,17 +48,22 @@ def warn_about_denies(text: str) -> None:
         typer.echo(f"warning: {problem}", err=True)
 
 
+async def fetch_policies(ctx: typer.Context, kind: str, name: str) -> dict[str, Any]:
+    """Returns the documents of the inline policies of a "User" or "Role" by name, and its attached policies."""
+    noun = kind.lower()
+    owner = {f"{kind}Name": name}
+    documents = {}
+    for policy in (await call_iam(ctx, f"list_{noun}_policies", **owner))["PolicyNames"]:
+        response = await call_iam(ctx, f"get_{noun}_policy", **owner, PolicyName=policy)
+        documents[policy] = response["PolicyDocument"]
+    attached = await call_iam(ctx, f"list_attached_{noun}_policies", **owner)
+    return {"Policies": documents, "AttachedPolicies": attached["AttachedPolicies"]}
+
+
 def add_policy_commands(app: typer.Typer, kind: str) -> None:
-    """Adds commands to `app` that list, put, show and delete policies. `kind` is their owner: "User" or "Role"."""
+    """Adds commands to `app` that put and delete policies. `kind` is their owner: "User" or "Role"."""
     noun = kind.lower()
     member = f"{kind}Name"
-
-    async def list_policies(ctx: typer.Context, name: NameArgument) -> Result:
-        names = (await call_iam(ctx, f"list_{noun}_policies", **{member: name}))["PolicyNames"]
-        attached = (await call_iam(ctx, f"list_attached_{noun}_policies", **{member: name}))["AttachedPolicies"]
-        rows = [{"PolicyName": policy_name, "Kind": "inline"} for policy_name in names]
-        rows += [{"PolicyName": attachment["PolicyName"], "Kind": attachment["PolicyArn"]} for attachment in attached]
-        return Result(rows, table(rows, {"policy": "PolicyName", "kind": "Kind"}))
 
     async def put(
         ctx: typer.Context,
@@ -72,10 +77,6 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
         summary = {member: name, "PolicyName": policy}
         return Result(summary, f"Policy {policy} of {noun} {name} is stored.")
 
-    async def get(ctx: typer.Context, name: NameArgument, policy: PolicyArgument) -> Result:
-        response = await call_iam(ctx, f"get_{noun}_policy", **{member: name}, PolicyName=policy)
-        return build_document_result(response["PolicyDocument"])
-
     async def delete(ctx: typer.Context, name: NameArgument, policy: PolicyArgument) -> Result:
         await call_iam(ctx, f"delete_{noun}_policy", **{member: name}, PolicyName=policy)
         summary = {member: name, "PolicyName": policy}
@@ -83,9 +84,7 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
 
     example = "alice" if kind == "User" else "reader"
     for command_name, function, summary, example_args in (
-        ("list-policies", list_policies, f"List the policies of a {noun}.", ""),
         ("put-policy", put, f"Add or replace a policy of a {noun}.", " payments policy.json"),
-        ("show-policy", get, f"Print a policy of a {noun}.", " payments"),
         ("delete-policy", delete, f"Delete a policy of a {noun}.", " payments"),
     ):
         help_text = f"{summary}\n\nExample:  sixfold iam {noun}s {command_name} {example}{example_args}"

@@ -151,12 +151,12 @@ def _list_trusted_principals(policy: dict[str, Any]) -> set[str]:
 
 @command(app)
 async def show(ctx: typer.Context, name: NameArgument) -> Result:
-    """Print a role, its trust policy and the names of its permission policies.
+    """Print a role, its trust policy and its permission policies.
 
     Example:  sixfold iam roles show reader
     """
     role = (await call_iam(ctx, "get_role", RoleName=name))["Role"]
-    role["Policies"] = (await call_iam(ctx, "list_role_policies", RoleName=name))["PolicyNames"]
+    role |= await common.fetch_policies(ctx, "Role", name)
     return common.build_document_result(role)
 
 

@@ -46,13 +46,17 @@ async def list_users(ctx: typer.Context) -> Result:
 
 @command(app)
 async def show(ctx: typer.Context, name: NameArgument) -> Result:
-    """Print a user, its access keys and the names of its policies.
+    """Print a user, its access keys with their last use, and its policies.
 
     Example:  sixfold iam users show alice
     """
     user = (await call_iam(ctx, "get_user", UserName=name))["User"]
     user["AccessKeys"] = (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]
-    user["Policies"] = (await call_iam(ctx, "list_user_policies", UserName=name))["PolicyNames"]
+    for key in user["AccessKeys"]:
+        response = await call_iam(ctx, "get_access_key_last_used", AccessKeyId=key["AccessKeyId"])
+        last_use = response["AccessKeyLastUsed"]
+        key |= {"LastUsed": last_use.get("LastUsedDate", ""), "LastService": last_use["ServiceName"]}
+    user |= await common.fetch_policies(ctx, "User", name)
     return common.build_document_result(user)
 
 
@@ -109,28 +113,6 @@ async def create_key(
         raise
     summary = {"AccessKeyId": key_id, "UserName": name, "file": str(out)}
     return Result(summary, f"Access key {key_id} is stored in {out}.")
-
-
-@command(app, "list-keys")
-async def list_keys(ctx: typer.Context, name: NameArgument) -> Result:
-    """List the access keys of a user with their last use.
-
-    Example:  sixfold iam users list-keys alice
-    """
-    rows = (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]
-    for row in rows:
-        last_use = (await call_iam(ctx, "get_access_key_last_used", AccessKeyId=row["AccessKeyId"]))[
-            "AccessKeyLastUsed"
-        ]
-        row |= {"LastUsed": last_use.get("LastUsedDate", ""), "LastService": last_use["ServiceName"]}
-    columns = {
-        "key": "AccessKeyId",
-        "status": "Status",
-        "created": "CreateDate",
-        "used": "LastUsed",
-        "for": "LastService",
-    }
-    return Result(rows, table(rows, columns))
 
 
 @command(app, "disable-key")
