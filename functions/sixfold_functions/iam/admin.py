@@ -54,7 +54,7 @@ async def register_issuer(
         if (await read_directory(process)).versions[event.entry] > version + 1:
             raise errors.UsageError(
                 f"another machine changed the issuer {url} at the same time, so one change may be lost; "
-                f"check it with: sixfold iam issuers show {url}"
+                "check it with: sixfold iam issuers list"
             )
 
 

@@ -22,7 +22,7 @@ from sixfold.cli.main import app
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import client as iam
 from sixfold_functions.iam import development_issuer
-from sixfold_functions.iam.directory import read_directory
+from sixfold_functions.iam.directory import format_issuer_arn, read_directory
 from sixfold_functions.shared.policy import condition_keys
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -153,20 +153,27 @@ async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp
 
 async def test_an_issuer_is_registered_by_its_url(system: System, tmp_path: Path) -> None:
     url = "https://login.example.com"
+
+    async def list_issuers() -> list[Any]:
+        return [issuer for issuer in await run_json(system, "iam", "issuers", "list") if issuer["Url"] == url]
+
     await run_json(system, "iam", "issuers", "create", url, "--audience", "sixfold")
-    await run_json(system, "iam", "issuers", "add-audience", url, "batch")
-    await run_json(system, "iam", "issuers", "remove-audience", url, "sixfold")
-    assert (await run_json(system, "iam", "issuers", "show", url))["ClientIDList"] == ["batch"]
+    iam = await principals.operator(system)
+    provider = {"OpenIDConnectProviderArn": format_issuer_arn(url)}
+    await call(iam.add_client_id_to_open_id_connect_provider, **provider, ClientID="batch")
+    await call(iam.remove_client_id_from_open_id_connect_provider, **provider, ClientID="sixfold")
+    assert [row["ClientIDList"] for row in await list_issuers()] == [["batch"]]
     keys = tmp_path / "jwks.json"
     keys.write_text(development_issuer.create(tmp_path, "elsewhere"))
     await run_json(system, "iam", "issuers", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
     await run_json(system, "iam", "issuers", "create", url, "--audience", "sixfold", "--jwks", str(keys))
     directory = await read_directory(system.process)  # the list may lag behind --jwks
-    [row] = [issuer for issuer in await run_json(system, "iam", "issuers", "list") if issuer["Url"] == url]
+    [row] = await list_issuers()
     assert (row["ClientIDList"], len(directory.issuers[url].keys.keys)) == (["sixfold"], 1)
-    assert (await run_json(system, "iam", "issuers", "show", url))["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]
+    assert row["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]
+    assert "sixfold:once=true" in (await run_command(system, "iam", "issuers", "list")).output
     await run_json(system, "iam", "issuers", "delete", url)
-    assert (await run_command(system, "iam", "issuers", "show", url)).exit_code == 1
+    assert await list_issuers() == []
 
 
 async def test_a_decision_about_a_key_is_explained(system: System) -> None:

@@ -50,7 +50,8 @@ async def create(
 ) -> Result:
     """Register an issuer, so that its tokens are accepted.
 
-    Its public keys are fetched from its own host, unless you specify them with --jwks.
+    Its public keys are fetched from its own host, unless you specify them with --jwks. To change its audiences later,
+    use `aws iam add-client-id-to-open-id-connect-provider` and its counterpart `remove-client-id-from-…`.
 
     Example:  sixfold iam issuers create https://login.example.com --audience sixfold
     """
@@ -90,7 +91,7 @@ async def create_local(
 
 @command(app, "list")
 async def list_issuers(ctx: typer.Context) -> Result:
-    """List issuers and their audiences.
+    """List issuers with their audiences and tags.
 
     Example:  sixfold iam issuers list
     """
@@ -98,17 +99,11 @@ async def list_issuers(ctx: typer.Context) -> Result:
     for provider in (await call_iam(ctx, "list_open_id_connect_providers"))["OpenIDConnectProviderList"]:
         details = await call_iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=provider["Arn"])
         rows.append({**details, **provider, "Url": trust_policy.to_issuer_url(provider["Arn"])})
-    return Result(rows, table(rows, {"issuer": "Url", "audiences": "ClientIDList"}))
+    return Result(rows, table(rows, {"issuer": "Url", "audiences": "ClientIDList", "tags": _format_tags}))
 
 
-@command(app)
-async def show(ctx: typer.Context, url: UrlArgument) -> Result:
-    """Print the details of an issuer.
-
-    Example:  sixfold iam issuers show https://login.example.com
-    """
-    details = await call_iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=format_issuer_arn(url))
-    return common.build_document_result(details)
+def _format_tags(issuer: dict[str, Any]) -> list[str]:
+    return [f"{tag['Key']}={tag['Value']}" for tag in issuer.get("Tags", ())]
 
 
 @command(app)
@@ -119,35 +114,6 @@ async def delete(ctx: typer.Context, url: UrlArgument) -> Result:
     """
     await call_iam(ctx, "delete_open_id_connect_provider", OpenIDConnectProviderArn=format_issuer_arn(url))
     return Result({"Url": url}, f"Tokens of {url} are no longer accepted.")
-
-
-@command(app, "add-audience")
-async def add_audience(
-    ctx: typer.Context, url: UrlArgument, audience: Annotated[str, typer.Argument(help="The `aud`.")]
-) -> Result:
-    """Accept another audience in the tokens of an issuer.
-
-    Example:  sixfold iam issuers add-audience https://login.example.com batch
-    """
-    arn = format_issuer_arn(url)
-    await call_iam(ctx, "add_client_id_to_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience)
-    return Result({"Url": url, "ClientID": audience}, f"Tokens of {url} for {audience} are now accepted.")
-
-
-@command(app, "remove-audience")
-async def remove_audience(
-    ctx: typer.Context, url: UrlArgument, audience: Annotated[str, typer.Argument(help="The `aud`.")]
-) -> Result:
-    """No longer accept an audience in the tokens of an issuer.
-
-    Example:  sixfold iam issuers remove-audience https://login.example.com batch
-    """
-    arn = format_issuer_arn(url)
-    await call_iam(
-        ctx, "remove_client_id_from_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience
-    )
-    summary = {"Url": url, "ClientID": audience}
-    return Result(summary, f"Tokens of {url} for {audience} are no longer accepted.")
 
 
 @command(app, "create-token")
