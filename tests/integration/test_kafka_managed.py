@@ -90,7 +90,7 @@ def test_a_function_runs_with_the_clusters_settings_and_a_second_plan_is_empty(a
     with commands.running(sixfold, *application.run_command, ready="partitions assigned"):
         assert application.count_next() == 1
     application.apply()
-    assert sixfold.json(*application.options, "topics", "plan")["steps"] == []
+    assert sixfold.json(*application.options, "topics", "apply", "--dry-run")["steps"] == []
     assert list_topic_problems(sixfold, *application.options) == []
 
 
@@ -267,4 +267,4 @@ def test_run_up_and_apply_work_under_a_providers_rules(
         problems = list_topic_problems(sixfold, *options)
         assert any("volume.redo (3)" in problem for problem in problems) == (broker_count == 3), problems
         run("topics", "apply", "--all")
-        assert json.loads(run("topics", "plan", "--all", "--json"))["steps"] == []
+        assert json.loads(run("topics", "apply", "--dry-run", "--all", "--json"))["steps"] == []

@@ -93,7 +93,7 @@ class Application:
         return str(response.to_object()["resources"][0]["config_entries"][0]["config_value"])
 
     def plan(self) -> dict[str, Any]:
-        steps = self.sixfold.json(*self.options, "topics", "plan")["steps"]
+        steps = self.sixfold.json(*self.options, "topics", "apply", "--dry-run")["steps"]
         return {step["topic"]: step for step in steps if not step["topic"].startswith("system.")}
 
     def apply(self) -> None:

@@ -108,7 +108,7 @@ async def read_from(event_bus: bus.Bus, position: bus.Position, count: int) -> l
 
 app = typer.Typer(
     help="List, show, create and delete topics; compare them with their declared settings and apply these.",
-    epilog="Example:  sixfold topics plan",
+    epilog="Example:  sixfold topics apply --dry-run",
     no_args_is_help=True,
 )
 
@@ -222,38 +222,21 @@ command(app)(topic_details.show)
 command(app, "delete")(topic_details.delete)
 
 
-@command(app, "plan")
-async def plan(
-    ctx: typer.Context, process: Process, allow_partitions: AllowOption = False, include_all: AllOption = False
+@command(app, "apply")
+async def apply(
+    ctx: typer.Context,
+    process: Process,
+    allow_partitions: AllowOption = False,
+    include_all: AllOption = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the changes.")] = False,
 ) -> Result:
-    """Show which topics are missing, and how existing ones differ from their declarations. Exit code 1 on a conflict.
+    """Create missing topics, and change those that differ from their declarations. A conflict stays, and gives exit code 1.
 
     With --app, these are the topics that `sixfold run` needs for your functions, including the changelogs of
     their tables and timers. The totals count the declared topics as they will be, without replicas.
 
-    Example:  sixfold topics plan
+    Example:  sixfold topics apply --dry-run
     """
-    return await _plan_and_apply(
-        ctx, process, allow_partitions=allow_partitions, include_all=include_all, should_apply=False
-    )
-
-
-@command(app, "apply")
-async def apply(
-    ctx: typer.Context, process: Process, allow_partitions: AllowOption = False, include_all: AllOption = False
-) -> Result:
-    """Execute the changes that `plan` shows. Conflicts are not changed and give exit code 1.
-
-    Example:  sixfold topics apply
-    """
-    return await _plan_and_apply(
-        ctx, process, allow_partitions=allow_partitions, include_all=include_all, should_apply=True
-    )
-
-
-async def _plan_and_apply(
-    ctx: typer.Context, process: Process, *, allow_partitions: bool, include_all: bool, should_apply: bool
-) -> Result:
     bus = process.require_bus()
     catalog = base.get_catalog(ctx)
     existing = await bus.topics()
@@ -286,9 +269,9 @@ async def _plan_and_apply(
         if topic not in declared and not (topic.startswith(owned) and topic.endswith(INTERNAL_TOPIC_SUFFIXES))
     )
     topic_plan = msgspec.structs.replace(topic_plan, unknown=unknown)
-    if should_apply:
+    if not dry_run:
         await planner.apply(bus, topic_plan.todo)
-    view = _render_plan(topic_plan, is_applied=should_apply)
+    view = _render_plan(topic_plan, is_applied=not dry_run)
     return Result(_as_json(topic_plan), view, exit_code=1 if topic_plan.conflicts else 0)
 
 

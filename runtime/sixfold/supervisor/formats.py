@@ -243,7 +243,9 @@ def _check_bus(data_dir: Path, stamp: Stamp | None, catalog: Catalog | None) -> 
         elif conflicts:
             actual, expected = conflicts[0].changes["partitions"]
             detail = f"topic {conflicts[0].topic!r} exists with {actual} partitions, expected {expected}"
-            yield _build_finding(_SETTINGS, "rejected", f"{detail}; `sixfold topics plan --all` shows what can be done")
+            yield _build_finding(
+                _SETTINGS, "rejected", f"{detail}; `sixfold topics apply --dry-run --all` shows what can be done"
+            )
         else:
             yield _build_finding(_SETTINGS, "ok", f"{len(existing)} topics")
         yield _check_events(data_dir, stamp, existing)

@@ -1,6 +1,6 @@
 """The one list of what a function uses on the bus, and the settings that its topics need. Free of I/O.
 
-`list_uses` is the list. The ACLs, `sixfold topics plan`, `sixfold doctor` and the checks of a running function are all
+`list_uses` is the list. The ACLs, `sixfold topics apply --dry-run`, `sixfold doctor` and the checks of a running function are all
 derived from it.
 """
 

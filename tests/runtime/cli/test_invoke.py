@@ -100,10 +100,10 @@ OWNED = ("accept.retry", "accept.totals.changelog")
 """Created by running functions and declared by nobody."""
 
 
-def test_topics_apply_does_what_topics_plan_shows(sixfold: Sixfold, app: list[str]) -> None:
+def test_topics_apply_does_what_its_dry_run_shows(sixfold: Sixfold, app: list[str]) -> None:
     stored = bus.TopicSpec(name="pipeline.events", retention_ms=None)
     sixfold.create_topics(stored, *(bus.TopicSpec(name=name) for name in ("mine", *OWNED)))
-    plan_args = [*app, "topics", "plan", "--all"]
+    plan_args = [*app, "topics", "apply", "--dry-run", "--all"]
     plan = sixfold.json(*plan_args)
     actions = {step["topic"]: step["action"] for step in plan["steps"]}
     assert actions["pipeline.events"] == "change"

@@ -194,7 +194,7 @@ def test_a_global_option_has_the_same_effect_in_every_position(
     """It replaces the value of its variable."""
 
     def insert(*options: str) -> list[str]:
-        args = ["topics", "plan"]
+        args = ["topics", "apply", "--dry-run"]
         return [*args[:position], *options, *args[position:]]
 
     monkeypatch.setenv("SIXFOLD_APP", "missing.py")

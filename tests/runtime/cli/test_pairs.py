@@ -41,7 +41,7 @@ UNRELATED = {
     "schemas": "check diff freeze register",
     "tables": "get list scan",
     "tls": "ca",
-    "topics": "apply create delete list plan show",
+    "topics": "apply create delete list show",
     "workflows": "list show",
     "zones": "promote",
 }

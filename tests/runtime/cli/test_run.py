@@ -37,7 +37,7 @@ def wait_for_accepted(sixfold: Sixfold, count: int) -> list[str]:
 def test_a_function_runs_until_a_signal_and_prints_to_standard_output(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.app.write_text(ORDERS.replace('"""Take an order."""', 'print("shipped", order.order_id, flush=True)'))
     sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
-    planned = {step["topic"] for step in sixfold.json(*app, "topics", "plan")["steps"]}
+    planned = {step["topic"] for step in sixfold.json(*app, "topics", "apply", "--dry-run")["steps"]}
     process = sixfold.start(*app, "run", errors=subprocess.DEVNULL)
     assert read_until(process, "shipped") == "shipped o-1\n"
     assert wait_for_accepted(sixfold, 1) == ["o-1"]

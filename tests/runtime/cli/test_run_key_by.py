@@ -74,7 +74,9 @@ def test_a_function_that_runs_alone_knows_its_application(sixfold: Sixfold, shop
 
 def test_commands_know_the_function_that_key_by_adds(sixfold: Sixfold, shop: str) -> None:
     assert "join.key-by" in sixfold.run_ok("--app", shop, "functions", "list", "--json")
-    assert "join.by-key" in {step["topic"] for step in sixfold.json("--app", shop, "topics", "plan")["steps"]}
+    assert "join.by-key" in {
+        step["topic"] for step in sixfold.json("--app", shop, "topics", "apply", "--dry-run")["steps"]
+    }
     assert "runs in the process of join" in sixfold.run_failing("--app", shop, "run", "join.key-by", code=2)
     grants = sixfold.json("--app", f"{shop}:join", "generate", "acls")
     assert {grant["name"] for grant in grants if grant["resource"] == "group"} == {"join", "join.key-by", "register"}

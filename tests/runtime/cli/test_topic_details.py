@@ -76,7 +76,7 @@ def test_declared_settings_are_planned_applied_and_diagnosed(sixfold: Sixfold, a
     assert steps["order.placed"]["changes"].keys() == {"retention_ms"}, "its partitions are not declared"
     created = steps["order.accepted"]["spec"]
     assert (created["partitions"], created["cleanup"], created["retention_ms"]) == (2, "compact", None)
-    assert sixfold.json(*app, "topics", "plan")["steps"] == []
+    assert sixfold.json(*app, "topics", "apply", "--dry-run")["steps"] == []
 
 
 def define(**options: Any) -> Any:

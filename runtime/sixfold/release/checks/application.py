@@ -98,7 +98,7 @@ class Checks:
         required = topics.collect_required_topics(self._consumers, {}, existing)
         problems = [
             f"the topic {name} has {existing[name].partitions} partitions, but its event class declares "
-            f"{spec.partitions}; change the declaration, or see `sixfold --app APP topics plan`"
+            f"{spec.partitions}; change the declaration, or see `sixfold --app APP topics apply --dry-run`"
             for name, spec in required.items()
             if name in existing and spec.partitions != existing[name].partitions
         ]
