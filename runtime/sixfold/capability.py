@@ -47,7 +47,7 @@ class Format:
     path: str = ""
     """A path in the data directory. The probe is called only if it exists."""
     is_outside: bool = False
-    """Whether the probe reads outside the data directory. Then only `sixfold upgrade --check` calls it."""
+    """Whether the probe reads outside the data directory. Then only `sixfold doctor --upgrade` calls it."""
 
 
 @dataclass(frozen=True)

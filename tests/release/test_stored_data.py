@@ -198,7 +198,7 @@ def test_a_stored_system_has_its_contents_and_continues_its_work(
     system: System, bus_name: str, contents: Contents
 ) -> None:
     with system.run_broker() if bus_name == "kafka" else contextlib.nullcontext():
-        system.run_ok("--bus", system.bus_url, "upgrade", "--check")
+        system.run_ok("--bus", system.bus_url, "doctor", "--upgrade")
         with system.run_services():
             check_contents(system, contents)
             continue_application(system, contents)

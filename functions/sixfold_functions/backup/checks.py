@@ -1,4 +1,4 @@
-"""The checks of the backup that `sixfold doctor` and `sixfold upgrade --check` run. They change nothing."""
+"""The checks of the backup that `sixfold doctor` runs. They change nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checks of volumes that `sixfold doctor` and `sixfold upgrade --check` run. They change nothing."""
+"""The checks of volumes that `sixfold doctor` runs. They change nothing."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ class _SegmentHeader(msgspec.Struct):
 
 
 def list_segment_versions(data_dir: Path) -> Iterator[tuple[str, int]]:
-    """Yields path and format version of each node's oldest and newest segment files, for `sixfold upgrade --check`.
+    """Yields path and format version of each node's oldest and newest segment files, for `sixfold doctor --upgrade`.
 
     Damaged or empty files are skipped, because their node repairs them. Raises FormatError.
     """

@@ -1,4 +1,4 @@
-"""`sixfold doctor` and `sixfold upgrade --check` examine a set-up. Capabilities add checks with `Capability.checks`.
+"""`sixfold doctor` examines a set-up. Capabilities add checks with `Capability.checks`.
 
 No check changes anything. So the embedded bus is opened only while another process owns it: the first process that
 opens it becomes its owner, and writes to it.
@@ -526,7 +526,7 @@ _COLOURS = {"ok": "green", "skipped": "dim", "warning": "yellow", "fault": "red"
 
 
 @command()
-async def doctor(
+def doctor(
     ctx: typer.Context,
     port: Annotated[
         int, typer.Option("--port", min=0, max=65535, help="Port on which you will start the gateway.")
@@ -535,16 +535,32 @@ async def doctor(
         bool, typer.Option("--stores", help="List all directories, topics and tables, not only large and growing ones.")
     ] = False,
     deep: Annotated[bool, typer.Option("--deep", help="Also read all stored data, and verify its checksums.")] = False,
+    upgrade: Annotated[
+        bool, typer.Option("--upgrade", help="Only check whether this version can read the data of another one.")
+    ] = False,
     only: base.OnlyOption = None,
 ) -> Result:
     """Find frequent faults of a set-up, and say how to fix each. Changes nothing, and needs no running system.
 
     The exit code is 1 if there is a fault. Warnings do not change it.
 
+    With --upgrade, the other version may still run. The exit code is 1 if this one cannot read its data. `sixfold up`
+    rejects such a directory.
+
     Example:  sixfold doctor --json
+
+    Example:  sixfold doctor --upgrade
     """
+    if upgrade:
+        if deep or all_stores:
+            raise errors.UsageError("--upgrade checks only the formats; run it without --deep and --stores")
+        return _check_upgrade(ctx)
+    return base.run(_diagnose(base.get_settings(ctx), port, deep=deep, all_stores=all_stores))
+
+
+async def _diagnose(settings: base.Settings, port: int, *, deep: bool, all_stores: bool) -> Result:
     with Wait("running the checks"):
-        results = await run_checks(base.get_settings(ctx), port, deep=deep)
+        results = await run_checks(settings, port, deep=deep)
     has_fault = any(result.status == "fault" for result in results)
     return Result(results, Markup(_format_report(results, all_stores=all_stores)), exit_code=int(has_fault))
 
@@ -575,20 +591,8 @@ def _colorize(status: str) -> str:
     return f"[{_COLOURS[status]}]{status:<7}[/]"
 
 
-@command()
-def upgrade(
-    ctx: typer.Context,
-    check: Annotated[bool, typer.Option("--check", help="Check the data, and change nothing.")] = False,
-    only: base.OnlyOption = None,
-) -> Result:
-    """Check whether this version can read the data that another version wrote. The other one may still run.
-
-    The exit code is 1 if it cannot. `sixfold up` rejects such a directory.
-
-    Example:  sixfold upgrade --check
-    """
-    if not check:
-        raise errors.UsageError("no data has to be converted for this version; run `sixfold upgrade --check`")
+def _check_upgrade(ctx: typer.Context) -> Result:
+    """Checks whether this version can read the data directory. Raises UsageError if there is none."""
     settings = base.get_settings(ctx)
     if not any((settings.data_dir / name).exists() for name in (formats.FILE, "bus")):
         raise errors.UsageError(

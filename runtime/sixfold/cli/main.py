@@ -222,7 +222,6 @@ _COMPARE = "Compare new code on recorded events."
 _PAUSE_RESUME = "Pause or resume a function."
 _REWIND_GROW = "Move a function to other offsets, or more partitions."
 _START_STOP = "Start or stop single processes of the running system."
-_CHECKS = "Check the set-up, or the data before an upgrade."
 _ABOUT = "Show the help of a command, or the version."
 
 _GENERATE_COMMANDS = {
@@ -270,8 +269,9 @@ COMMANDS = {
     ),
     "start": CommandEntry("sixfold.cli.system:start", _START_STOP, _MAINTENANCE),
     "stop": CommandEntry("sixfold.cli.system:stop", _START_STOP, _MAINTENANCE),
-    "doctor": CommandEntry("sixfold.cli.doctor:doctor", _CHECKS, _MAINTENANCE),
-    "upgrade": CommandEntry("sixfold.cli.doctor:upgrade", _CHECKS, _MAINTENANCE),
+    "doctor": CommandEntry(
+        "sixfold.cli.doctor:doctor", "Check the set-up, or the data before an upgrade.", _MAINTENANCE
+    ),
     "gc": CommandEntry(
         "sixfold.cli.gc:gc", "Delete stored objects that nothing needs.", _MAINTENANCE, may_need_home=True
     ),

@@ -152,7 +152,7 @@ def _raise_if_rejected(data_dir: Path, findings: Collection[Finding]) -> None:
     if rejected:
         raise FormatError(
             f"this version of Sixfold cannot use {data_dir}, and has changed nothing: {rejected[0]}. "
-            "`sixfold upgrade --check` shows all formats"
+            "`sixfold doctor --upgrade` shows all formats"
         )
 
 

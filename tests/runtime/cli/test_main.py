@@ -155,8 +155,8 @@ WRONG = [
     ("schemas diff registry:x order.placed", "SIXFOLD_REGISTRY_URL"),
     ("generate acls pipeline.sorce", "did you mean"),
     ("generate acls --principal-template {function}", "User:"),
-    ("upgrade", "--check"),
-    ("upgrade --check", "--data-dir"),
+    ("doctor --upgrade --deep", "without --deep"),
+    ("doctor --upgrade", "--data-dir"),
     ("generate asyncapi --check /no/such", "cannot read"),
     ("generate asyncapi --check APP", "neither YAML nor JSON"),
 ]

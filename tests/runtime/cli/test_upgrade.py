@@ -1,4 +1,4 @@
-"""`sixfold upgrade --check`, and what `up` and `run` do with a directory of another version."""
+"""`sixfold doctor --upgrade`, and what `up` and `run` do with a directory of another version."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def template_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
         eventually_sync(lambda: any(cli.data_dir.glob("backups/default/redo/*/0*")), "a backup of the volume")
         cli.run_ok("backup", "start", str(store))
         eventually_sync(lambda: any(store.glob("system/points/0*")), "a restore point")
-        assert cli.json("upgrade", "--check")["readable"], "while it runs"
+        assert cli.json("doctor", "--upgrade")["readable"], "while it runs"
     shutil.copytree(cli.data_dir, copy, ignore=shutil.ignore_patterns("*.sock"))
     shutil.copytree(store, copy / "store")
     return copy
@@ -74,7 +74,7 @@ def sql(data_dir: Path, statement: str, *values: Any) -> Any:
 
 
 def get_verdicts(sixfold: Sixfold) -> dict[str, dict[str, str]]:
-    result = sixfold.run("upgrade", "--check", "--json")
+    result = sixfold.run("doctor", "--upgrade", "--json")
     report = json.loads(result.stdout)
     assert result.returncode == (not report["readable"])
     return {finding["format"]: finding for finding in report["formats"]}
@@ -179,7 +179,7 @@ def test_the_data_of_this_version_is_readable_and_each_probe_finds_it(sixfold: S
     assert {finding["verdict"] for finding in findings.values()} == {"ok"}, findings
     for name in ("bus.log", "root_key", "volume.segments", "volume.backups", "backup"):
         assert findings[name]["detail"].startswith("found "), name
-    assert "This version can use" in sixfold.run_ok("upgrade", "--check")
+    assert "This version can use" in sixfold.run_ok("doctor", "--upgrade")
     assert disks.contents(directory) == before
 
 
@@ -234,9 +234,9 @@ def test_a_version_can_follow_a_newer_one_that_wrote_nothing_new(sixfold: Sixfol
 def test_a_damaged_stamp_is_reported_with_what_to_do(sixfold: Sixfold) -> None:
     sixfold.data_dir.mkdir()
     (sixfold.data_dir / formats.FILE).write_text("{")
-    assert "delete it if" in sixfold.run_failing("upgrade", "--check", code=1)
+    assert "delete it if" in sixfold.run_failing("doctor", "--upgrade", code=1)
 
 
 def test_a_directory_without_data_is_not_approved(sixfold: Sixfold) -> None:
     (sixfold.data_dir / ".sixfold").mkdir(parents=True)
-    assert "--data-dir" in sixfold.run_failing("upgrade", "--check", code=2)
+    assert "--data-dir" in sixfold.run_failing("doctor", "--upgrade", code=2)

@@ -1,4 +1,4 @@
-"""What `sixfold doctor` and `sixfold upgrade --check` find out about the root key. Nothing is changed."""
+"""What `sixfold doctor` finds out about the root key. Nothing is changed."""
 
 from __future__ import annotations
 

@@ -230,7 +230,7 @@ def _check_continuity(batches: Iterable[BackupBatch], head: ObjectHead, location
 
 
 def list_format_versions(data_dir: Path) -> Iterator[tuple[str, int]]:
-    """Yields path and version of the newest object in each local backup directory, for `sixfold upgrade --check`."""
+    """Yields path and version of the newest object in each local backup directory, for `sixfold doctor --upgrade`."""
     for directory, _, names in os.walk(settings.get_default_directory(data_dir)):
         if names:
             path = Path(directory, max(names))
