@@ -12,7 +12,6 @@ from sixfold.cli.command import Command
 COMMANDS = commandline.commands()
 WITHOUT_JSON = {
     "completion": "prints a shell script",
-    "help": "prints the help",
     "mysql shell": "becomes MariaDB's own client",
     "generate function": "prints Python",
     "run": "runs until it is stopped, and prints a log",
@@ -35,7 +34,6 @@ OWN_OUTPUT = {
     "generate asyncapi": "its --json selects the format of the document",
     "dashboard": "prints the link before it opens the browser",
     "pr diff": "prints the bytes of a patch",
-    "version": "must not import the framework",
 }
 
 

@@ -28,7 +28,7 @@ def sixfold(tmp_path: Path) -> Iterator[Sixfold]:
 
 
 def test_output_and_exit_code_are_those_of_the_entry_point(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
-    sixfold.spawn("version")  # starts the server
+    sixfold.spawn("--version")  # starts the server
     monkeypatch.chdir(sixfold.app.parent)
     monkeypatch.setenv("GREETING", "hello")
     sixfold.rewrite(sixfold.app.read_text() + PROBE)
@@ -56,4 +56,4 @@ def test_a_signal_reaches_the_command(sixfold: Sixfold, signal_number: signal.Si
 
 def test_a_variable_that_python_reads_at_its_start_applies(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
-    assert "sixfold.cli.main" in sixfold.spawn("version").stderr
+    assert "sixfold.cli.main" in sixfold.spawn("--version").stderr

@@ -222,7 +222,6 @@ _COMPARE = "Compare new code on recorded events."
 _PAUSE_RESUME = "Pause or resume a function."
 _REWIND_GROW = "Move a function to other offsets, or more partitions."
 _START_STOP = "Start or stop single processes of the running system."
-_ABOUT = "Show the help of a command, or the version."
 
 _GENERATE_COMMANDS = {
     "function": CommandEntry("sixfold.cli.generate:write_function", "Write a function for an existing topic."),
@@ -280,8 +279,6 @@ COMMANDS = {
     "completion": CommandEntry(
         "sixfold.cli.completion:completion", "Print the completion script of a shell.", _MAINTENANCE
     ),
-    "help": CommandEntry("sixfold.cli.about:show_help", _ABOUT, _MAINTENANCE),
-    "version": CommandEntry("sixfold.cli.about:show_version", _ABOUT, _MAINTENANCE),
 }
 
 
@@ -360,9 +357,9 @@ completion.register_shells()
 
 def _on_version_option(ctx: typer.Context, is_requested: bool) -> None:
     if is_requested and not ctx.resilient_parsing:
-        from sixfold.cli import about  # slow
+        from importlib import metadata  # slow
 
-        about.show_version()
+        typer.echo(f"sixfold {metadata.version('sixfold')}")
         raise typer.Exit
 
 

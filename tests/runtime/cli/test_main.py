@@ -134,7 +134,7 @@ WRONG = [
     ("invoke accept --event - --from order.placed:0:0", "found 2"),
     ("invoke accept --event - --data {}", "found 2"),
     ("invoke accept --data {", "not valid JSON"),
-    ("help statsu", "status"),
+    ("statsu", "status"),
     ("generate function nothing", "sixfold topics list"),
     ("run pipeline.source --timeout 5", "--timeout is only for --lambda"),
     ("run no.such.module", "their file or module"),
@@ -174,12 +174,6 @@ def test_the_help_lists_the_commands_and_the_version_is_shown(sixfold: Sixfold) 
         *sixfold.run_ok("--help").replace(",", "").split()
     }
     assert sixfold.run_ok("--version").startswith("sixfold 0.")
-
-
-def test_help_and_version_are_also_commands(sixfold: Sixfold) -> None:
-    for args in ([], ["publish"], ["dlq", "redrive"]):
-        assert sixfold.run_ok("help", *args) == sixfold.run_ok(*args, "--help")
-    assert sixfold.run_ok("version") == sixfold.run_ok("--version") == f"sixfold {sixfold.json('version')['version']}\n"
 
 
 def test_every_command_accepts_the_global_options() -> None:

@@ -30,7 +30,7 @@ T = TypeVar("T", bound=Callable[..., None])
 SERVICES = {"audit", "deploy", "git", "iam", "kms", "mysql", "pipeline", "pr", "volume"}
 """Their commands do not act on a user's functions."""
 UNRELATED = {
-    "": "completion dashboard doctor gc help init logs publish status tail top trace version",
+    "": "completion dashboard doctor gc init logs publish status tail top trace",
     "backup": "start status stop verify",
     "clock": "confirm",
     "dlq": "delete list show",
