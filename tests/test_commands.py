@@ -18,7 +18,7 @@ WITHOUT_JSON = {
 }
 STREAMING = {
     "audit tail",
-    "deploy watch",
+    "deploy show",
     "dlq list",
     "logs",
     "pipeline logs",

@@ -60,8 +60,8 @@ def test_the_warnings_about_an_appspec_are_in_the_messages_and_in_the_commands(c
         unknown, missing = info["deploymentStatusMessages"]
         assert (info["status"], "needed only with a load balancer" in missing) == ("Succeeded", True)
         assert unknown.startswith("appspec.yml:10: unknown key 'fils' has no effect")
-    for command in ("show", "watch"):
-        stdout = Sixfold(cloud.system.data_dir).run_ok("deploy", command, info["deploymentId"])
+    for options in ((), ("--follow",)):
+        stdout = Sixfold(cloud.system.data_dir).run_ok("deploy", "show", *options, info["deploymentId"])
         assert "warning: appspec.yml:10: unknown key 'fils'" in " ".join(stdout.split())
 
 

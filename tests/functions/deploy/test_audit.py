@@ -25,7 +25,6 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 READING = {
     "list",
     "show",
-    "watch",
     "instances list",
     "groups list",
     "fleets list",

@@ -78,7 +78,7 @@ async def test_a_directory_is_deployed_and_its_deployment_listed_and_shown(
     assert reason in " ".join(completed.stdout.split())
 
     failed = next(deployment for deployment in await run_json(system, "list") if deployment["status"] == "Failed")
-    completed = await asyncio.to_thread(run, "deploy", "watch", failed["deployment_id"])
+    completed = await asyncio.to_thread(run, "deploy", "show", "--follow", failed["deployment_id"])
     assert (completed.returncode, "  [stderr]no disk" in completed.stderr) == (1, True)
     assert f"Deployment {failed['rollback_id']} succeeded" in completed.stdout, "watch follows the rollback to its end"
 
@@ -171,7 +171,7 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     (tmp_path / commit).touch()
     await system.wait_for_state(name, lambda deployment: deployment.targets == {"Succeeded": 1, "Pending": 1})
     await run_ok(system, "resume", name)
-    changes = [json.loads(line) for line in (await run_ok(system, "watch", name, "--json")).splitlines()]
+    changes = [json.loads(line) for line in (await run_ok(system, "show", "--follow", name, "--json")).splitlines()]
     assert (changes[-1]["revision"], changes[-1]["targets"]) == (commit, {"Succeeded": 2})
 
     assert (await run_json(system, "rollback", name))["revision"] == "first"

@@ -188,7 +188,7 @@ async def _wait_for_end(
     except TimeoutError:
         raise StillRunningError(
             f"deployment {deployment.deployment_id} did not end within {timeout_s:g} s and is still running; follow it "
-            f"with `sixfold deploy watch {deployment.deployment_id}`"
+            f"with `sixfold deploy show --follow {deployment.deployment_id}`"
         ) from None
 
 
@@ -205,7 +205,7 @@ def _format_outcome(deployment: DeploymentChanged) -> str:
         model.SUCCEEDED: f"succeeded, but not everywhere: {reason}" if reason else "succeeded",
         model.FAILED: f"failed: {reason}",
         model.STOPPED: f"was stopped: {reason}",
-    }.get(deployment.status, f"was created; follow it with `sixfold deploy watch {name}`")
+    }.get(deployment.status, f"was created; follow it with `sixfold deploy show --follow {name}`")
     return "\n".join([*format_warnings(deployment), f"Deployment {name} {outcome}"])
 
 
@@ -243,58 +243,67 @@ async def list_(
     return Result(rows, output.fit(view, "group", "created", "what"))
 
 
-@command(app, events=shared.EVENTS)
-async def show(process: Process, deployment: DeploymentArgument) -> Result:
+@app.command()
+def show(
+    ctx: typer.Context,
+    deployment: Annotated[str, typer.Argument(help="Id of the deployment. Default: the newest one.")] = "",
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Show its progress until it, and its rollback, have ended.")
+    ] = False,
+    as_json: output.JsonOption = False,
+) -> None:
     """Show a deployment, its instances and their lifecycle events.
 
+    With --follow, the exit code is 1 if the deployment did not succeed, and --json prints each change as a line.
+
     Example:  sixfold deploy show d-4ZK7Q2MNA --json
+
+    Example:  sixfold deploy show --follow
     """
-    state = (await client.read_history(process)).get(deployment)
-    targets = list((await client.read_targets(process, state)).values())
+    if not follow:
+        base.run(_describe(ctx, deployment)).print(as_json=as_json)
+    elif base.run(_follow_with_rollback(ctx, deployment, as_json=as_json)).status != model.SUCCEEDED:
+        raise typer.Exit(1)
+
+
+async def _read_or_newest(process: Process, deployment: str) -> DeploymentChanged:
+    history = await client.read_history(process)
+    if deployment:
+        return history.get(deployment)
+    if not history.deployments:
+        raise UsageError("there are no deployments yet; create one with `sixfold deploy create`")
+    return history.list_newest_first()[0]
+
+
+async def _describe(ctx: typer.Context, deployment: str) -> Result:
+    async with base.process(ctx, shared.EVENTS) as process:
+        state = await _read_or_newest(process, deployment)
+        targets = list((await client.read_targets(process, state)).values())
     return Result({"deployment": state, "targets": targets}, build_details_table(state, targets))
 
 
-@app.command()
-def watch(
-    ctx: typer.Context,
-    deployment: Annotated[str, typer.Argument(help="Id of the deployment. Default: the newest one.")] = "",
-    as_json: Annotated[bool, typer.Option("--json", help="Print each change as a line of JSON.")] = False,
-) -> None:
-    """Show each instance and its lifecycle event until the deployment, and its rollback, have ended.
-
-    The exit code is 1 if the deployment did not succeed.
-
-    Example:  sixfold deploy watch
-    """
-
-    async def follow(process: Process, state: DeploymentChanged) -> DeploymentChanged:
-        if as_json:
-            return await follow_changes(process, state, output.print_json)
-        if not output.console.is_terminal:
-            state = await follow_changes(process, state, ProgressPrinter(await catalog.read(process)))
-            _report(state).print(as_json=False)
-            return state
-        from rich.live import Live
-
-        board = ProgressTable(state)
-        with Live(board, console=output.console, refresh_per_second=8):
-            return await follow_changes(process, state, board)
-
-    async def follow_all(process: Process) -> DeploymentChanged:
-        history = await client.read_history(process)
-        if not deployment and not history.deployments:
-            raise UsageError("there are no deployments yet; create one with `sixfold deploy create`")
-        final_state = await follow(process, history.get(deployment) if deployment else history.list_newest_first()[0])
+async def _follow_with_rollback(ctx: typer.Context, deployment: str, *, as_json: bool) -> DeploymentChanged:
+    """Shows the progress of `deployment`, then that of its rollback. Returns the final state of the former."""
+    async with base.process(ctx, shared.EVENTS) as process:
+        final_state = await _show_progress(process, await _read_or_newest(process, deployment), as_json=as_json)
         if final_state.rollback_id:
-            await follow(process, await client.wait_until_accepted(process, final_state.rollback_id))
+            rollback = await client.wait_until_accepted(process, final_state.rollback_id)
+            await _show_progress(process, rollback, as_json=as_json)
         return final_state
 
-    async def run() -> DeploymentChanged:
-        async with base.process(ctx, shared.EVENTS) as process:
-            return await follow_all(process)
 
-    if base.run(run()).status != model.SUCCEEDED:
-        raise typer.Exit(1)
+async def _show_progress(process: Process, state: DeploymentChanged, *, as_json: bool) -> DeploymentChanged:
+    if as_json:
+        return await follow_changes(process, state, output.print_json)
+    if not output.console.is_terminal:
+        state = await follow_changes(process, state, ProgressPrinter(await catalog.read(process)))
+        _report(state).print(as_json=False)
+        return state
+    from rich.live import Live
+
+    board = ProgressTable(state)
+    with Live(board, console=output.console, refresh_per_second=8):
+        return await follow_changes(process, state, board)
 
 
 @command(app, events=shared.EVENTS)
@@ -349,7 +358,7 @@ async def resume(process: Process, deployment: DeploymentArgument) -> Result:
 
 
 def _report_requested(action: str, deployment: str) -> Result:
-    view = f"{action} requested. To see the result: sixfold deploy watch {deployment}"
+    view = f"{action} requested. To see the result: sixfold deploy show --follow {deployment}"
     return Result({"deployment": deployment, "requested": True}, view)
 
 

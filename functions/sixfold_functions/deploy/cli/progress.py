@@ -33,7 +33,9 @@ async def follow_changes(
     """
 
     pending = PendingWork(deployment, await client.read_last_seen(process))
-    outcome = f"The deployment continues afterwards; follow it with `sixfold deploy watch {deployment.deployment_id}`"
+    outcome = (
+        f"The deployment continues afterwards; follow it with `sixfold deploy show --follow {deployment.deployment_id}`"
+    )
     wait = Wait(f"waiting for deployment {deployment.deployment_id}", needs="functions", outcome=outcome)
 
     def on_change(change: Change) -> None:
