@@ -26,7 +26,7 @@ STREAMING = {
     "tail",
     "top",
     "up",
-    "volume follow",
+    "volume read",
     "volume serve",
 }
 """Commands that print while they run."""

@@ -76,9 +76,9 @@ def _appends_and_reads(sixfold: Sixfold) -> None:
 
 def _follows(sixfold: Sixfold) -> None:
     """As a replica sees them; a replica that runs is shown with its lag until it stops."""
-    followed = sixfold.run_ok("volume", "follow", "--from", "2", "--count", "2", "--json")
+    followed = sixfold.run_ok("volume", "read", "--follow", "--from", "2", "--count", "2", "--json")
     assert [json.loads(line)["data"] for line in followed.splitlines()] == ["dHdv", "dGhyZWU="]
-    process = sixfold.start("volume", "follow", "--from", "3")
+    process = sixfold.start("volume", "read", "--follow", "--from", "3")
     try:
 
         def replica_positions() -> list[tuple[int, int]]:

@@ -468,7 +468,7 @@ def test_no_file_of_bus_nodes_or_backup_has_a_record_of_an_encrypted_volume(tmp_
             (False, False),
             (True, True),
         ]
-        assert SECRET.decode() in sixfold.run_ok("volume", "follow", "--from", "1", "--count", "1")
+        assert SECRET.decode() in sixfold.run_ok("volume", "read", "--follow", "--from", "1", "--count", "1")
         with commands.running(sixfold, "volume", "serve", "plain", ready="volume plain is running"):
             fill(sixfold, "plain", public)
         assert "is not encrypted" in sixfold.run_failing("volume", "rotate-key", "--volume", "plain", code=2)

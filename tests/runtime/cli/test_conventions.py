@@ -102,7 +102,7 @@ def test_a_command_that_starts_work_waits_for_it_and_only_readers_follow() -> No
     waiting = {"release", *(f"{group} {verb}" for group, verbs in WAITING.items() for verb in verbs)}
     assert {name for name, command in COMMANDS.items() if "--no-wait" in command.options} == waiting
     following = {command.path[-1] for command in COMMANDS.values() if "--follow" in command.options}
-    assert following == {"logs", "show", "tail"}
+    assert following == {"logs", "read", "show", "tail"}
 
 
 def test_a_variable_with_a_timeout_has_its_unit() -> None:

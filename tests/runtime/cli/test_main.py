@@ -135,6 +135,7 @@ WRONG = [
     ("invoke accept --event - --data {}", "found 2"),
     ("invoke accept --data {", "not valid JSON"),
     ("statsu", "status"),
+    ("volume read --follow --node a1", "omit --node"),
     ("generate function nothing", "sixfold topics list"),
     ("run pipeline.source --timeout 5", "--timeout is only for --lambda"),
     ("run no.such.module", "their file or module"),

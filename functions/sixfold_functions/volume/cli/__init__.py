@@ -1,4 +1,4 @@
-"""`sixfold volume …`: append, read, follow, status, stop and start."""
+"""`sixfold volume …`: append, read, status, stop and start."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from sixfold.process import Process
 from sixfold.supervisor import control, zone_client
 from sixfold_functions.volume import client
 from sixfold_functions.volume.cli import backups as backup_commands
-from sixfold_functions.volume.cli import keys, nodes, records, retention, status
+from sixfold_functions.volume.cli import keys, nodes, retention, status
 from sixfold_functions.volume.cli import records as record_commands
 from sixfold_functions.volume.cli.restore import clone, delete, restore, serve
 from sixfold_functions.volume.encryption.settings import read_settings
@@ -41,6 +41,7 @@ app.command()(retention.trim)
 app.command()(retention.retain)
 
 VolumeOption = Annotated[str, typer.Option("--volume", help="Name of the volume.")]
+READ_COUNT = 10
 
 
 @command(app)
@@ -125,20 +126,49 @@ async def _append(
         return appended, process.clock.monotonic() - started
 
 
-@command(app)
-async def read(
-    process: Process,
-    start: Annotated[int, typer.Option("--from", min=1, help="LSN of the first record.")] = 1,
-    count: Annotated[int, typer.Option("--count", min=1, max=1_000_000, help="Maximum number of records.")] = 10,
+@app.command()
+def read(
+    ctx: typer.Context,
+    start: Annotated[
+        int | None,
+        typer.Option(
+            "--from", min=1, help="LSN of the first record.", show_default="1; with --follow, only new records"
+        ),
+    ] = None,
+    count: Annotated[
+        int | None,
+        typer.Option(
+            "--count",
+            min=1,
+            max=1_000_000,
+            help="Maximum number of records.",
+            show_default=f"{READ_COUNT}; with --follow, all",
+        ),
+    ] = None,
     node: Annotated[str | None, typer.Option("--node", help="Read from this node, for example a1.")] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Print records as they become visible, until Ctrl-C.")
+    ] = False,
     volume: VolumeOption = placement.DEFAULT_VOLUME,
-) -> Result:
+    as_json: output.JsonOption = False,
+) -> None:
     """Read durable records. This needs one node, not a quorum.
+
+    With --follow, the command is a read replica, and --json prints one object per line, with its bytes in base64.
 
     Example:  sixfold volume read --from 1 --count 3
     """
-    timeout_s = client.SLOW_NODE_TIMEOUT_S + process.require_bus().failover_s
-    async with _create_client(process, volume) as volume_client:
+    if not follow:
+        base.run(_read(ctx, volume, start or 1, count or READ_COUNT, node)).print(as_json=as_json)
+    elif node is None:
+        base.run(record_commands.follow(ctx, volume, start, count, as_json=as_json))
+    else:
+        output.fail(errors.UsageError("--follow chooses its nodes itself; omit --node"))
+
+
+async def _read(ctx: typer.Context, volume: str, start: int, count: int, node: str | None) -> Result:
+    async with base.process(ctx) as process, _create_client(process, volume) as volume_client:
+        timeout_s = client.SLOW_NODE_TIMEOUT_S + process.require_bus().failover_s
         with Wait(f"reading from the storage nodes of volume {volume}"):
             result = await volume_client.read(start, count, node=node, timeout_s=timeout_s)
     data = {
@@ -157,9 +187,6 @@ def _create_client(process: Process, volume: str) -> client.VolumeClient:
     return client.VolumeClient(
         process.require_bus(), registry=process.registry, clock=process.clock, volume=volume, key_settings=key_settings
     )
-
-
-app.command()(records.follow)
 
 
 @command(app, "status")

@@ -1,4 +1,4 @@
-"""Helpers of `sixfold volume append`, and the command `sixfold volume follow`.
+"""Helpers of `sixfold volume append` and `read --follow`.
 
 A long append is sent in several requests. After an error, a report says which records are durable.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 import typer
@@ -245,28 +245,11 @@ def interrupted_error(
     )
 
 
-# `sixfold volume follow`: prints records as they become visible.
+# `sixfold volume read --follow`: prints records as they become visible.
 
 
-def follow(
-    ctx: typer.Context,
-    start: Annotated[
-        int | None, typer.Option("--from", min=1, help="LSN of the first record; by default only new records.")
-    ] = None,
-    count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after this many records.")] = None,
-    volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
-    as_json: output.JsonOption = False,
-) -> None:
-    """Print records as they become visible on a read replica, until Ctrl-C. The command is that replica.
-
-    With --json, each record is one object per line, with its bytes in base64.
-
-    Example:  sixfold volume follow --from 1 --count 3
-    """
-    base.run(_follow(ctx, volume, start, count, as_json=as_json))
-
-
-async def _follow(ctx: typer.Context, volume: str, start: int | None, count: int | None, *, as_json: bool) -> None:
+async def follow(ctx: typer.Context, volume: str, start: int | None, count: int | None, *, as_json: bool) -> None:
+    """Runs a read replica, and prints `count` records from the LSN `start`. None means all, and only new ones."""
     enough = asyncio.Event()
     remaining = count
 
