@@ -107,7 +107,7 @@ async def check_pushes(process: Process) -> AsyncIterator[Problem]:
     for name in store.names():
         repository_id = repositories.REPOSITORY_ID.read(store.path(name) / "sixfold" / "id") or ""
         if repository_id in git_catalog.deleted_ids:
-            fix = f"sixfold git delete {name}; to keep it without its protections, run `sixfold git unarchive {name}`"
+            fix = f"sixfold git delete {name}; to keep it without its protections, run `sixfold git archive --undo {name}`"
             yield Problem(f"repository '{name}' was deleted, but a restore has brought it back", fix)
         elif (stored_name := git_catalog.get_repository(repository_id).name) not in ("", name):
             fix = f"sixfold git rename {name} {stored_name}"

@@ -31,7 +31,7 @@ async def check(call: iam.ApiCall, repository: str, ref: str, change: protection
             raise RefRejectedError(f"repository '{repository}' was created with --fast-forward-only; keep {ref}")
     if (await catalog.STORE.read(process)).get_repository(repositories.get_id(repository)).archived:
         raise RefRejectedError(
-            f"repository '{repository}' is archived; an operator can run: sixfold git unarchive {repository}"
+            f"repository '{repository}' is archived; an operator can run: sixfold git archive --undo {repository}"
         )
     if reason := await protection.get_rejection_reason(call, repository, ref, change):
         raise RefRejectedError(reason)

@@ -51,7 +51,7 @@ def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch:
         ("git create draft --branch trunk --fast-forward-only", "CreateRepository", {"defaultBranchName": "trunk"}),
         ("git rename draft notes", "UpdateRepositoryName", {"newName": "notes"}),
         ("git archive notes", "ArchiveRepository", {"repositoryName": "notes"}),
-        ("git unarchive notes", "UnarchiveRepository", {"repositoryName": "notes"}),
+        ("git archive --undo notes", "UnarchiveRepository", {"repositoryName": "notes"}),
         ("git delete notes", "DeleteRepository", {"repositoryName": "notes"}),
         (f"git protections create {name} main", "PutProtection", {"pattern": "refs/heads/main"}),
         (f"git protections delete {name} main", "DeleteProtection", {"pattern": "refs/heads/main"}),

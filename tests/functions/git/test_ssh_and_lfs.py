@@ -192,7 +192,7 @@ async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str
         await git("push", "origin", "main", cwd=directory)
     await git("fetch", "origin", cwd=directory)
     assert team.repositories.list_refs(name) == before
-    await team.run_command("unarchive", name)
+    await team.run_command("archive", "--undo", name)
     failing = local_server.replace_publish(team.system.bus, BusUnavailableError("down"))
     with failing, pytest.raises(GitFailedError, match="events are delayed"):
         await git("push", "origin", "main", cwd=directory)

@@ -352,29 +352,22 @@ async def delete(
 
 
 @command(app, events=_EVENTS)
-async def archive(process: Process, name: NameArgument) -> Result:
-    """Make a repository read-only, for git and for the API. `sixfold git unarchive` undoes it.
+async def archive(
+    process: Process,
+    name: NameArgument,
+    undo: Annotated[bool, typer.Option("--undo", help="Allow changes to an archived repository again.")] = False,
+) -> Result:
+    """Make a repository read-only, for git and for the API.
 
     Example:  sixfold git archive web
     """
     from sixfold_functions.git.api import repositories, service
     from sixfold_functions.shared.aws import frame
 
-    await frame.call_local(process, service.CODECOMMIT, repositories.archive, repository_name=name)
-    return Result({"name": name, "archived": True}, f"Repository {name} is read-only")
-
-
-@command(app, events=_EVENTS)
-async def unarchive(process: Process, name: NameArgument) -> Result:
-    """Allow changes to an archived repository again.
-
-    Example:  sixfold git unarchive web
-    """
-    from sixfold_functions.git.api import repositories, service
-    from sixfold_functions.shared.aws import frame
-
-    await frame.call_local(process, service.CODECOMMIT, repositories.unarchive, repository_name=name)
-    return Result({"name": name, "archived": False}, f"Repository {name} accepts changes")
+    operation = repositories.unarchive if undo else repositories.archive
+    await frame.call_local(process, service.CODECOMMIT, operation, repository_name=name)
+    state = "accepts changes" if undo else "is read-only"
+    return Result({"name": name, "archived": not undo}, f"Repository {name} {state}")
 
 
 @command(app, "default-branch")

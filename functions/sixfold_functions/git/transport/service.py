@@ -212,7 +212,7 @@ class GitService:
         path = self.repositories.path(name)
         if writes and (await catalog.STORE.read(self._process)).get_repository(self.repositories.get_id(name)).archived:
             raise access.ForbiddenError(
-                f"repository '{name}' is archived and read-only; an operator can run: sixfold git unarchive {name}"
+                f"repository '{name}' is archived and read-only; an operator can run: sixfold git archive --undo {name}"
             )
         if writes:  # also if the client then finds that the server has everything, and sends nothing
             await home_files.require_current_backup(self._process.data_dir, self._process.clock)
