@@ -14,9 +14,11 @@ from tests.functions.git.cloud import Cloud
 from tests.runtime.cli.commands import Sixfold
 
 from sixfold.auth import credentials
+from sixfold.errors import SixfoldError
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.git import catalog
 from sixfold_functions.git.review.entries import PULL_REQUESTS
+from sixfold_functions.git.storage.repositories import GitRepositories
 
 URL = "http://127.0.0.1:6480"
 
@@ -36,7 +38,7 @@ def test_a_repository_is_created_once_and_listed(sixfold: Sixfold) -> None:
     assert "InvalidRepositoryNameException" in sixfold.run_failing("git", "create", "../web", code=2)
     assert sixfold.json("git", "list") == [{**expected, "refs": {}}]
     assert "(empty)" in sixfold.run_ok("git", "list")
-    assert sixfold.json("git", "log", "web") == []
+    assert GitRepositories(sixfold.data_dir).log("web") == []
     assert sixfold.run_ok("git", "clone-url", "web") == f"{URL}/git/web\n"
     assert sixfold.json("git", "clone-url", "web") == expected
 
@@ -78,13 +80,16 @@ def test_a_short_commit_id_means_its_commit_and_a_branch_cannot_stand_in_for_it(
     name = cloud.create_repository({"README.md": "text"})
     commit = cloud.tip(name)
     short_id = commit[:12]
-    lookups = [("git", "log", name), ("git", "status", name), ("git", "status", "--set", "success", name)]
+    repositories = GitRepositories(sixfold.data_dir)
+    lookups = [("git", "status", name), ("git", "status", "--set", "success", name)]
     with structlog.testing.capture_logs():
-        assert sixfold.json(*lookups[0], short_id)[0]["commit"] == sixfold.json(*lookups[1], short_id)["sha"] == commit
-        sixfold.run_ok(*lookups[2], short_id)
-        assert sixfold.json(*lookups[1], commit)["state"] == "success"
+        assert repositories.log(name, short_id)[0].commit == sixfold.json(*lookups[0], short_id)["sha"] == commit
+        sixfold.run_ok(*lookups[1], short_id)
+        assert sixfold.json(*lookups[0], commit)["state"] == "success"
         assert cloud.api.get_folder(repositoryName=name, commitSpecifier=short_id, folderPath="/")["commitId"] == commit
         other = cloud.commit(name, short_id, {"README.md": "unreviewed"}, start=commit)
+        with pytest.raises(SixfoldError, match="is ambiguous"):
+            repositories.log(name, short_id)
         for arguments in lookups:
             result = sixfold.run(*arguments, short_id)
             assert (bool(result.returncode), "is ambiguous" in " ".join(result.stderr.split())) == (True, True)
@@ -92,7 +97,7 @@ def test_a_short_commit_id_means_its_commit_and_a_branch_cannot_stand_in_for_it(
             cloud.api.get_folder(repositoryName=name, commitSpecifier=short_id, folderPath="/")
         cloud.api.create_branch(repositoryName=name, branchName="0" * 12, commitId=other)
         for branch in (f"refs/heads/{short_id}", "0" * 12):
-            assert sixfold.json(*lookups[0], branch)[0]["commit"] == other
+            assert repositories.log(name, branch)[0].commit == other
 
 
 def test_digits_with_which_two_commits_start_are_rejected(sixfold: Sixfold) -> None:
@@ -102,8 +107,10 @@ def test_digits_with_which_two_commits_start_are_rejected(sixfold: Sixfold) -> N
     head = f"tree {tree}\nauthor A <a@example.org> 0 +0000\ncommitter A <a@example.org> 0 +0000\n\n"
     first, second = (test_sizes.write(repository, "commit", f"{head}{number}".encode()) for number in (19091, 24101))
     assert first[:7] == second[:7]
-    assert "is ambiguous" in " ".join(sixfold.run_failing("git", "log", "web", first[:7], code=2).split())
-    assert sixfold.json("git", "log", "web", second[:12])[0]["commit"] == second
+    repositories = GitRepositories(sixfold.data_dir)
+    with pytest.raises(SixfoldError, match="is ambiguous"):
+        repositories.log("web", first[:7])
+    assert repositories.log("web", second[:12])[0].commit == second
 
 
 def test_a_pull_request_is_shown_with_its_text_escaped(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -131,14 +138,6 @@ def test_the_list_shows_the_default_branch_first_and_counts_those_left_out(sixfo
     for branch in (*"abcdef", "main"):
         (repository / "refs" / "heads" / branch).write_text(f"{commit}\n")
     assert "main, a, b, c, d and 2 more" in sixfold.run_ok("git", "list")
-
-
-def test_a_commit_subject_cannot_control_the_terminal(sixfold: Sixfold) -> None:
-    sixfold.run_ok("git", "create", "web")
-    (repository,) = (sixfold.data_dir / "git").glob("web*")
-    commit = test_sizes.commit(repository, test_sizes.write(repository, "tree", b""), b"[/x]\x1b[1m")
-    (repository / "refs" / "heads" / "main").write_text(f"{commit}\n")
-    assert "[/x]\\u001b[1m" in sixfold.run_ok("git", "log", "web", "main")
 
 
 def test_git_finds_the_credential_by_what_setup_configures(sixfold: Sixfold, tmp_path: Path) -> None:

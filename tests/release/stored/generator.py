@@ -69,7 +69,7 @@ RECORDED_COMMANDS = (
     "kms list-keys",
     "iam roles show reader",
     "iam users show ada",
-    "git log site",
+    "git status site main",
     "pr show 1 --repository site",
     "pipeline list",
     "deploy list",

@@ -80,7 +80,7 @@ def test_an_action_has_one_verb() -> None:
 def test_a_command_that_lists_is_named_list() -> None:
     listing = [command for command in COMMANDS.values() if command.command.help.startswith("List ")]
     others = {command.name for command in listing if command.path[-1].partition("-")[0] != "list"}
-    assert others == {"git log", "tables scan"}
+    assert others == {"tables scan"}
 
 
 @pytest.mark.parametrize(("verb", "opposite"), [("delete", "list"), ("remove", "add"), ("pause", "resume")])

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.auth import credentials
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
@@ -144,30 +144,6 @@ def _list_short_names(refs: dict[str, str], prefix: str) -> list[str]:
 
 def _filter_public_refs(refs: dict[str, str]) -> dict[str, str]:
     return {ref: oid for ref, oid in refs.items() if not ref.startswith(reflog.SERVER_REFS)}
-
-
-@command(app)
-def log(
-    ctx: typer.Context,
-    name: str,
-    revision: Annotated[str, typer.Argument(help="A branch, tag or commit.")] = "HEAD",
-    limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=10_000, help="Number of commits.")] = 20,
-) -> Result:
-    """List the newest commits of a branch, tag or commit.
-
-    Example:  sixfold git log web main -n 5
-    """
-    commits = _open_repositories(ctx).log(name, revision, entries_max=limit)
-    view = table(
-        commits,
-        {
-            "commit": lambda commit: commit.commit[:12],
-            "when": lambda commit: times.format_time(commit.authored_at_ms, "seconds"),
-            "author": "author",
-            "subject": "subject",
-        },
-    )
-    return Result(commits, view)
 
 
 @command(app, "clone-url")
