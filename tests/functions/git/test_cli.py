@@ -39,8 +39,6 @@ def test_a_repository_is_created_once_and_listed(sixfold: Sixfold) -> None:
     assert sixfold.json("git", "list") == [{**expected, "refs": {}}]
     assert "(empty)" in sixfold.run_ok("git", "list")
     assert GitRepositories(sixfold.data_dir).log("web") == []
-    assert sixfold.run_ok("git", "clone-url", "web") == f"{URL}/git/web\n"
-    assert sixfold.json("git", "clone-url", "web") == expected
 
 
 def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -371,7 +371,8 @@ async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path
         await team.repositories.create("web")
         second = ssh_access.ANNOUNCEMENT.verify(announcement)
         assert second["host_key"] == first["host_key"]
-        assert (await team.run_command("clone-url", "web", "--ssh"))["clone_url"] == f"{second['url']}/git/web"
+        urls = {row["name"]: row["clone_url"] for row in await team.run_command("list", "--ssh")}
+        assert urls["web"] == f"{second['url']}/git/web"
 
 
 async def test_after_failed_ssh_logins_only_unknown_keys_wait(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,9 +39,8 @@ def _open_repositories(ctx: typer.Context) -> GitRepositories:
     return GitRepositories(base.get_settings(ctx).data_dir)
 
 
-def _get_clone_url(data_dir: Path, name: str) -> str | None:
-    url = system_file.read_gateway_url(data_dir)
-    return f"{url}/git/{name}" if url else None
+def _format_clone_url(server_url: str | None, name: str) -> str | None:
+    return f"{server_url}/git/{name}" if server_url else None
 
 
 def _describe_missing_gateway(data_dir: Path) -> str:
@@ -89,7 +88,7 @@ async def create(
         process, "CreateRepository", repositoryName=name, defaultBranchName=branch, fastForwardOnly=fast_forward_only
     )
     path = GitRepositories(process.data_dir).path(name)
-    url = _get_clone_url(process.data_dir, name)
+    url = _format_clone_url(system_file.read_gateway_url(process.data_dir), name)
     summary = {"name": name, "path": str(path), "clone_url": url}
     if directory is not None:
         await asyncio.to_thread(_configure, ["-C", str(directory)], changes)
@@ -106,17 +105,22 @@ async def create(
 
 
 @command(app, "list")
-def list_(ctx: typer.Context) -> Result:
-    """List the repositories with their branches.
+async def list_(
+    ctx: typer.Context, ssh: Annotated[bool, typer.Option("--ssh", help="Show the URLs for SSH.")] = False
+) -> Result:
+    """List the repositories with their branches, and their URLs for cloning and pushing.
 
     Example:  sixfold git list
     """
     repositories = _open_repositories(ctx)
-    data_dir = base.get_settings(ctx).data_dir
+    if ssh:
+        server_url: str | None = (await ssh_keys.describe_ssh_server(ctx))["url"]
+    else:
+        server_url = system_file.read_gateway_url(base.get_settings(ctx).data_dir)
     rows: list[dict[str, Any]] = [
         {
             "name": name,
-            "clone_url": _get_clone_url(data_dir, name),
+            "clone_url": _format_clone_url(server_url, name),
             "refs": _filter_public_refs(repositories.list_refs(name)),
         }
         for name in repositories.names()
@@ -130,6 +134,7 @@ def list_(ctx: typer.Context) -> Result:
             "clone": lambda row: row["clone_url"] or "(not running)",
         },
     )
+    view.columns[-1].overflow = "fold"
     return Result(rows, view)
 
 
@@ -144,25 +149,6 @@ def _list_short_names(refs: dict[str, str], prefix: str) -> list[str]:
 
 def _filter_public_refs(refs: dict[str, str]) -> dict[str, str]:
     return {ref: oid for ref, oid in refs.items() if not ref.startswith(reflog.SERVER_REFS)}
-
-
-@command(app, "clone-url")
-async def clone_url(
-    ctx: typer.Context, name: str, ssh: Annotated[bool, typer.Option("--ssh", help="Print the URL for SSH.")] = False
-) -> Result:
-    """Print the URL for cloning a repository and pushing to it.
-
-    Example:  sixfold git clone-url web
-    """
-    data_dir = base.get_settings(ctx).data_dir
-    _open_repositories(ctx).path(name)  # raises an error if it does not exist
-    url = _get_clone_url(data_dir, name)
-    if ssh:
-        server = await ssh_keys.describe_ssh_server(ctx)
-        url = f"{server['url']}/git/{name}"
-    if url is None:
-        raise errors.UsageError(_describe_missing_gateway(data_dir))
-    return Result({"name": name, "clone_url": url}, url)
 
 
 @command(app)

@@ -276,7 +276,7 @@ def _parse_command(command: str) -> tuple[str, str, list[str]]:
         return "", "", []
     match = _PATH.fullmatch(path)
     if match is None:
-        raise RequestError(404, f"expected a path such as /git/NAME, found {path!r}; see `sixfold git clone-url --ssh`")
+        raise RequestError(404, f"expected a path such as /git/NAME, found {path!r}; see `sixfold git list --ssh`")
     return program, match[1], rest
 
 
