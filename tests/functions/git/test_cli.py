@@ -125,7 +125,6 @@ def test_a_pull_request_is_shown_with_its_text_escaped(cloud: Cloud, monkeypatch
         assert all(text in details for text in ("[/x] (topic into main)", "new.md:1", "[/y]", "check ci", "missing"))
         assert "[/x]" in sixfold.run_ok("pr", "list", "--repository", name)
         assert "+added\n" in sixfold.json("pr", "diff", *selector)["patch"]
-        assert sixfold.run("pr", "checks", *selector).returncode == 1
         assert sixfold.run_ok("pr", "close", *selector) == f"Closed #{selector[0]} [/x] (topic into main)\n"
 
 

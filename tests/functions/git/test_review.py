@@ -517,7 +517,7 @@ def test_commands_explain_their_rejections(
         (ann, f"pr show {number}", 0, "[red]\\u001b[2J"),
         (operator, f"git protections create {name} main --approvals 1 --check ci", 0, "refs/heads/main"),
         (ann, f"pr merge {number}", 1, "(0 of 1, without the author and the last pusher)\n  check ci: missing"),
-        (ann, f"pr checks {number} --json", 1, '"name":"check ci","state":"missing"'),
+        (ann, f"pr show {number} --json", 0, '"name":"check ci","state":"missing"'),
         (ann, f"pr approve {number}", 1, "cannot approve a pull request that you created"),
         (ben, f"pr approve {number} --commit {pull.tip}", 1, f"read `sixfold pr diff {number}`"),
         (ben, f"pr approve {number} --commit {pull.tip[:7]}", 2, "at least 12 digits"),

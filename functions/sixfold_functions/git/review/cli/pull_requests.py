@@ -533,18 +533,3 @@ async def close(
         )
     pull = _flatten(response)
     return Result(pull, styled("Closed {}", _format_headline(pull)))
-
-
-@command(app)
-async def checks(
-    ctx: typer.Context, number: NumberArgument = None, repository: RepositoryOption = None, url: UrlOption = None
-) -> Result:
-    """Show the checks and required approvals of a pull request. Exits with 1 if one of them prevents the merge.
-
-    Example:  sixfold pr checks 1
-    """
-    async with remote.connect(ctx, url, repository) as connection:
-        pull = await _find(connection, number)
-        requirements = await _fetch_requirements(connection, pull)
-    is_blocked = bool(_filter_blocking(requirements))
-    return Result(requirements, _render_requirements(requirements), exit_code=int(is_blocked))
