@@ -8,6 +8,7 @@ import json
 import logging
 import os
 import re
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -174,11 +175,28 @@ APP = Path(__file__).parents[3] / "examples" / "06-lambda" / "app.py"
 
 @pytest.mark.slow
 def test_a_handler_file_can_run_for_a_topic(sixfold: Sixfold) -> None:
-    args = ["--lambda", f"{APP}:handler", "--topic", "orders", "--batch-size", "10", "--batch-window-s", "0"]
-    process = sixfold.start("run", *args, "--attempts-max", "1")
+    process = sixfold.start("run", "--lambda", f"{APP}:handler", "--topic", "orders")
     read_until(process, "ready")
     sixfold.run_ok("publish", "--topic", "orders", "--data", ORDER)
     read_until(process, "app.handler took o-1")
+    terminate(process)
+
+
+WITH_OPTIONS = """
+from sixfold import Batch, Retry
+from sixfold.aws_lambda import lambda_function
+from app import handler
+
+orders = lambda_function(handler, topics="orders", batch=Batch(size=10, window_s=0), retry=Retry(attempts_max=1))
+"""
+
+
+@pytest.mark.slow
+def test_a_handler_file_runs_with_the_options_of_lambda_function(sixfold: Sixfold) -> None:
+    shutil.copy(APP, sixfold.app.with_name("app.py"))
+    sixfold.app.write_text(WITH_OPTIONS)
+    process = sixfold.start("run", str(sixfold.app))
+    read_until(process, "ready")
     sixfold.create_topics(records=[NewRecord("orders", b"\xff")])
     eventually_sync(lambda: sixfold.json("dlq", "list"), "the record that it cannot read is a dead letter")
     terminate(process)

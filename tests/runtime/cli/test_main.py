@@ -137,7 +137,7 @@ WRONG = [
     ("statsu", "status"),
     ("volume read --follow --node a1", "omit --node"),
     ("generate function nothing", "sixfold topics list"),
-    ("run pipeline.source --timeout 5", "--timeout is only for --lambda"),
+    ("run pipeline.source --topic orders", "--topic is only for --lambda"),
     ("run no.such.module", "their file or module"),
     ("tail order.placed", "--follow"),
     ("tail order.placd --follow", "did you mean order.placed"),
