@@ -13,7 +13,7 @@ capability = Capability(
         Store(
             "directory",
             "volume",
-            "each volume's records, until `sixfold volume trim` or its retention removes them",
+            "each volume's records, until its retention (`sixfold volume retain`) removes them",
             grows=True,
         ),
         Store("directory", "backups", "each volume's backup, for its retention", grows=True),

@@ -37,7 +37,6 @@ app = typer.Typer(
 app.command("list-keys")(keys.show)
 app.command("rotate-key")(keys.rotate)
 app.command()(nodes.scrub)
-app.command()(retention.trim)
 app.command()(retention.retain)
 
 VolumeOption = Annotated[str, typer.Option("--volume", help="Name of the volume.")]

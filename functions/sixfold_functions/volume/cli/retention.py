@@ -1,4 +1,4 @@
-"""`sixfold volume retain` and `trim`: how long and how many records a volume keeps."""
+"""`sixfold volume retain`: how long and how many records a volume keeps."""
 
 from __future__ import annotations
 
@@ -13,12 +13,8 @@ from sixfold import errors, publisher, times
 from sixfold.bus.base import Bus
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
-from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRetentionSet
-from sixfold_functions.volume import discovery, topics
-from sixfold_functions.volume.errors import VolumeError
-from sixfold_functions.volume.node_client import NodeClient, NodeUnavailableError, poll
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.writer import retention
 
@@ -53,7 +49,7 @@ async def retain(
 ) -> Result:
     """Limit the age or the total size of a volume's records. Without options, show the limits.
 
-    Records beyond one of the limits are deleted as with `trim`: segment by segment, once no reader and no backup needs
+    Records beyond one of the limits are deleted permanently, in segments of 64 MiB, once no reader and no backup needs
     them.
 
     Example:  sixfold volume retain --age 7d --size 10GiB
@@ -127,76 +123,3 @@ def format_rule(rule: Rule) -> str:
     if not limits:
         return f"volume {rule.volume} keeps all its records"
     return f"volume {rule.volume} keeps {', of these '.join(limits)}, and what a reader or a backup still needs"
-
-
-# `sixfold volume trim`: deletes the oldest records of a volume.
-# The request is stored on the topic `volume.retention`, which is compacted, so each new writer knows it. Every batch
-# contains it, and the nodes delete the records once no reader and no backup needs them.
-
-
-class NotTrimmedError(VolumeError):
-    """A request to delete old records was rejected, so nothing was deleted. The message says why."""
-
-
-class Trimmed(msgspec.Struct, frozen=True, kw_only=True):
-    """Result of `sixfold volume trim`."""
-
-    volume: str
-    first_lsn: int
-    """LSN of the first record that is kept."""
-    records: int
-    """Number of existing records that will be deleted."""
-
-
-@command()
-async def trim(
-    process: Process,
-    before: Annotated[str, typer.Option("--before", help="LSN of the first record to keep, or a time with its zone.")],
-    volume: Annotated[str, typer.Option("--volume", help="Name of the volume.")] = placement.DEFAULT_VOLUME,
-) -> Result:
-    """Delete the oldest records of a volume permanently.
-
-    The nodes delete them in segments of 64 MiB each, once no reader and no backup needs them.
-
-    Example:  sixfold volume trim --before 2026-11-01T00:00:00Z
-    """
-    trimmed = await trim_log(process.require_bus(), volume, before, registry=process.registry, clock=process.clock)
-    view = (
-        f"records from LSN {trimmed.first_lsn} on are kept, {trimmed.records} older ones will be deleted; to "
-        "see the progress: sixfold volume status"
-    )
-    return Result(trimmed, view)
-
-
-async def trim_log(bus: Bus, volume: str, before: str, *, registry: TypeRegistry, clock: clocks.Clock) -> Trimmed:
-    """Allows the volume to delete its old records. `before` is the LSN or the time of the first record to keep.
-
-    Raises UsageError, NotTrimmedError or NodeUnavailableError.
-    """
-    await bus.create_topics(topics.build_specs(volume))
-    client = NodeClient(bus, registry=registry, clock=clock, volume=volume)
-    async with client:
-        client.set_membership((await discovery.load(bus, registry, volume))[0].membership)
-        replies = (await poll(client.request_all)).values()
-        if not replies:
-            raise NodeUnavailableError(
-                f"volume {volume}: no node responds; start them: {placement.start_command(volume)}"
-            )
-        longest = max(replies, key=lambda reply: (reply.status.commit_lsn, -reply.compacted_lsn))
-        commit_lsn = longest.status.commit_lsn
-        compacted_lsn = min(reply.compacted_lsn for reply in replies)
-        if before.isdecimal():
-            first_lsn = int(before)
-        else:
-            first_lsn = await retention.find_first_lsn_since(client, registry, longest, times.parse_time(before))
-    _check_trim_lsn(volume, first_lsn, compacted_lsn + 1, commit_lsn)
-    await retention.trim(bus, volume, first_lsn - 1, clock=clock)
-    return Trimmed(volume=volume, first_lsn=first_lsn, records=max(first_lsn - 1 - compacted_lsn, 0))
-
-
-def _check_trim_lsn(volume: str, first_lsn: int, oldest_lsn: int, durable_lsn: int) -> None:
-    if not 1 <= first_lsn <= durable_lsn + 1:
-        raise NotTrimmedError(
-            f"volume {volume}: expected an LSN from {oldest_lsn} to {durable_lsn + 1}, the end of the durable "
-            f"records, found {first_lsn}; nothing was deleted"
-        )

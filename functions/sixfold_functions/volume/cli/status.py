@@ -100,7 +100,7 @@ def _render_disk_warning(state: VolumeState) -> list[Text]:
         return []
     text = (
         f"the disks of {', '.join(low)} are nearly full: as little as {min(low.values()) / 1_000_000:,.0f} MB are "
-        "free. Full ones accept no new records: free some space, or delete old records: sixfold volume trim"
+        "free. Full ones accept no new records: free some space, or delete old records: sixfold volume retain --size SIZE"
     )
     return [Text.assemble(("▤  ", "bold red"), (text, "yellow"))]
 

@@ -409,7 +409,7 @@ class StorageNode:
             return ""
         return (
             f"{self._label} has records from LSN {self.compacted_lsn + 1} on, but LSN {requested_lsn} was "
-            "requested: older ones were deleted (sixfold volume trim). Read from LSN "
+            "requested: older ones were deleted (sixfold volume retain). Read from LSN "
             f"{self.compacted_lsn + 1} on, or restore the older ones from a backup: sixfold volume restore"
         )
 

@@ -1,7 +1,7 @@
 """Decides in the writer which old records of a volume must stay: for readers, backups and the retention rule.
 
 Replicas report the LSN at which they read on `volume.read.points`. Readers in the writer's process register here.
-Backups, `sixfold volume trim` and retention rules use the topic `volume.retention`. It is compacted, so the writer
+Backups and retention rules use the topic `volume.retention`. It is compacted, so the writer
 finds the last state at its start.
 
 With its batches, the writer sends two LSNs: the lowest that a reader needs (the low-water mark), and the last that all
@@ -214,7 +214,7 @@ class ReadPointRegistry:
 
 # Retention rules: delete the oldest records of a log by age, by total size, or by whichever is reached first.
 # The rule is stored on `volume.retention`, which is compacted, so each new writer knows it. The writer applies it
-# regularly, like `sixfold volume trim`. Records that a reader, a replica or a backup needs are kept.
+# regularly. Records that a reader, a replica or a backup needs are kept.
 
 POLL_INTERVAL_S = 30.0
 """Interval at which the retention rule is applied. Records may stay longer than the rule says: by this interval, and by
