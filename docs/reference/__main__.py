@@ -33,7 +33,6 @@ VARIABLE = re.compile(r"SIXFOLD_[A-Z0-9_]*[A-Z0-9]")
 SECTIONS = {
     "SIXFOLD_KAFKA_": "Kafka",
     "SIXFOLD_REGISTRY_": "Schema registry",
-    "SIXFOLD_FIELDS_": "Encrypted fields",
     "SIXFOLD_KMS_": "Root key",
     "SIXFOLD_VOLUME_": "Volumes",
     "SIXFOLD_DEPLOY_": "Deployments",

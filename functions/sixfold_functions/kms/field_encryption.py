@@ -26,15 +26,8 @@ from sixfold_functions.iam.client import (
 )
 from sixfold_functions.kms import data_key_cache
 from sixfold_functions.kms.client import KmsClient, KmsError, ReplyTimeoutError
+from sixfold_functions.shared import role_variables
 
-PREFIX = "SIXFOLD_FIELDS_"
-VARIABLES = {
-    "ROLE": "Role that this process uses to encrypt and decrypt fields of events. Without it the operator, with the credential "
-    "in the data directory.",
-    "TOKEN_FILE": "File that holds the web identity token for that role. It is read each time, so it can be replaced.",
-    "GATEWAY_URL": "URL of the gateway that issues sessions. Without it the gateway of the data directory.",
-}
-"""The environment variables by name without `PREFIX`, each with its description for the documentation."""
 RESPONSE_TIMEOUT_S = 10.0
 """Timeout of a request. KMS normally responds in milliseconds."""
 SESSION_S = 3600
@@ -68,20 +61,19 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
 
     Raises UsageError if a role is set without a token file, or a token file without a role.
     """
-    variables = {name: environment.get(PREFIX + name, "") for name in VARIABLES}
-    role = variables["ROLE"]
-    token_file = variables["TOKEN_FILE"]
+    role = environment.get(role_variables.ROLE, "")
+    token_file = environment.get(role_variables.TOKEN_FILE, "")
     if bool(role) != bool(token_file):
         raise errors.UsageError(
-            f"{PREFIX}ROLE and {PREFIX}TOKEN_FILE must be set together: the token is needed to assume the role; "
-            f"found {'a role' if role else 'a token file'} only"
+            f"{role_variables.ROLE} and {role_variables.TOKEN_FILE} must be set together: the token is needed to assume "
+            f"the role; found {'a role' if role else 'a token file'} only"
         )
     credentials_file = environment.get(CREDENTIALS_VARIABLE, "")
     return Settings(
         credentials_file=Path(credentials_file) if credentials_file else None,
         role=role,
         token_file=Path(token_file) if token_file else None,
-        gateway_url=variables["GATEWAY_URL"],
+        gateway_url=environment.get(role_variables.GATEWAY_URL, ""),
     )
 
 
@@ -153,10 +145,10 @@ class RoleKeys:
         except system_file.NoGatewayError as error:
             raise encryption.KeyServiceUnavailableError(
                 f"no gateway is running for {process.data_dir}, but encrypted fields need a session that it issues; "
-                f"start it with `sixfold up`, or set {PREFIX}GATEWAY_URL=https://HOST:6480"
+                f"start it with `sixfold up`, or set {role_variables.GATEWAY_URL}=https://HOST:6480"
             ) from error
         except TokenFileError as error:
-            raise encryption.KeyServiceUnavailableError(f"{PREFIX}TOKEN_FILE: {error}") from error
+            raise encryption.KeyServiceUnavailableError(f"{role_variables.TOKEN_FILE}: {error}") from error
 
 
 def open_keys(process: Process) -> RoleKeys:

@@ -73,7 +73,7 @@ class User:
 
     def run_command(self, *args: str) -> tuple[int, str]:
         """Exit code and output of a command, without a data directory."""
-        environment = {**self.environment, "SIXFOLD_GIT_URL": self.cloud.system.url}
+        environment = {**self.environment, "SIXFOLD_GATEWAY_URL": self.cloud.system.url}
         completed = CliRunner().invoke(app, ["--data-dir", str(self.cloud.home / "none"), *args], env=environment)
         assert completed.exception is None or isinstance(completed.exception, SystemExit), completed.exception
         return completed.exit_code, completed.output

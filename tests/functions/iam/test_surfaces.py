@@ -221,7 +221,7 @@ def list_command_surfaces(user: User, arn: str) -> Iterator[Surface]:
     context = {"aws:SourceIp": ADDRESS, "aws:ResourceTag/tier": "gold", "aws:SecureTransport": "false"}
 
     def list_protections() -> bool:
-        names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "SIXFOLD_GIT_URL")
+        names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "SIXFOLD_GATEWAY_URL")
         environment = dict(zip(names, (*user.key, user.url), strict=True))
         with structlog.testing.capture_logs():  # or the log of the gateway would be in the output
             completed = CliRunner().invoke(app, ["git", "protections", "list", "web"], env=environment)

@@ -415,7 +415,7 @@ def test_the_commands_work_without_the_files_of_the_database(
         shutil.copytree(sixfold.data_dir / credentials.DIRECTORY, remote.data_dir / credentials.DIRECTORY)
         system = system_file.read(sixfold.data_dir)
         assert system is not None
-        monkeypatch.setenv("SIXFOLD_VOLUME_GATEWAY_URL", system.gateway_url)
+        monkeypatch.setenv("SIXFOLD_GATEWAY_URL", system.gateway_url)
         mysql = ("--bus", f"kafka://{broker}", "mysql")
         remote.run_ok(*mysql, "schemas", "create", "billing")
         login = remote.json(*mysql, "users", "create", "ann", "--role", "read", "--schema", "billing")

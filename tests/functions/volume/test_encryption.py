@@ -53,7 +53,7 @@ NO_KMS = volumes.KeySettings(gateway_url="http://127.0.0.1:1")
 @pytest.fixture
 async def volume(kms: System, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessVolume]:
     """An empty volume whose nodes run, on the bus of KMS. Its writer service will name a key."""
-    monkeypatch.setenv("SIXFOLD_VOLUME_GATEWAY_URL", kms.url)
+    monkeypatch.setenv("SIXFOLD_GATEWAY_URL", kms.url)
     monkeypatch.setenv("SIXFOLD_DATA_DIR", str(kms.data_dir))
     empty = InProcessVolume(kms.bus, kms.data_dir)
     empty.writer_options = {"kms-key": KMS_KEY}

@@ -86,7 +86,7 @@ async def _create_session(clock: Clock, settings: KeySettings, label: str, timeo
     except system_file.NoGatewayError as error:
         raise KeyServiceUnavailableError(
             f"{label}: no gateway runs on {data_dir}, but a data key needs a session that a gateway "
-            "issues; start one with sixfold up, or set its URL: SIXFOLD_VOLUME_GATEWAY_URL=https://HOST:6480"
+            "issues; start one with sixfold up, or set its URL: SIXFOLD_GATEWAY_URL=https://HOST:6480"
         ) from error
     except TokenFileError as error:
         raise KeyAccessDeniedError(

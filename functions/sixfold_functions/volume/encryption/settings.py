@@ -7,21 +7,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from sixfold import errors
+from sixfold_functions.shared import role_variables
 
-PREFIX = "SIXFOLD_VOLUME_"
-VARIABLES = {
-    "KMS_KEY": "For writers and `rotate-key`: id, ARN or alias of the KMS key that new data keys are made under. Without it a "
-    "new volume is not encrypted, and an encrypted one stays encrypted.",
-    "KMS_ROLE": "Role that requests the data keys. Without it the operator does, with the credential in the data directory.",
-    "KMS_TOKEN_FILE": "File that holds the web identity token for that role. It is read each time, so it can be replaced.",
-    "GATEWAY_URL": "URL of the gateway that issues sessions. Without it the gateway of the data directory.",
-}
-"""Variables that stand for options of a service (`KMS_KEY` for `--kms-key`), with descriptions for the documentation."""
+KMS_KEY_VARIABLE = "SIXFOLD_VOLUME_KMS_KEY"
+"""For writers and `rotate-key`: id, ARN or alias of the KMS key that new data keys are made under. Without it a new
+volume is not encrypted, and an encrypted one stays encrypted."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class KeySettings:
-    """Settings for getting a volume's data keys from KMS. The constant `VARIABLES` describes each field."""
+    """Settings for getting a volume's data keys from KMS. The variables in `read_settings` describe the fields."""
 
     kms_key: str = ""
     role: str = ""
@@ -38,20 +33,17 @@ def read_settings(
 
     Raises UsageError if only one of role and token file is set.
     """
-    values = {
-        name: options.get(name.lower().replace("_", "-")) or environment.get(PREFIX + name, "") for name in VARIABLES
-    }
-    role = values["KMS_ROLE"]
-    token_file = values["KMS_TOKEN_FILE"]
+    role = options.get("kms-role") or environment.get(role_variables.ROLE, "")
+    token_file = options.get("kms-token-file") or environment.get(role_variables.TOKEN_FILE, "")
     if bool(role) != bool(token_file):
         raise errors.UsageError(
-            "--kms-role and --kms-token-file must be used together, because the token proves who may assume "
-            f"the role; found only {'a role' if role else 'a token file'}"
+            f"--kms-role and --kms-token-file ({role_variables.ROLE} and {role_variables.TOKEN_FILE}) must be used "
+            f"together, because the token proves who may assume the role; found only {'a role' if role else 'a token file'}"
         )
     return KeySettings(
-        kms_key=values["KMS_KEY"],
+        kms_key=options.get("kms-key") or environment.get(KMS_KEY_VARIABLE, ""),
         role=role,
         token_file=Path(token_file) if token_file else None,
-        gateway_url=values["GATEWAY_URL"],
+        gateway_url=options.get("gateway-url") or environment.get(role_variables.GATEWAY_URL, ""),
         data_dir=data_dir,
     )

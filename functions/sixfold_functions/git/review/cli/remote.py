@@ -24,18 +24,17 @@ from sixfold.auth import credentials
 from sixfold.cli import base, output
 from sixfold.files import system_file
 from sixfold_functions.git import credential_helper
+from sixfold_functions.shared import role_variables
 
 if TYPE_CHECKING:
     import httpx
 
 Json = dict[str, Any]
-URL_VARIABLE = "SIXFOLD_GIT_URL"
-"""URL of the gateway for `sixfold pr` and for the commands about protections and statuses."""
 UrlOption = Annotated[
     str | None,
     typer.Option(
         "--url",
-        envvar=URL_VARIABLE,
+        envvar=role_variables.GATEWAY_URL,
         help="URL of the gateway, for example https://build-server:6480.",
         show_default="that of the working copy or of the data directory",
     ),
