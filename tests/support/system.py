@@ -34,7 +34,7 @@ from sixfold.gateway import server
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
 from sixfold.schema_registry.resolver import open_schemas
-from sixfold.supervisor import entrypoint, listener
+from sixfold.supervisor import listener, startup
 from sixfold.testing import simulation
 from sixfold.tls import settings as tls_settings
 from sixfold.worker import runner
@@ -180,7 +180,7 @@ async def run_gateway_service(
         process = dataclasses.replace(test_process, name="gateway", clock=clock, ready=ready.set, options=options)
         with listener.open_listener(host, 0) as listen:
             url = listener.get_local_url(listen, has_tls=tls_settings.read(options).is_enabled(host))
-            variables = {entrypoint.LISTEN_VARIABLE: str(listen.detach())}
+            variables = startup.add({}, {startup.Key.LISTEN_FD: listen.detach()})
         with mock.patch.dict(os.environ, variables):
             serving = asyncio.create_task(server.run(process, catalog=catalog))
             await eventually(lambda: ready.is_set() or serving.done(), "the gateway serves", every_s=START_POLL_S)

@@ -32,7 +32,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
 from sixfold.files.lock import FileLock
 from sixfold.schema_registry import settings as registry_settings
-from sixfold.supervisor import control, entrypoint, formats, plan, spawn, supervisor
+from sixfold.supervisor import control, formats, plan, spawn, startup, supervisor
 from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs
 from sixfold.tls import settings as tls_settings
@@ -532,7 +532,7 @@ def ensure_running(ctx: typer.Context) -> None:
         location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
         apps = [arg for app in settings.apps for arg in ("--app", app)]
         command = (sys.executable, "-P", "-m", "sixfold", *location_args, *apps, "up", "--detach", "--json")
-        environment = {**os.environ, entrypoint.START_LOCK_VARIABLE: str(lock.descriptor)}
+        environment = startup.add(os.environ, {startup.Key.START_LOCK_FD: str(lock.descriptor)})
         result = subprocess.run(
             command, stdout=subprocess.DEVNULL, env=environment, pass_fds=[lock.descriptor], check=False
         )
@@ -546,7 +546,7 @@ def ensure_running(ctx: typer.Context) -> None:
 def _acquire_start_lock(data_dir: Path) -> FileLock:
     """Waits until no other command starts the system in the background, unless the parent has passed the lock."""
     lock = FileLock(data_dir / control.DIRECTORY / START_LOCK)
-    if descriptor := os.environ.pop(entrypoint.START_LOCK_VARIABLE, None):
+    if descriptor := startup.pop(os.environ, startup.Key.START_LOCK_FD):
         lock.descriptor = int(descriptor)
         return lock
     data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -24,7 +24,7 @@ import msgspec
 from sixfold import bus, capability, errors, platform
 from sixfold.release import worker
 from sixfold.release.protocol import FORKED, Setup
-from sixfold.supervisor import fork_channel, forkserver, spawn
+from sixfold.supervisor import fork_channel, forkserver, spawn, startup
 
 _MODULES = ("uvloop", "setproctitle", "concurrent.futures.thread", "encodings.idna")
 """Modules that a worker would import only at first use."""
@@ -57,7 +57,7 @@ def main() -> None:
     with contextlib.suppress(ConnectionError):
         forkserver.send_response(host, spawn.ForkResponse())
     if (request := _serve(host)) is not None:
-        end = socket.socket(fileno=int(os.environ.pop(fork_channel.VARIABLE)))
+        end = socket.socket(fileno=startup.pop_descriptor(os.environ, startup.Key.CHANNEL_FD))
         end.set_inheritable(False)
         capability.resolve(request.module)(request.arguments[0].encode(), fork_channel.Channel(end))
 

@@ -25,7 +25,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.process import Process
 from sixfold.release.protocol import Failed, Retire, WorkerArguments
-from sixfold.supervisor import entrypoint, forkserver, supervisor_channel
+from sixfold.supervisor import entrypoint, forkserver, startup
 from sixfold.supervisor.fork_channel import Channel
 from sixfold.telemetry import logs
 from sixfold.worker import load_monitor, runner
@@ -58,7 +58,7 @@ def load_application(module_file: str) -> Application:
 def main(argument: bytes, channel: Channel) -> None:
     """Runs a worker until it is asked to stop. `argument` is `WorkerArguments` as JSON."""
     os.environ[logs.FORMAT_VARIABLE] = "json"
-    structlog.contextvars.bind_contextvars(process=os.environ[supervisor_channel.NAME_VARIABLE])
+    structlog.contextvars.bind_contextvars(process=startup.get(os.environ, startup.Key.NAME))
     with contextlib.closing(channel):
         base.serve_program(_run_process(msgspec.json.decode(argument, type=WorkerArguments), channel))
 

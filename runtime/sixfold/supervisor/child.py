@@ -22,7 +22,7 @@ from sixfold.concurrency import commands
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import WorkerState
-from sixfold.supervisor import control, entrypoint, spawn, supervisor_channel
+from sixfold.supervisor import control, entrypoint, spawn, startup, supervisor_channel
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
 from sixfold.worker import settings
@@ -358,15 +358,15 @@ class Child:
             return code
 
     async def _spawn(self, child_end: socket.socket) -> spawn.ChildProcess:
-        descriptors = {supervisor_channel.VARIABLE: child_end.fileno()}
+        descriptors = {startup.Key.LIFELINE_FD: child_end.fileno()}
         if self.spec.listens and self._listen is not None:
-            descriptors[entrypoint.LISTEN_VARIABLE] = self._listen.fileno()
-        environment = {**self._environment, supervisor_channel.NAME_VARIABLE: self.spec.name}
+            descriptors[startup.Key.LISTEN_FD] = self._listen.fileno()
+        environment = startup.add(self._environment, {startup.Key.NAME: self.spec.name})
         with contextlib.ExitStack() as stack:
             output = 1
             error_output = 2
             if self._log is None:
-                environment[entrypoint.TERMINAL_VARIABLE] = "yes"
+                startup.update(environment, {startup.Key.TERMINAL: "yes"})
             else:
                 self._log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
                 output = error_output = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)

@@ -24,27 +24,19 @@ from sixfold.bus.base import Bus, ClusterChangedError, FatalBusError, TopicSpec
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import REPLACED_CODE, Process, tune_gc
-from sixfold.supervisor import control
+from sixfold.supervisor import control, startup
 from sixfold.supervisor.member_names import reserve_member_name
 from sixfold.supervisor.supervisor_channel import GRACE_S, SupervisorChannel
 from sixfold.telemetry import logs, tracing
 from sixfold_events.type_registry import TypeRegistry
 
-LISTEN_VARIABLE = "SIXFOLD_LISTEN_FD"
-"""Listening socket of the gateway."""
-TERMINAL_VARIABLE = "SIXFOLD_TERMINAL"
-"""Set if the process logs to the supervisor's terminal instead of a file."""
-RELOADER_VARIABLE = "SIXFOLD_RELOADER_PID"
-"""Pid of `sixfold run --reload`. Its child ends with that process, also after a SIGKILL."""
-START_LOCK_VARIABLE = "SIXFOLD_START_LOCK_FD"
-"""Lock that a command passes to the `sixfold up --detach` that it runs, so that no other start comes between them."""
 FINISHED_CODE = 79
 """Exit code of a process that has completed its work. Not used by Python, shells and sysexits.h (64 to 78)."""
 
 
 def get_listening_socket(environment: MutableMapping[str, str]) -> socket.socket | None:
     """The socket that the supervisor opened for this process, or None."""
-    descriptor = environment.pop(LISTEN_VARIABLE, None)
+    descriptor = startup.pop(environment, startup.Key.LISTEN_FD)
     if descriptor is None:
         return None
     os.set_inheritable(int(descriptor), False)
@@ -53,8 +45,6 @@ def get_listening_socket(environment: MutableMapping[str, str]) -> socket.socket
 
 LOCK_WAIT_S = GRACE_S + 5.0
 """How long a new process waits for one with the same name that has lost its supervisor and is about to end."""
-MEMBER_VARIABLE = "SIXFOLD_MEMBER"
-"""Name under which the process joins its consumer groups (static membership)."""
 READY_SUFFIX = ".ready"
 """`run/NAME.ready` in the data directory exists while the process NAME is ready. Container health checks test it.
 
@@ -102,7 +92,7 @@ async def run_process(entrypoint: Entrypoint) -> None:
     channel = SupervisorChannel.from_environment(os.environ)
     name = channel.name if channel else entrypoint.name
     clock = clocks.SystemClock()
-    to_terminal = channel is None or os.environ.pop(TERMINAL_VARIABLE, None) is not None
+    to_terminal = channel is None or startup.pop(os.environ, startup.Key.TERMINAL) is not None
     if channel is not None and not to_terminal:
         logs.to_file(entrypoint.data_dir / logs.DIRECTORY / f"{name}.log", redirect=True, process=name).watch()
     else:
@@ -116,7 +106,7 @@ async def run_process(entrypoint: Entrypoint) -> None:
         registry=entrypoint.registry,
         clock=clock,
         options=entrypoint.options,
-        member=os.environ.pop(MEMBER_VARIABLE, None),
+        member=startup.pop(os.environ, startup.Key.MEMBER),
     )
     loop = asyncio.get_running_loop()
     replace_reasons: list[str] = []

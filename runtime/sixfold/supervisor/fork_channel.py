@@ -10,8 +10,6 @@ from typing import Any
 
 import msgspec
 
-VARIABLE = "SIXFOLD_CHANNEL_FD"
-"""Socket on which a process of a released version exchanges messages with the process that has requested it."""
 LENGTH = struct.Struct("!I")
 BYTES_MAX = 16 * 1024 * 1024
 """Maximum size of a message. Linux takes a command line and an environment of 6 MB together (execve(2)); JSON may

@@ -23,7 +23,7 @@ import msgspec
 
 from sixfold import capability, extras, platform
 from sixfold.catalog import Catalog, load_catalog
-from sixfold.supervisor import fork_channel, spawn
+from sixfold.supervisor import fork_channel, spawn, startup
 from sixfold.supervisor.spawn import ForkRequest, ForkResponse
 from sixfold.telemetry import logs
 
@@ -226,7 +226,7 @@ def take_channel() -> socket.socket:
     Removes the variables that only the fork server needs.
     """
     os.environ.pop(spawn.TITLE_PADDING_VARIABLE, None)
-    channel = socket.socket(fileno=int(os.environ.pop(spawn.CHANNEL_VARIABLE)))
+    channel = socket.socket(fileno=startup.pop_descriptor(os.environ, startup.Key.FORKSERVER_FD))
     channel.set_inheritable(False)
     return channel
 
@@ -307,9 +307,7 @@ def prepare_process(request: ForkRequest, descriptors: list[int]) -> None:
     for name in request.removed:
         os.environ.pop(name, None)
     os.environ.update(request.added)
-    os.environ.update(
-        {name: str(descriptor) for name, descriptor in zip(request.descriptors, extra_descriptors, strict=True)}
-    )
+    startup.update(os.environ, dict(zip(request.descriptors, extra_descriptors, strict=True)))
     # Python's own streams were created for the fork server's log, and remember whether it is seekable.
     sys.stdout = os.fdopen(1, "w", buffering=1 if os.environ.get("PYTHONUNBUFFERED") else -1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)

@@ -27,14 +27,13 @@ import msgspec
 import structlog
 
 from sixfold import platform
+from sixfold.supervisor import startup
 from sixfold.supervisor.fork_channel import LENGTH, Channel
 
 # The protocol between the supervisor and its fork server: requests with file descriptors, and responses.
 # They use a socket pair with one request at a time. A message is four bytes with its length, then JSON. A request passes
 # the descriptors with the length (SCM_RIGHTS, unix(7)).
 
-CHANNEL_VARIABLE = "SIXFOLD_FORKSERVER_FD"
-"""Descriptor number of the fork server's socket to the supervisor."""
 TITLE_PADDING_VARIABLE = "SIXFOLD_TITLE_ROOM"
 """Reserves memory after the fork server's command line for the longer command lines of the processes that it forks."""
 TITLE_BYTES_MAX = 2048
@@ -56,9 +55,9 @@ class ForkRequest(msgspec.Struct, frozen=True, kw_only=True):
     added: dict[str, str]
     """Environment variables that differ from the fork server's."""
     removed: tuple[str, ...]
-    descriptors: tuple[str, ...]
-    """Names of the environment variables for the numbers of the passed descriptors. The first two descriptors,
-    standard output and error, have no variable."""
+    descriptors: tuple[startup.Key, ...]
+    """The keys for the numbers of the passed descriptors. The first two descriptors, standard output and error, have
+    no key."""
 
 
 class ForkResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,8 +126,8 @@ class Launch:
     """Descriptor for its standard output."""
     errors: int | None = None
     """Descriptor for its standard error; `output` by default."""
-    descriptors: Mapping[str, int] = field(default_factory=dict)
-    """Descriptors to pass, by the environment variable that will contain the descriptor's number."""
+    descriptors: Mapping[startup.Key, int] = field(default_factory=dict)
+    """Descriptors to pass, by the key under which the process finds the descriptor's number."""
     directory: Path | None = None
     """The working directory of an executed process; by default that of this process."""
 
@@ -171,13 +170,12 @@ class ExecSpawner:
     """Starts a process in the usual way: by executing its command."""
 
     async def spawn(self, launch: Launch) -> ChildProcess:
-        numbers = {name: str(descriptor) for name, descriptor in launch.descriptors.items()}
         return await asyncio.create_subprocess_exec(
             *launch.command,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=launch.output,
             stderr=asyncio.subprocess.STDOUT if launch.errors is None else launch.errors,
-            env={**launch.environment, **numbers},
+            env=startup.add(launch.environment, launch.descriptors),
             cwd=launch.directory,
             pass_fds=list(launch.descriptors.values()),
             start_new_session=True,  # Ctrl-C must reach only the supervisor, which stops all processes in order
@@ -307,7 +305,7 @@ class ForkSpawner:
                     # First, as the titles of the processes are written over the command line and what follows it.
                     environment={TITLE_PADDING_VARIABLE: " " * TITLE_BYTES_MAX, **self._environment},
                     output=output,
-                    descriptors={CHANNEL_VARIABLE: server_end.fileno()},
+                    descriptors={startup.Key.FORKSERVER_FD: server_end.fileno()},
                 )
                 self._server = await self._exec_spawner.spawn(launch)
             finally:

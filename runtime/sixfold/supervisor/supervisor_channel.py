@@ -21,11 +21,8 @@ from collections.abc import Callable, MutableMapping
 from sixfold import clock as clocks
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import WorkerState
+from sixfold.supervisor import startup
 
-VARIABLE = "SIXFOLD_LIFELINE_FD"
-"""Socket that connects the process to its supervisor."""
-NAME_VARIABLE = "SIXFOLD_PROCESS"
-"""Name of the process in the system."""
 READY = b"ready\n"
 HEARTBEAT = b"."
 HEARTBEAT_INTERVAL_S = 15.0
@@ -37,6 +34,11 @@ HEARTBEAT_WAITS = 3
 machine was suspended, only one of them expires."""
 GRACE_S = 3.0
 """Time for a child to finish after its supervisor has died. A new `sixfold up` waits for it."""
+
+
+def is_supervised() -> bool:
+    """Whether a supervisor has started this process. Call it before `SupervisorChannel.from_environment`."""
+    return startup.get(os.environ, startup.Key.LIFELINE_FD) is not None
 
 
 class SupervisorChannel:
@@ -56,10 +58,10 @@ class SupervisorChannel:
     def from_environment(cls, environment: MutableMapping[str, str]) -> SupervisorChannel | None:
         """Returns the connection to the supervisor that started this process; None if no supervisor started it.
 
-        Removes the connection's variables from `environment`. Child processes do not inherit the connection's socket.
+        Removes the connection's values from `environment`. Child processes do not inherit the connection's socket.
         """
-        descriptor = environment.pop(VARIABLE, None)
-        name = environment.pop(NAME_VARIABLE, "")
+        descriptor = startup.pop(environment, startup.Key.LIFELINE_FD)
+        name = startup.pop(environment, startup.Key.NAME) or ""
         if descriptor is None:
             return None
         os.set_inheritable(int(descriptor), False)

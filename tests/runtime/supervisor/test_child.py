@@ -22,7 +22,16 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
 from sixfold.process import Process
-from sixfold.supervisor import child, control, entrypoint, function_processes, member_names, plan, supervisor_channel
+from sixfold.supervisor import (
+    child,
+    control,
+    entrypoint,
+    function_processes,
+    member_names,
+    plan,
+    startup,
+    supervisor_channel,
+)
 from sixfold.supervisor.base import Supervisor
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, RestartPolicy
 from sixfold.supervisor.plan import ProcessSpec
@@ -35,7 +44,7 @@ READY = """
 import os, signal, threading
 from sixfold.supervisor.supervisor_channel import SupervisorChannel
 line = SupervisorChannel.from_environment(os.environ)
-assert "SIXFOLD_LIFELINE_FD" not in os.environ
+assert "lifeline_fd" not in os.environ.get("SIXFOLD_STARTUP", "")
 line.watch(lambda: print("lost", flush=True), grace_s=0.2)
 line.report_ready()
 print("serving as", line.name, flush=True)
@@ -65,7 +74,7 @@ async def run_child(tmp_path: Path, *command: str, **options: Any) -> AsyncItera
 BLOCKS_ONCE = """
 import asyncio, sys, threading
 from pathlib import Path
-from sixfold.supervisor import entrypoint, supervisor_channel
+from sixfold.supervisor import entrypoint, supervisor_channel, startup
 from sixfold_events.type_registry import TypeRegistry
 
 supervisor_channel.HEARTBEAT_INTERVAL_S = {alive_s}
@@ -178,7 +187,7 @@ async def test_a_failing_listener_does_not_stop_restarts(tmp_path: Path) -> None
 async def test_a_process_ends_after_its_supervisor(program: str) -> None:
     """The kernel closes the lifeline of a killed supervisor."""
     supervisor_end, child_end = socket.socketpair()
-    environment = {**os.environ, supervisor_channel.VARIABLE: str(child_end.fileno())}
+    environment = startup.add(os.environ, {startup.Key.LIFELINE_FD: child_end.fileno()})
     with supervisor_end:
         with child_end:
             process = await asyncio.create_subprocess_exec(
@@ -269,7 +278,7 @@ async def test_a_process_has_a_stable_member_name_on_kafka(bus_location: buses.B
     )
     await entrypoint.run_process(process_entrypoint)
     await entrypoint.run_process(process_entrypoint)
-    with mock.patch.dict(os.environ, {entrypoint.MEMBER_VARIABLE: "mine"}):
+    with mock.patch.dict(os.environ, startup.add({}, {startup.Key.MEMBER: "mine"})):
         await entrypoint.run_process(process_entrypoint)
     assert member_names[2] == "mine"
     assert member_names[0] == member_names[1]

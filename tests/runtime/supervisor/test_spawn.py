@@ -16,7 +16,7 @@ import pytest_asyncio
 from tests.support import waiting
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold.supervisor import forkserver
+from sixfold.supervisor import forkserver, startup
 from sixfold.supervisor.spawn import PYTHON, ChildProcess, ExecSpawner, ForkedProcess, ForkSpawner, Launch, Spawner
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")  # one fork server for all
@@ -34,7 +34,7 @@ seen = {
                 and isinstance(number, signal.Signals)},
     "blocked": sorted(signal.pthread_sigmask(signal.SIG_BLOCK, [])),
     "nice": os.nice(0), "files": resource.getrlimit(resource.RLIMIT_NOFILE), "umask": os.umask(0o77),
-    "threads": threading.active_count(), "given": os.read(int(os.environ["GIVEN"]), 5).decode(),
+    "threads": threading.active_count(), "given": os.read(int(json.loads(os.environ["SIXFOLD_STARTUP"])["channel_fd"]), 5).decode(),
 }
 where = os.environ["WHERE"]
 with open(where + ".draft", "w") as file:
@@ -74,7 +74,7 @@ class Sandbox:
             command=command or (*PYTHON, "seen_by_child", *args),
             environment=environment,
             output=output,
-            descriptors={"GIVEN": reading},
+            descriptors={startup.Key.CHANNEL_FD: reading},
         )
         try:
             return await (spawner or self.forking).spawn(launch)
@@ -106,7 +106,7 @@ def sandbox(shared_sandbox: Sandbox) -> Sandbox:
 def to_comparable(report: Mapping[str, Any]) -> dict[str, Any]:
     """Everything except the numbers of descriptors."""
     observations = dict(report["seen"])
-    observations["environment"] = {**observations["environment"], "GIVEN": "a number"}
+    observations["environment"] = {**observations["environment"], startup.VARIABLE: "a number"}
     observations["descriptors"] = len(observations["descriptors"])
     return observations
 

@@ -19,7 +19,7 @@ import msgspec
 from sixfold import errors, platform
 from sixfold.process import Process
 from sixfold.release.protocol import FORKED, Setup
-from sixfold.supervisor import child, fork_channel, spawn
+from sixfold.supervisor import child, fork_channel, spawn, startup
 from sixfold_functions.serverless.host.output import Output
 from sixfold_functions.serverless.isolation.limits import Limits
 from sixfold_functions.serverless.launches import Launch
@@ -130,11 +130,11 @@ class ForkServer:
         argument: msgspec.Struct,
         name: str,
         variables: Mapping[str, str] = {},
-        descriptors: Mapping[str, int] = {},
+        descriptors: Mapping[startup.Key, int] = {},
     ) -> ForkedChild:
         """Forks a process that calls `entry`, a `module:function`, with `argument` as JSON and with its `Channel`.
 
-        Its output goes to the log `name`. It gets `descriptors`, each with its number in the variable of that name.
+        Its output goes to the log `name`. It gets `descriptors`, and finds the number of each under its key.
         Raises StartError and OSError.
         """
         async with contextlib.AsyncExitStack() as cleanup:
@@ -146,7 +146,7 @@ class ForkServer:
                 arguments=(msgspec.json.encode(argument).decode(),),
                 added={**variables, "TMPDIR": str(visible_path)},
                 removed=(),
-                descriptors=(fork_channel.VARIABLE, *descriptors),
+                descriptors=(startup.Key.CHANNEL_FD, *descriptors),
             )
             with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
                 status, server_status = _create_socket_pair(own_ends, other_ends)
@@ -210,7 +210,7 @@ async def _open_fork_server(
                     },
                     directory=launch.directory,
                     output=output.writer.fileno(),
-                    descriptors={spawn.CHANNEL_VARIABLE: server_end.fileno()},
+                    descriptors={startup.Key.FORKSERVER_FD: server_end.fileno()},
                 )
             )
         stack.push_async_callback(_stop_server, server, channel)

@@ -14,7 +14,7 @@ from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
 from sixfold.release.protocol import Failed, Retire, WorkerArguments, WorkerMessage
-from sixfold.supervisor import spawn
+from sixfold.supervisor import spawn, startup
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
 from sixfold.supervisor.entrypoint import FINISHED_CODE
 from sixfold.supervisor.plan import ProcessSpec
@@ -195,7 +195,7 @@ class Worker:
                 entry=_ENTRY,
                 argument=self._build_arguments(server),
                 name=self.name,
-                variables={**launch.environment, **self._members.build_variables(self.slot)},
+                variables=startup.add(launch.environment, self._members.build_startup_values(self.slot)),
                 descriptors=launch.descriptors,
             )
             self._has_process = True
