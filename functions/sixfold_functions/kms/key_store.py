@@ -26,7 +26,6 @@ from sixfold_functions.shared.root_key.file_format import DomainKeys
 
 ACCOUNT = account.ACCOUNT
 REGION = account.REGION
-ARN_PREFIX = f"arn:aws:kms:{REGION}:{ACCOUNT}:"
 DAY_MS = 24 * 3600 * 1000
 CIPHERS_MAX = 1_000
 """Number of decrypted key versions in the cache. The oldest are removed first."""

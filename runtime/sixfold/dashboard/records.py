@@ -207,10 +207,6 @@ class DeadLetterStore:
         async with self._lock.hold(clock), dead_letters.DeadLetters(bus, function, clock=clock) as letters:
             yield letters
 
-    def clear_counts(self) -> None:
-        """Makes `count` read the dead letters again, after they were handled without `open`."""
-        self._counts.clear()
-
     async def list_pending(self, function: AnyFunction) -> list[dead_letters.ListedDeadLetter]:
         """Returns the oldest dead letters that were not handled."""
         pending_letters = []

@@ -70,7 +70,12 @@ def get_error_code(key_request: KeyRequested, principal: Caller | None = None) -
 
 
 def test_decrypt_may_name_the_key_of_its_ciphertext_and_no_other() -> None:
-    for key_ref in (KEY.key_id, key_store.format_key_arn(KEY), "alias/a", key_store.ARN_PREFIX + "alias/a"):
+    for key_ref in (
+        KEY.key_id,
+        key_store.format_key_arn(KEY),
+        "alias/a",
+        f"arn:aws:kms:{key_store.REGION}:{key_store.ACCOUNT}:alias/a",
+    ):
         decrypted = KMS("Decrypt", **BLOB, KeyId=key_ref, EncryptionContext=CONTEXT)
         assert decrypted["Plaintext"] == signed_requests.unseal(SEALED, RECIPIENT, ISSUED_BY)
     assert get_error_code(request("Decrypt", {**BLOB, "KeyId": KMS.key()})) == "IncorrectKeyException"

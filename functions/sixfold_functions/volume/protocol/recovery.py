@@ -103,7 +103,6 @@ class Recovery:
         self.reports: dict[str, VolumeNodeAcknowledged] = {}
         """Status of each node that has stored the new epoch."""
         self.newest_seen = NONE
-        self.superseded_by: VolumeNodeAcknowledged | None = None
         self.membership = membership
         """Newest known membership."""
         self.tag = tag
@@ -137,8 +136,6 @@ class Recovery:
             return  # not a member: its reports do not count, not even that of a newer epoch
         if ack.epoch > self.epoch and (self.state, RecoveryEvent.NEWER_EPOCH) in TRANSITIONS:
             self._transition(RecoveryEvent.NEWER_EPOCH)
-            if self.state is RecoveryState.SUPERSEDED:
-                self.superseded_by = ack
             return
         is_collecting = self.state in (RecoveryState.BUMPING, RecoveryState.COLLECTING_STATUS)
         if ack.joining and is_collecting:

@@ -167,7 +167,3 @@ class QuorumTracker:
     def is_established(self) -> bool:
         """Whether appends can start: a write quorum has all records that the writer took over from earlier epochs."""
         return self.quorum.is_write_quorum(self.get_voting_acks(), self._sets)
-
-    def find_newest_ack(self) -> VolumeNodeAcknowledged | None:
-        """Among the storage nodes' acknowledgements, the one with the highest epoch; None if there are none."""
-        return max(self.acks.values(), key=lambda ack: ack.epoch, default=None)
