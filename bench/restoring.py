@@ -15,7 +15,7 @@ from pathlib import Path
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
-from sixfold.files import object_store
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume.backup import archive, restore
 from sixfold_functions.volume.backup.chain import OBJECT_BYTES_MAX, BackupBatch
 from sixfold_functions.volume.client import VolumeClient

@@ -17,10 +17,11 @@ import pytest
 from tests.support import disks
 
 from sixfold import clock as clocks
-from sixfold.files import archive, content_store, private_files, yaml_document
+from sixfold.files import content_store, private_files
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.private_files import PrivateFileError
 from sixfold.testing import ManualClock
+from sixfold_functions.shared import archive, yaml_document
 
 
 def mode(path: Path) -> int:

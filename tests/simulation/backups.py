@@ -15,8 +15,8 @@ from tests.simulation.outcomes import ViolationError
 from tests.simulation.world import World
 from tests.support.object_store import MemoryStore
 
-from sixfold.files import object_store
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadRequested, VolumeRedoBatch
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume.backup import archive, chain, restore, restore_plan
 from sixfold_functions.volume.storage.node import StorageNode
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.files.object_store import ObjectInfo, ObjectMissingError
+from sixfold_functions.shared.object_store import ObjectInfo, ObjectMissingError
 
 
 class MemoryStore:

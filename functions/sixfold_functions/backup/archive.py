@@ -31,9 +31,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from sixfold import times
 from sixfold.bus import changes
-from sixfold.files import object_store
-from sixfold.files.object_store import ObjectMissingError, PrefixedStore, Store
 from sixfold_functions.backup.errors import BackupError, DamagedError
+from sixfold_functions.shared import object_store
+from sixfold_functions.shared.object_store import ObjectMissingError, PrefixedStore, Store
 from sixfold_functions.shared.root_key.file_format import KeySet
 
 IDLE_MS = 4000

@@ -19,12 +19,13 @@ from sixfold import errors, times, zones
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
-from sixfold.files import object_store, system_file
+from sixfold.files import system_file
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.errors import BackupError, OtherWriterError
+from sixfold_functions.shared import object_store
 
 if TYPE_CHECKING:
     from sixfold_functions.backup.restore import Backup, RestoreResult, VerificationReport

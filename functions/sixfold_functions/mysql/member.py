@@ -20,7 +20,6 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.tasks import race
-from sixfold.files.object_store import StoreError
 from sixfold.process import Process, run_with_restarts
 from sixfold_events.types.mysql import (
     DatabaseComparisonRequested,
@@ -37,6 +36,7 @@ from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.binlog_server import BinlogServer
 from sixfold_functions.mysql.replication.log import RETRY_S, EventBatch, TransactionLog
 from sixfold_functions.mysql.replication.recorder import Recorder
+from sixfold_functions.shared.object_store import StoreError
 from sixfold_functions.volume import client as volumes
 
 REPORT_S = election.REPORT_MS / 1000

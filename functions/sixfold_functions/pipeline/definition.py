@@ -14,7 +14,6 @@ from typing import Any
 import msgspec
 
 from sixfold import errors
-from sixfold.files.yaml_document import DocumentError, Value, read
 from sixfold.gateway.aws import account
 from sixfold_functions.pipeline import model
 from sixfold_functions.pipeline.build import buildspec
@@ -36,6 +35,7 @@ from sixfold_functions.pipeline.model import (
     Variable,
 )
 from sixfold_functions.pipeline.work import ENVIRONMENT_NAME, REFERENCE
+from sixfold_functions.shared.yaml_document import DocumentError, Value, read
 
 __all__ = ["FILE", "SOURCE", "DocumentError", "parse"]
 

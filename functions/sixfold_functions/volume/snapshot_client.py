@@ -17,8 +17,8 @@ from typing import NamedTuple
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold.files import object_store
 from sixfold.process import Process
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import discovery, node_client, settings, shared_store, topics
 from sixfold_functions.volume.backup import archive, chain, keys, relocation, retention, snapshots
 from sixfold_functions.volume.backup.restore import RestoreError, RestoreResult, create_volume, find_earliest_ms

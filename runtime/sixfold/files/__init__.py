@@ -1,1 +1,1 @@
-"""Tools for files on this machine: locks, private files, archives, object stores."""
+"""Tools for files on this machine: locks, private files, state files and stored objects."""

@@ -18,9 +18,9 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus import TopicSpec
 from sixfold.catalog import load_catalog
-from sixfold.files import object_store
 from sixfold_events.types.volume import VolumeDurableAdvanced
 from sixfold_functions.backup import cli, restore, settings, volumes
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import client
 from sixfold_functions.volume.backup import archive, snapshots
 from sixfold_functions.volume.protocol import placement

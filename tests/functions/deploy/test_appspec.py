@@ -16,10 +16,10 @@ from tests.functions.deploy.local_system import write_files
 from tests.support.pages import ROOT, Page
 
 from sixfold.errors import SixfoldError
-from sixfold.files import yaml_document
-from sixfold.files.archive import UNPACKED_BYTES_MAX, ArchiveError, unpack
 from sixfold_functions.deploy import client
 from sixfold_functions.deploy.revision import appspec, bundle
+from sixfold_functions.shared import yaml_document
+from sixfold_functions.shared.archive import UNPACKED_BYTES_MAX, ArchiveError, unpack
 
 COMPLETE = b"""\
 version: 0.0

@@ -21,10 +21,10 @@ from tests.support import users
 from tests.support.examples import examples
 
 from sixfold.errors import SixfoldError
-from sixfold.files.archive import convert, convert_to_zip, unpack
 from sixfold_functions.deploy.agent import installer
 from sixfold_functions.deploy.agent.state_directory import OutsideRootError, StateDirectory, to_safe_name
 from sixfold_functions.deploy.revision import appspec, bundle
+from sixfold_functions.shared.archive import convert, convert_to_zip, unpack
 
 GROUP = "group-id"
 

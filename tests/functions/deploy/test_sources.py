@@ -20,12 +20,12 @@ import pytest
 
 from sixfold.catalog import Catalog
 from sixfold.errors import TemporaryError, UsageError
-from sixfold.files.archive import unpack
 from sixfold.files.content_store import Owner
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle, sources
+from sixfold_functions.shared.archive import unpack
 
 FILES = {
     "web-1/": (stat.S_IFDIR | 0o700, b""),

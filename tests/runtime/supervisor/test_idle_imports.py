@@ -20,7 +20,7 @@ from unittest import mock
 
 from sixfold import bus, clock
 from sixfold.catalog import load_catalog
-from sixfold.files import object_store
+from sixfold_functions.shared import object_store
 from sixfold.gateway import app
 from sixfold.process import Process
 from sixfold.supervisor import forkserver, spawn

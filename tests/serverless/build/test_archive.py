@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from tests.support.projects import write_files
 
-from sixfold.files import archive as archives
 from sixfold.process import Process
 from sixfold_functions.serverless.build import archive, objects
 from sixfold_functions.serverless.build.errors import BuildError
+from sixfold_functions.shared import archive as archives
 
 
 def list_names(packed: archive.Archive) -> set[str]:

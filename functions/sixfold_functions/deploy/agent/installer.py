@@ -30,7 +30,6 @@ import msgspec
 from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
-from sixfold.files.archive import MODE_MASK, write_file
 from sixfold_functions.deploy.agent.state_directory import (
     CLEANUP_MANIFEST,
     OutsideRootError,
@@ -40,6 +39,7 @@ from sixfold_functions.deploy.agent.state_directory import (
 )
 from sixfold_functions.deploy.revision import layout
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileExists, Permission
+from sixfold_functions.shared.archive import MODE_MASK, write_file
 
 
 class InstallError(SixfoldError):

@@ -23,7 +23,6 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
-from sixfold.files.archive import unpack
 from sixfold.files.lock import FileLock
 from sixfold_functions.deploy import model, signed_command
 from sixfold_functions.deploy.agent import deployment_root, hook_script, installer, login, messages
@@ -34,6 +33,7 @@ from sixfold_functions.deploy.agent.settings import Settings
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, get_archive, to_safe_name
 from sixfold_functions.deploy.revision import appspec, assumptions, bundle
 from sixfold_functions.deploy.signed_command import Command
+from sixfold_functions.shared.archive import unpack
 from sixfold_functions.shared.sandbox import search_path
 
 DOWNLOAD_S_MAX = 600

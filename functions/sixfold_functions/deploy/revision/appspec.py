@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 
 import yaml
 
-from sixfold.files import yaml_document
-from sixfold.files.yaml_document import Value
 from sixfold_functions.deploy import model
+from sixfold_functions.shared import yaml_document
+from sixfold_functions.shared.yaml_document import Value
 
 UNSCRIPTABLE = ("DownloadBundle", "Install", *model.TRAFFIC)
 """The lifecycle events that the agent or the load balancer handles itself."""

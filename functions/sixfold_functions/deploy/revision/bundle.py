@@ -13,9 +13,9 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 
 from sixfold.errors import UsageError
-from sixfold.files import archive, yaml_document
-from sixfold.files.archive import ArchiveError
 from sixfold_functions.deploy.revision import appspec, layout
+from sixfold_functions.shared import archive, yaml_document
+from sixfold_functions.shared.archive import ArchiveError
 
 DOWNLOAD_BYTES_MAX = 1 << 30
 """Maximum size of the compressed artifact. CodePipeline accepts Git sources of up to 1 GB."""

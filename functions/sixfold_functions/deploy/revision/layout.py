@@ -10,9 +10,9 @@ import posixpath
 from collections.abc import Iterator, Mapping
 from typing import Literal
 
-from sixfold.files.yaml_document import DocumentError
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileMapping, Permission
 from sixfold_functions.shared.policy import wildcards
+from sixfold_functions.shared.yaml_document import DocumentError
 
 PathType = Literal["file", "directory"]
 """A symbolic link counts as a file."""

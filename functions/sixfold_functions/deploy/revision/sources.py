@@ -22,14 +22,15 @@ import msgspec
 
 from sixfold import errors
 from sixfold.errors import TemporaryError, UsageError
-from sixfold.files import content_store, private_files, yaml_document
-from sixfold.files.archive import ArchiveError, convert
+from sixfold.files import content_store, private_files
 from sixfold.files.content_store import Owner
 from sixfold.files.state_file import StateFile
 from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy import catalog, owners
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle, uploads
+from sixfold_functions.shared import yaml_document
+from sixfold_functions.shared.archive import ArchiveError, convert
 
 if TYPE_CHECKING:
     from obstore import GetOptions

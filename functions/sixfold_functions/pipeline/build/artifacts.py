@@ -14,12 +14,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from sixfold import errors
-from sixfold.files import archive, content_store
+from sixfold.files import content_store
 from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.git.client import GitError, GitRepositories, MayRead
 from sixfold_functions.pipeline.build import directories
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared import archive, sandbox
 from sixfold_functions.shared.policy.wildcards import matches_path
 
 OWNER_KIND = "execution"

@@ -22,7 +22,6 @@ import msgspec
 from sixfold import errors, platform
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import cancel_and_wait, race
-from sixfold.files import archive, yaml_document
 from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
@@ -47,7 +46,7 @@ from sixfold_functions.pipeline.build.cache import Cache
 from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
 from sixfold_functions.pipeline.build.shell import VALUE_BYTES_MAX, Shell
 from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Work
-from sixfold_functions.shared import disk_usage, sandbox
+from sixfold_functions.shared import archive, disk_usage, sandbox, yaml_document
 
 NETWORK_ACTION = "sixfold:BuildNetwork"
 IMAGE_ACTION = "sixfold:BuildImage"

@@ -19,10 +19,10 @@ import msgspec
 import yaml
 
 from sixfold import errors
-from sixfold.files import yaml_document
-from sixfold.files.yaml_document import Value
 from sixfold_functions.pipeline.build.artifacts import Selection
 from sixfold_functions.pipeline.model import VALUE_PREFIX, Action, BuildOptions, Files, is_inline_buildspec
+from sixfold_functions.shared import yaml_document
+from sixfold_functions.shared.yaml_document import Value
 
 FILE = "buildspec.yml"
 _VALUE_REFERENCE = re.compile(rf"\$\{{({VALUE_PREFIX}\d+)\}}")

@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from sixfold.files import archive
 from sixfold.supervisor import formats
 from sixfold_functions.serverless.build.errors import BuildError
+from sixfold_functions.shared import archive
 
 if TYPE_CHECKING:
     from dulwich.ignore import IgnoreFilter

@@ -28,14 +28,13 @@ from packaging.utils import canonicalize_name
 from sixfold import platform
 from sixfold.concurrency import commands
 from sixfold.extras import RELEASED_MARKER
-from sixfold.files import archive
 from sixfold.process import Process
 from sixfold_functions.serverless.build import requirements, system_packages
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.installer import Installer, Lock
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.model import Version
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared import archive, sandbox
 
 DIRECTORY = "serverless/installed"
 COMPILE_TIMEOUT_S = 30.0

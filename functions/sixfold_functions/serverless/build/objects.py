@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold.files import archive
 from sixfold.files.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 from sixfold.process import Process
 from sixfold_functions.serverless.build.archive import FILES_MAX, PACKED_BYTES_MAX, UNPACKED_BYTES_MAX
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.catalog import OBJECT_STORE, OBJECTS
 from sixfold_functions.serverless.model import Code, StoredObject, Version
+from sixfold_functions.shared import archive
 
 if TYPE_CHECKING:
     from sixfold.release.checks.protocol import Manifest

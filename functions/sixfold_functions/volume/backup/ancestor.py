@@ -7,8 +7,8 @@ import collections
 from collections.abc import Iterator
 
 from sixfold import errors
-from sixfold.files import object_store
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeRestored
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import disk
 from sixfold_functions.volume.backup import object_format
 from sixfold_functions.volume.backup.archive import (

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold.files import object_store
 from sixfold.files.lock import FileLock
-from sixfold.files.object_store import ObjectInfo, ObjectMissingError, Store
 from sixfold.files.state_file import StateFile
+from sixfold_functions.shared import object_store
+from sixfold_functions.shared.object_store import ObjectInfo, ObjectMissingError, Store
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, chain, snapshots, timeline
 

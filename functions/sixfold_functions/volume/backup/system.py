@@ -15,10 +15,10 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus.base import TopicPartition
-from sixfold.files import object_store
 from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeRestored
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import discovery, disk, settings, topics
 from sixfold_functions.volume.backup import keys, relocation, restore, timeline, verify
 from sixfold_functions.volume.backup.archive import Archive, list_volumes

@@ -22,7 +22,6 @@ from sixfold.bus import own_events
 from sixfold.bus.base import Bus, BusError, Offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.tasks import race
-from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
@@ -31,6 +30,7 @@ from sixfold_events.types.volume import (
     VolumeNodeAcknowledged,
     VolumeRedoBatch,
 )
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import discovery, node_client, settings, topics
 from sixfold_functions.volume.backup import chain, keys, object_format, retention, snapshots
 from sixfold_functions.volume.backup.archive import OBJECT_BYTES_MAX, Archive, BackupError

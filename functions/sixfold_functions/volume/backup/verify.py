@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from sixfold.bus.base import Bus
-from sixfold.files import object_store
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import node_client
 from sixfold_functions.volume.backup import chain, keys, object_format, snapshots
 from sixfold_functions.volume.backup.archive import CLONES, KEYS, PRUNING, READ_ATTEMPTS_MAX, START, Archive

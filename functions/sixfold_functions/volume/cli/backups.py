@@ -14,8 +14,8 @@ from sixfold import times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
-from sixfold.files import object_store
 from sixfold.process import Process
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import discovery, settings
 from sixfold_functions.volume.backup import archive, restore
 from sixfold_functions.volume.backup import verify as backup_verify

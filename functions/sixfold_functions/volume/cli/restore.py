@@ -15,7 +15,8 @@ from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
-from sixfold.files import object_store, system_file
+from sixfold.files import system_file
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import deletion, discovery, disk, topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError

@@ -16,10 +16,10 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRestored
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import discovery, locations, topics
 from sixfold_functions.volume.backup import archive, restore, system
 from sixfold_functions.volume.backup.ancestor import AncestorBackup

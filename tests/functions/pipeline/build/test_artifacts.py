@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from sixfold.files import archive
 from sixfold_functions.pipeline.build import artifacts, logs
+from sixfold_functions.shared import archive
 
 
 @pytest.fixture(autouse=True)

@@ -12,9 +12,9 @@ import pytest
 from tests.functions.pipeline.build.machine import Machine
 from tests.support.pages import ROOT, Page
 
-from sixfold.files.yaml_document import DocumentError
 from sixfold_functions.pipeline.build import buildspec, logs
 from sixfold_functions.pipeline.model import Files
+from sixfold_functions.shared.yaml_document import DocumentError
 
 BUILD = "version: 0.2\nphases:\n  build:\n    commands: [make]\n"
 SECRET = json.dumps([{"name": "A", "value": "b", "type": "SECRETS_MANAGER"}])

@@ -13,7 +13,7 @@ from tests.support.object_store import MemoryStore
 
 from sixfold import clock as clocks
 from sixfold.clock_guard import ClockGuard
-from sixfold.files import object_store
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import archive, snapshots, uploader
 from sixfold_functions.volume.backup.chain import BackupBatch

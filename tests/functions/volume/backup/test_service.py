@@ -30,7 +30,7 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold import errors, times
 from sixfold.catalog import load_catalog
-from sixfold.files import object_store
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume.backup import archive, chain, restore_plan, uploader, verify
 from sixfold_functions.volume.backup import restore as building
 from sixfold_functions.volume.backup.ancestor import AncestorBackup

@@ -27,7 +27,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
-from sixfold.files import object_store
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume.backup import archive, restore, retention, snapshots, verify
 from sixfold_functions.volume.backup.object_format import ObjectDamagedError
 from sixfold_functions.volume.cli import nodes

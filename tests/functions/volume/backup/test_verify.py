@@ -11,8 +11,8 @@ from tests.functions.volume.backup.sample_backups import DAY_MS, HOUR_MS, START_
 from tests.functions.volume.sample_events import E1, E2
 from tests.support.object_store import MemoryStore
 
-from sixfold.files import object_store
 from sixfold_events.types.volume import VolumeNodeAcknowledged
+from sixfold_functions.shared import object_store
 from sixfold_functions.volume.backup import archive, chain, object_format, verify
 from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject, IdleMarker, Tail
 from sixfold_functions.volume.protocol.membership import INITIAL
