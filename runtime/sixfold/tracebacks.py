@@ -12,9 +12,15 @@ from pathlib import Path
 
 import sixfold_events
 
-_FRAMEWORK_PATHS = (*(f"{Path(file).parent}/" for file in (__file__, sixfold_events.__file__)), "<frozen ")
+_framework_paths = (*(f"{Path(file).parent}/" for file in (__file__, sixfold_events.__file__)), "<frozen ")
 _SITE_PACKAGES = f"{sysconfig.get_path('purelib')}/"
 _STDLIB = f"{sysconfig.get_path('stdlib')}/"
+
+
+def add_framework_directory(directory: Path) -> None:
+    """Declares that the files in `directory` call the user's code, and are not part of it."""
+    global _framework_paths
+    _framework_paths = (*_framework_paths, f"{directory}/")
 
 
 def locate_user_code(error: BaseException) -> str:
@@ -44,7 +50,7 @@ def is_user_file(path: str) -> bool:
 
     Generated code (`<string>`) and compiled extensions (`fastavro/_write.pyx`) have no absolute path.
     """
-    return path.startswith("/") and not path.startswith((*_FRAMEWORK_PATHS, _STDLIB)) and not _is_installed(path)
+    return path.startswith("/") and not path.startswith((*_framework_paths, _STDLIB)) and not _is_installed(path)
 
 
 def _is_installed(path: str) -> bool:
@@ -55,7 +61,7 @@ def _is_installed(path: str) -> bool:
 def _find_user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
     """`FILE:LINE` of the innermost user code in `stack`, whose newest frame comes last."""
     frames = [f"{frame.f_code.co_filename}:{line}" for frame, line in stack]
-    foreign_frames = [location for location in frames if not location.startswith(_FRAMEWORK_PATHS)]
+    foreign_frames = [location for location in frames if not location.startswith(_framework_paths)]
     user_frames = list(filter(is_user_file, frames))
     library_frames = list(filter(_is_installed, foreign_frames))
     return (user_frames or library_frames or [""])[-1].encode(errors="backslashreplace").decode()

@@ -27,12 +27,12 @@ from sixfold.devtools import recording, replay
 from sixfold.devtools.repair import session
 from sixfold.operations import grow, rewind
 from sixfold.operations.tables import exporting, importing
-from sixfold.release.checks import continuity
-from sixfold.release.checks.protocol import Manifest
 from sixfold.testing import LIMITS, Harness, simulation
 from sixfold.worker import changes, pause
 from sixfold.worker.dead_letters import DeadLetters
 from sixfold_functions.serverless.canary import watch
+from sixfold_functions.serverless.sandboxed.checks import continuity
+from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 
 CALLS = TopicPartition("calls", 0)
 HOT = 1_500

@@ -27,12 +27,12 @@ from sixfold.operations.rewind import PartitionOffsets, Request
 from sixfold.operations.tables import exporting, importing, writer
 from sixfold.process import Process
 from sixfold.publisher import create_record
-from sixfold.release.checks import continuity
-from sixfold.release.checks.protocol import Manifest
 from sixfold.state import timers
 from sixfold.testing import LIMITS
 from sixfold.worker import dead_letters, pause, runner, truncated_inputs
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_functions.serverless.sandboxed.checks import continuity
+from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 
 pytestmark = pytest.mark.integrity
 

@@ -20,8 +20,6 @@ from sixfold.declaration.topology import Topology
 from sixfold.errors import UsageError
 from sixfold.operations import rewind
 from sixfold.process import Process
-from sixfold.release import stored_functions
-from sixfold.release.checks.protocol import Manifest
 from sixfold.workflows.functions import list_functions
 from sixfold_events import stored_types
 from sixfold_events.type_registry import TypeRegistry
@@ -29,6 +27,8 @@ from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless import changes, model
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.catalog import STORE
+from sixfold_functions.serverless.sandboxed import stored_functions
+from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 
 
 class Placed(Event, key="id"):

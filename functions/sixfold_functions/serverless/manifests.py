@@ -13,12 +13,12 @@ from sixfold import errors, released, zones
 from sixfold.catalog import load_catalog
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
 from sixfold.process import Process
-from sixfold.release import stored_functions
-from sixfold.release.checks.protocol import Manifest
 from sixfold_events.stored_types import StoredType
 from sixfold_functions.serverless.build.objects import read_manifest
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE
 from sixfold_functions.serverless.model import LIVE, Version
+from sixfold_functions.serverless.sandboxed import stored_functions
+from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 
 TYPES_MAX = 1000
 """How many event types of one application are known without its code."""

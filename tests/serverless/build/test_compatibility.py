@@ -18,13 +18,13 @@ from sixfold import clock as clocks
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold.release.checks.application import Checks
-from sixfold.release.checks.protocol import Manifest, Request
 from sixfold.schema_registry import announcements
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.testing import Harness
 from sixfold_events import compatibility
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_functions.serverless.sandboxed.checks.application import Checks
+from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest, Request
 
 APP = """\
 import asyncio, msgspec, typing

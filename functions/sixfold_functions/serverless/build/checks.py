@@ -1,6 +1,6 @@
 """The checks before a release. They change nothing on the bus or in the catalog.
 
-Those that need the code run in its sandbox (`sixfold.release.checks`). The code can forge their reports, so nothing
+Those that need the code run in its sandbox (`sandboxed/checks`). The code can forge their reports, so nothing
 that protects other applications is decided there. A new version is imported twice: without access to the bus, to learn
 what it declares, and after the checks `names` and `permissions` with read access to that.
 """
@@ -18,8 +18,6 @@ from sixfold.bus.base import BusUnavailableError
 from sixfold.concurrency import commands
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold.release.checks import protocol
-from sixfold.release.checks.protocol import Report
 from sixfold.telemetry import logs
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless.build import installation
@@ -29,6 +27,8 @@ from sixfold_functions.serverless.isolation.limits import Limits
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.release import checking
 from sixfold_functions.serverless.release.checking import Checked, OnResult
+from sixfold_functions.serverless.sandboxed.checks import protocol
+from sixfold_functions.serverless.sandboxed.checks.protocol import Report
 from sixfold_functions.shared import sandbox
 
 
@@ -131,7 +131,7 @@ async def _run_in_sandbox(
             request_file.write(msgspec.json.encode(request))
             request_file.seek(0)
             outcome = await commands.run(
-                (*launch.command, "-m", "sixfold.release.checks", str(report_file.fileno())),
+                (*launch.command, "-m", "sixfold_functions.serverless.sandboxed.checks", str(report_file.fileno())),
                 directory=launch.directory,
                 environment=launch.environment,
                 timeout_s=checking.compute_timeout_s(request),

@@ -21,7 +21,7 @@ from sixfold_functions.serverless.model import Code, StoredObject, Version
 from sixfold_functions.shared import archive
 
 if TYPE_CHECKING:
-    from sixfold.release.checks.protocol import Manifest
+    from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 
 OWNER_KIND = "released-application"
 COMPRESSED_BYTES_MAX = 350_000
@@ -49,7 +49,7 @@ async def store_code(process: Process, application_id: str, data: bytes, entry_p
 
 async def read_manifest(process: Process, version: Version | None) -> Manifest:
     """Returns the manifest of `version`; an empty one before its checks, and for None."""
-    from sixfold.release.checks.protocol import Manifest  # slow, and most commands need none
+    from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest  # slow, and most commands need none
 
     if version is None or not version.code.manifest_digest:
         return Manifest()

@@ -1,6 +1,6 @@
 """Starts a fork server for each version that is in use, and requests processes from it.
 
-`sixfold/release/fork_server.py` is the other side. It runs the user's code, so everything that it sends is limited.
+`sandboxed/fork_server.py` is the other side. It runs the user's code, so everything that it sends is limited.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ import msgspec
 
 from sixfold import errors, platform
 from sixfold.process import Process
-from sixfold.release.protocol import FORKED, Setup
 from sixfold.supervisor import child, fork_channel, spawn, startup
 from sixfold_functions.serverless.host.output import Output
 from sixfold_functions.serverless.isolation.limits import Limits
 from sixfold_functions.serverless.launches import Launch
 from sixfold_functions.serverless.model import Version
+from sixfold_functions.serverless.sandboxed.protocol import FORKED, Setup
 
 IDLE_VARIABLE = "SIXFOLD_FORKSERVER_IDLE_TIMEOUT_S"
 """Seconds after which the fork server of a released version ends if none of its processes runs; 3600 by default."""
 IDLE_S = 3600.0
 IMPORT_TIMEOUT_S = 120.0
 FORK_TIMEOUT_S = 15.0
-_MODULE = "sixfold.release.fork_server"
+_MODULE = "sixfold_functions.serverless.sandboxed.fork_server"
 _STATUS_BYTES_MAX = 1024
 _STATUS_TIMEOUT_S = 5.0
 _STOP_TIMEOUT_S = 1.0

@@ -13,7 +13,6 @@ from typing import Literal
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
-from sixfold.release.protocol import Failed, Retire, WorkerArguments, WorkerMessage
 from sixfold.supervisor import spawn, startup
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
 from sixfold.supervisor.entrypoint import FINISHED_CODE
@@ -27,6 +26,7 @@ from sixfold_functions.serverless.host.output import append_line
 from sixfold_functions.serverless.host.reports import end_reports
 from sixfold_functions.serverless.launches import Launch, VariablesError
 from sixfold_functions.serverless.model import WorkerStatus
+from sixfold_functions.serverless.sandboxed.protocol import Failed, Retire, WorkerArguments, WorkerMessage
 
 PREFIX = "released"
 """Worker processes and their logs are named `released.FUNCTION.SLOT`, and in a pod `released.POD.SLOT`."""
@@ -34,7 +34,7 @@ CRASH_LOOP = 3
 """After this many failures in a row, a worker is a problem of its function."""
 OUTAGE_STARTS_MAX = 8
 """Replaces `CRASH_LOOP` while the bus or KMS is unavailable. With their timeouts, this outlasts the loss of a broker."""
-_ENTRY = "sixfold.release.worker:main"
+_ENTRY = "sixfold_functions.serverless.sandboxed.worker:main"
 _REASON_CHARS_MAX = 1000
 _STATES: dict[ChildState, Literal["starting", "running", "stopping", "waiting", "halted"]] = {
     ChildState.STARTING: "starting",

@@ -32,7 +32,6 @@ from sixfold.bus.base import BusError
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold.release import invocation as declared
 from sixfold.telemetry import logs
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.serverless.build.installation import install
@@ -43,6 +42,7 @@ from sixfold_functions.serverless.isolation import limits
 from sixfold_functions.serverless.isolation.launch import open_launch
 from sixfold_functions.serverless.launches import Launch, VariablesError
 from sixfold_functions.serverless.model import Application, Version
+from sixfold_functions.serverless.sandboxed import invocation as declared
 
 SWEEP_INTERVAL_S = 5.0
 _DECLARED_HANDLER = HandlerReference(declared.__name__, declared.handle.__name__)

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from sixfold import errors
 from sixfold.process import Process
-from sixfold.release.checks import protocol
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.kubernetes import images, objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError
@@ -25,6 +24,7 @@ from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.release import checking, readiness
 from sixfold_functions.serverless.release.checking import Checked, OnResult
 from sixfold_functions.serverless.release.plan import find_open_release
+from sixfold_functions.serverless.sandboxed.checks import protocol
 
 START_TIMEOUT_S = 600.0
 """How long the pod may take to start while Kubernetes reports no problem, for example to pull a large image."""

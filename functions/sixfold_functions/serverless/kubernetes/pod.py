@@ -202,7 +202,7 @@ async def _run_checks(process: Process, pod: str, application: str, live_number:
     request = await checking.build_request(process, application, entry_point, live)
     with tempfile.TemporaryFile() as report_file:
         outcome = await commands.run(
-            (sys.executable, "-P", "-m", "sixfold.release.checks", str(report_file.fileno())),
+            (sys.executable, "-P", "-m", "sixfold_functions.serverless.sandboxed.checks", str(report_file.fileno())),
             timeout_s=checking.compute_timeout_s(request),
             stdin=msgspec.json.encode(request),
             pass_fds=[report_file.fileno()],

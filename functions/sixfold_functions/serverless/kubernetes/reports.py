@@ -51,7 +51,7 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     pod: str
     entry_point: str
     compressed: bytes
-    """A list of `sixfold.release.checks.protocol.Report`, as JSON and by zlib."""
+    """A list of `sixfold_functions.serverless.sandboxed.checks.protocol.Report`, as JSON and by zlib."""
     sixfold_version: str = ""
 
 

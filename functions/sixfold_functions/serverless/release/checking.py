@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
-from sixfold.release.checks import protocol
-from sixfold.release.checks.protocol import Report, Request
 from sixfold_functions.serverless import catalog, changes
 from sixfold_functions.serverless.build.objects import read_manifest, store_object
 from sixfold_functions.serverless.model import LIVE, CheckResult, Declaration, Version
+from sixfold_functions.serverless.sandboxed.checks import protocol
+from sixfold_functions.serverless.sandboxed.checks.protocol import Report, Request
 
 IMPORT_TIMEOUT_S = 60.0
 TIMEOUT_S = 300.0
@@ -78,7 +78,7 @@ async def add_manifest(process: Process, version: Version, code: Report) -> Vers
 async def build_request(
     process: Process, application: str, entry_point: str, live: Version | None, *, is_import_only: bool = False
 ) -> Request:
-    """Returns the input of `sixfold.release.checks` for a version that is to replace `live`."""
+    """Returns the input of `sixfold_functions.serverless.sandboxed.checks` for a version that is to replace `live`."""
     entries = await catalog.STORE.read(process)
     aliases = [alias for alias in entries[catalog.ALIASES].values() if alias.name == LIVE]
     others = [

@@ -24,9 +24,9 @@ from sixfold.bus import format_client_url, open_bus
 from sixfold.files import private_files
 from sixfold.operations.tables import exporting, kept_exports
 from sixfold.process import Process
-from sixfold.release import stored_functions
-from sixfold.release.stored_functions import StoredFunction
 from sixfold_functions.serverless.model import NO_STATE, TableExport, Version
+from sixfold_functions.serverless.sandboxed import stored_functions
+from sixfold_functions.serverless.sandboxed.stored_functions import StoredFunction
 
 STALL_TIMEOUT_S = 60.0
 """How long no row may be read or written."""

@@ -45,7 +45,7 @@ async def handle(event: dict[str, Any], _context: object) -> bytes:
 
 
 async def _call(call: Call) -> Reply:
-    from sixfold.release.worker import load_application  # the host imports this module too
+    from sixfold_functions.serverless.sandboxed.worker import load_application  # the host imports this module too
 
     catalog = load_application(call.module_file).catalog
     invocation = call.invocation

@@ -24,12 +24,12 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.process import Process
-from sixfold.release.protocol import Failed, Retire, WorkerArguments
 from sixfold.supervisor import entrypoint, forkserver, startup
 from sixfold.supervisor.fork_channel import Channel
 from sixfold.telemetry import logs
 from sixfold.worker import load_monitor, runner
 from sixfold.worker.settings import DEFAULT
+from sixfold_functions.serverless.sandboxed.protocol import Failed, Retire, WorkerArguments
 
 _START_POLL_INTERVAL_S = 0.02
 

@@ -22,9 +22,9 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from sixfold import bus, capability, errors, platform
-from sixfold.release import worker
-from sixfold.release.protocol import FORKED, Setup
 from sixfold.supervisor import fork_channel, forkserver, spawn, startup
+from sixfold_functions.serverless.sandboxed import worker
+from sixfold_functions.serverless.sandboxed.protocol import FORKED, Setup
 
 _MODULES = ("uvloop", "setproctitle", "concurrent.futures.thread", "encodings.idna")
 """Modules that a worker would import only at first use."""

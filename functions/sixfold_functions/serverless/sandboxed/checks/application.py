@@ -13,16 +13,16 @@ from sixfold.declaration.functions import AnyFunction, DuplicateFunctionError
 from sixfold.declaration.topology import Topology
 from sixfold.invocation.resources import open_resources
 from sixfold.process import Process
-from sixfold.release import stored_functions
-from sixfold.release.checks import continuity, events, tables
-from sixfold.release.checks.positions import add_position, locate_function
-from sixfold.release.checks.protocol import FunctionInfo, Manifest, Report, Request
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.topics import checks as topic_checks
 from sixfold.worker import settings, start_offsets, topic_monitor
 from sixfold.workflows import check as workflow_check
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_functions.serverless.sandboxed import stored_functions
+from sixfold_functions.serverless.sandboxed.checks import continuity, events, tables
+from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate_function
+from sixfold_functions.serverless.sandboxed.checks.protocol import FunctionInfo, Manifest, Report, Request
 
 
 class Checks:

@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 
 from sixfold.bus.acls import Acl
-from sixfold.release.stored_functions import StoredFunction
 from sixfold.state.declarations import Input
 from sixfold_events.field_rules import Rules
 from sixfold_events.stored_types import StoredType
+from sixfold_functions.serverless.sandboxed.stored_functions import StoredFunction
 
 NAMES = ("code", "resources", "schemas", "topics", "functions", "workflows")
 """The checks, in their order."""

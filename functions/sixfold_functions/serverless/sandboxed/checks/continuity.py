@@ -13,8 +13,6 @@ from sixfold.bus.base import EARLIEST, Start, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import BY_KEY_SUFFIX, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
-from sixfold.release.checks.positions import add_position, locate_function
-from sixfold.release.checks.protocol import Layout, Manifest, Report
 from sixfold.state import declarations
 from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Input
 from sixfold.state.queries import CommittedRows
@@ -22,6 +20,8 @@ from sixfold.worker import changes, truncated_inputs
 from sixfold.worker.changes import format_count
 from sixfold.workflows import inbox
 from sixfold.workflows.functions import WorkflowFunction
+from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate_function
+from sixfold_functions.serverless.sandboxed.checks.protocol import Layout, Manifest, Report
 
 
 def describe(functions: Sequence[AnyFunction]) -> dict[str, Layout]:

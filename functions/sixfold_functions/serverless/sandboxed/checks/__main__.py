@@ -16,11 +16,11 @@ from sixfold import errors, tracebacks
 from sixfold.bus import open_bus
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold.release.checks.application import Checks
-from sixfold.release.checks.positions import add_position
-from sixfold.release.checks.protocol import PROBLEMS_MAX, Report, Request
 from sixfold.telemetry import logs
 from sixfold_events import EventDefinitionError
+from sixfold_functions.serverless.sandboxed.checks.application import Checks
+from sixfold_functions.serverless.sandboxed.checks.positions import add_position
+from sixfold_functions.serverless.sandboxed.checks.protocol import PROBLEMS_MAX, Report, Request
 
 _MISSING_PACKAGE = "; released code has only the packages in its requirements.txt or pyproject.toml"
 _READ_ONLY = "; the directory of released code is read-only, so write to /tmp, and keep lasting data in tables"

@@ -15,8 +15,6 @@ from sixfold.bus.base import EARLIEST, Bus
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import ambiguous_type_error
 from sixfold.process import Process
-from sixfold.release.checks.positions import add_position, locate
-from sixfold.release.checks.protocol import EventSchema, Request
 from sixfold.schema_registry import IncompatibleError, registration, topic_schemas
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import RegistrySettings, format_subject_name, from_environment
@@ -32,6 +30,8 @@ from sixfold_events import (
 )
 from sixfold_events.type_registry import TypeRegistry, list_frozen_directories
 from sixfold_events.types.system import SchemaAnnounced
+from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate
+from sixfold_functions.serverless.sandboxed.checks.protocol import EventSchema, Request
 
 _ADVICE = "give new fields a default and keep the old ones, or give the class another type="
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from typing import Any, cast
 
 from sixfold.declaration.functions import AnyFunction
-from sixfold.release.checks.positions import add_position, locate_function
-from sixfold.release.checks.protocol import Manifest
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events import Event, EventDefinitionError, avro, compatibility
 from sixfold_events.event import EventMeta
+from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate_function
+from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 
 
 def _iter_typed_tables(functions: Sequence[AnyFunction]) -> Iterator[tuple[AnyFunction, str, Any]]:
