@@ -88,12 +88,20 @@ class Capability:
     summary: str
     needs: tuple[str, ...] = ()
     """Names of the capabilities that must also run, because this one calls their clients."""
+    is_always_loaded: bool = False
+    """Whether each zone loads it if its extra is installed, also if `--only` does not name it."""
     extra: str | None = None
     """The extra of Sixfold that installs its dependencies. Without that extra, `load_catalog` leaves it out."""
     client_extra: str | None = None
     """A smaller extra that is enough for its `command_groups` and `applications`, if it can run elsewhere."""
     handlers: str | None = None
     """The module that declares its functions and services, with `@function` and `@service`."""
+    build_function: str | None = None
+    """`module:attribute` of `def build_function(functions: Sequence[AnyFunction]) -> AnyFunction`: a function that calls
+    the others, also the user's. `sixfold run --all` runs it."""
+    run_with_functions: str | None = None
+    """`module:attribute` of `async def run(process: Process, functions: Sequence[AnyFunction]) -> None`, which calls
+    them too. `sixfold run --all` runs it beside its workers. It returns after `process.stopping` is set."""
     events: tuple[str, ...] = ()
     """Modules that contain its `Event` classes, in sixfold_events or its own package."""
     topics: str | None = None

@@ -63,16 +63,6 @@ SYSTEM = Capability(
     topics="sixfold.catalog:TOPICS",
 )
 """Describes the runtime's own events and topics, as other capabilities describe theirs."""
-LAMBDA = Capability(
-    name="lambda",
-    summary="AWS Lambda's API for functions",
-    extra="gateway",
-    events=("sixfold_events.types.aws_lambda",),
-    stores=(Store("topic", "lambda.mappings", "one record for each mapping"),),
-    topics="sixfold.aws_lambda.api:topics",
-    routes="sixfold.aws_lambda.routes:routes",
-)
-BUILT_IN = (SYSTEM, LAMBDA)
 _OWN_PACKAGE = "sixfold_functions."
 
 
@@ -319,8 +309,8 @@ def load_catalog(
     """Returns a catalog of the installed capabilities and of the user's own `functions` and `events`.
 
     If `only` is empty, the catalog has all capabilities. Otherwise it has those named in `only`, their dependencies,
-    and the built-in ones. If `functions` use encrypted fields, it also has the capability that provides encryption
-    keys.
+    and those that are always loaded. If `functions` use encrypted fields, it also has the capability that provides
+    encryption keys.
 
     Raises UnknownNameError if a name is unknown, and MissingExtraError if a named capability's extra is not installed.
     """
@@ -342,7 +332,9 @@ def _load_installed(names: frozenset[str]) -> Catalog:
     """
     capabilities = {capability.name: capability for capability in discover()}
     selected: set[str] = set()
-    pending = list(names) or [name for name in capabilities if extras.is_installed(capabilities[name].extra)]
+    installed = [name for name in capabilities if extras.is_installed(capabilities[name].extra)]
+    pending = [name for name in installed if not names or capabilities[name].is_always_loaded]
+    pending += names
     while pending:
         name = pending.pop()
         if name not in capabilities:
@@ -351,8 +343,9 @@ def _load_installed(names: frozenset[str]) -> Catalog:
             extras.require(capabilities[name].extra, f"the capability {name}")
             selected.add(name)
             pending += capabilities[name].needs
-    built_in = [capability for capability in BUILT_IN if extras.is_installed(capability.extra)]
-    return Catalog((*built_in, *(capability for capability in capabilities.values() if capability.name in selected)))
+    loaded = [capability for capability in capabilities.values() if capability.name in selected]
+    loaded.sort(key=lambda capability: not capability.is_always_loaded)  # the others may extend them
+    return Catalog((SYSTEM, *loaded))
 
 
 def load_functions(capability: Capability) -> tuple[AnyFunction, ...]:

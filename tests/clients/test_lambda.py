@@ -18,9 +18,9 @@ from tests.support.pages import Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold.aws_lambda.api import RUNTIME
 from sixfold.bus import TopicSpec
 from sixfold.files import system_file
+from sixfold_functions.aws_lambda.api import RUNTIME
 from sixfold_functions.serverless.api.hosted_function import ARCHITECTURE
 
 GUIDE = Page(Path(__file__).parents[2] / "docs" / "guides" / "aws-lambda.md")

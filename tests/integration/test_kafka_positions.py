@@ -24,8 +24,6 @@ from tests.support.payments import DEADLINE_S, Payments
 from tests.support.records import build_changelog_records, create_topic, publish_numbers, values
 
 from sixfold import Publisher, TableSpec, times
-from sixfold.aws_lambda import event_source_mappings
-from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.bus import Bus, Consumer, Record, TopicPartition, open_bus, reader
 from sixfold.bus.base import BusUnavailableError, NewRecord, PositionError
 from sixfold.process import Process
@@ -34,6 +32,8 @@ from sixfold.state import queries
 from sixfold.supervisor import entrypoint
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
+from sixfold_functions.aws_lambda import event_source_mappings
+from sixfold_functions.aws_lambda.topics import MAPPINGS
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(400)]
 Logs = Sequence[Mapping[str, Any]]

@@ -60,7 +60,7 @@ def list_capability_packages() -> dict[str, capability.Capability]:
     """Sixfold's capabilities by their packages. The audit trail is a part of KMS with commands of its own."""
     packages = {}
     for installed in capability.discover():
-        name = "kms.audit" if installed.name == "audit" else installed.name.replace("-", "_")
+        name = {"audit": "kms.audit", "lambda": "aws_lambda"}.get(installed.name, installed.name.replace("-", "_"))
         packages[f"sixfold_functions.{name}"] = installed
     return packages
 

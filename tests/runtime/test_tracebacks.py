@@ -11,6 +11,7 @@ import fastavro
 import pytest
 
 from sixfold import tracebacks
+from sixfold_functions.serverless.sandboxed.checks import positions
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,3 +32,9 @@ def test_code_without_a_source_file_is_not_the_users(fail: Callable[[], Any]) ->
     with pytest.raises((AttributeError, TypeError)) as raised:
         fail()
     assert tracebacks.locate_user_code(raised.value) == f"{__file__}:{fail.__code__.co_firstlineno + 1}"
+
+
+def test_the_code_that_calls_a_released_function_is_not_the_users() -> None:
+    with pytest.raises(AttributeError) as raised:
+        positions.locate_function(None)  # type: ignore[arg-type]
+    assert tracebacks.locate_user_code(raised.value).startswith(__file__)

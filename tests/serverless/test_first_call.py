@@ -13,8 +13,8 @@ from tests.serverless import systems
 from tests.serverless.lambda_cloud import TRUST, pack
 
 from sixfold.auth import credentials
-from sixfold.aws_lambda.api import RUNTIME
 from sixfold.files import system_file
+from sixfold_functions.aws_lambda.api import RUNTIME
 
 
 @pytest.mark.slow

@@ -18,11 +18,11 @@ from tests.serverless import hosts
 from tests.serverless.lambda_cloud import PREFIX, REGION, Cloud, open_cloud, pack
 from tests.support.waiting import eventually
 
-from sixfold.aws_lambda.api import ASYNC_BYTES_MAX
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.cli.functions import read_latest_reports
 from sixfold.gateway.function_status import summarize_reports
 from sixfold.worker import dead_letters, runner
+from sixfold_functions.aws_lambda.topics import ASYNC_BYTES_MAX
 from sixfold_functions.serverless import handlers
 from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
 from sixfold_functions.serverless.isolation.launch import DATA, LAUNCHES

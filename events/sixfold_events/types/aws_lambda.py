@@ -64,3 +64,8 @@ class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid"):
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     event_source_arn: str = ""
     """The ARN of a cluster of Amazon MSK. If it is set, the handler gets MSK's form of the event."""
+
+    @property
+    def destination(self) -> str:
+        """The topic for the records that the mapping could not handle."""
+        return self.on_failure or f"lambda.{self.uuid}.dlq"

@@ -16,11 +16,11 @@ import uuid
 from collections.abc import Collection
 from typing import NamedTuple
 
-from sixfold.aws_lambda.reference import parse_configured
 from sixfold.bus.base import Bus, NewRecord
 from sixfold.gateway.aws.account import ACCOUNT
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_events.types.git import NO_COMMIT, GitPushed
+from sixfold_functions.aws_lambda.reference import parse_configured
 from sixfold_functions.git.catalog import Trigger
 from sixfold_functions.git.transport.pkt_line import classify_change
 

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Mapping
 
 import msgspec
 
-from sixfold.aws_lambda import event_source_mappings
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
 from sixfold.worker.dead_letters import DeadLetters, create_placeholder
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
+from sixfold_functions.aws_lambda import event_source_mappings
 from sixfold_functions.serverless.catalog import STORE, Catalog
 from sixfold_functions.serverless.model import LIVE, Application
 
@@ -74,7 +74,7 @@ async def _list_mappings(process: Process, name: str) -> list[AnyFunction]:
         return []
     mappings = await process.view(topic, event_source_mappings.Mappings)
     return [
-        create_placeholder(mapping.consumer_group, (mapping.topic,), event_source_mappings.get_destination(mapping))
+        create_placeholder(mapping.consumer_group, (mapping.topic,), mapping.destination)
         for mapping in mappings.by_uuid.values()
         if mapping.function == name and mapping.is_hosted
     ]

@@ -1,8 +1,8 @@
-"""AWS Lambda: unchanged handlers `handler(event, context)`, Invoke API, event source mappings.
+"""AWS Lambda: unchanged handlers `handler(event, context)` as functions.
 
 `handler.py` converts a handler to an ordinary `Function`: it creates Lambda's event from records, and reads failed
-records from the response. Each handler runs in its own processes (`execution_environment.py`). `api.py` implements the
-Invoke API. docs/guides/aws-lambda.md describes what is supported.
+records from the response. Each handler runs in its own processes (`execution_environment.py`). `invoke.py` calls one
+with JSON. Lambda's API belongs to the services. docs/guides/aws-lambda.md describes what is supported.
 """
 
 from __future__ import annotations

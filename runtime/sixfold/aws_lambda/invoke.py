@@ -16,7 +16,7 @@ import sys
 import threading
 import uuid
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Iterator
 from typing import Any, BinaryIO, NamedTuple, TextIO
 
 import msgspec
@@ -31,9 +31,8 @@ from sixfold.aws_lambda.execution_environment import (
 )
 from sixfold.aws_lambda.handler import LambdaFunction
 from sixfold.clock import Clock
-from sixfold.declaration.functions import AnyFunction, Function, Retry, function
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import invoke
-from sixfold.invocation.context import Context
 from sixfold.invocation.resources import ResourceError
 from sixfold.process import Process
 from sixfold.publisher import EventTooLargeError
@@ -42,7 +41,6 @@ from sixfold.worker.executor import ChildExitedError
 from sixfold.worker.retry import AttemptTimeoutError
 from sixfold_events import json_format
 from sixfold_events.errors import EventDataError
-from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 
 # The log of a call, whose last part is returned in `X-Amz-Log-Result`.
 # A Lambda handler has its own process, whose output is captured. Typed functions run in this process. For them,
@@ -398,63 +396,3 @@ def _to_cloudevent(payload: bytes, request_id: str) -> Any:
     if isinstance(document, dict) and "specversion" in document:
         return document
     return {"specversion": "1.0", "id": request_id, "source": "/lambda", "data": document}
-
-
-# Asynchronous invocations: the process that runs all functions reads them from their topic.
-# An invocation is accepted once it is stored in `lambda.invocations`. As on Lambda, it has three attempts. Then it goes
-# to `lambda.invoke.dlq`, from which `sixfold dlq` can redrive it.
-
-NAME = "lambda.invoke"
-RETRY = Retry(attempts_max=3, backoff_s=60.0, backoff_max_s=120.0)
-"""Lambda retries after one minute, and again after two."""
-CONCURRENCY = 16
-
-
-class InvocationError(errors.TemporaryError):
-    """The invoked function failed. The invocation will be retried."""
-
-
-class FinalInvocationError(errors.PermanentError):
-    """The invoked function failed with a permanent error, or cannot be called. The invocation will not be retried."""
-
-
-def check_outcome(function_name: str, outcome: Outcome) -> None:
-    """Raises InvocationError or FinalInvocationError if a call has failed."""
-    if outcome.error:
-        is_final = outcome.verdict == "dead_letter"
-        raise (FinalInvocationError if is_final else InvocationError)(f"{function_name}: {outcome.reason}")
-
-
-def build_invoker(functions: Iterable[AnyFunction]) -> Function[Any, Any]:
-    """Creates the internal Sixfold function that calls one of `functions` for each asynchronous Lambda invocation."""
-    functions_by_name = {candidate.name: candidate for candidate in functions}
-    declare: Callable[[Any], Function[Any, Any]] = function(
-        on=FunctionInvocationRequested,
-        name=NAME,
-        ordering="none",
-        concurrency=CONCURRENCY,
-        retry=RETRY,
-        timeout_s=max((candidate.timeout_s for candidate in functions_by_name.values()), default=0.0) + 10.0,
-    )
-
-    @declare
-    async def invoke(invoked: FunctionInvocationRequested, ctx: Context) -> None:
-        """Call a function that a client invoked asynchronously"""
-        if invoked.is_hosted:
-            return
-        target = functions_by_name.get(invoked.function)
-        if target is None:
-            raise FinalInvocationError(f"function {invoked.function!r} does not exist in this process")
-        try:
-            outcome = await call(
-                target,
-                invoked.payload.encode(),
-                process=ctx.process,
-                request_id=invoked.request_id,
-                client_context=json.loads(invoked.client_context) if invoked.client_context else None,
-            )
-        except errors.UsageError as error:
-            raise FinalInvocationError(str(error)) from error
-        check_outcome(invoked.function, outcome)
-
-    return invoke

@@ -221,9 +221,7 @@ async def _find_function(process: Process, catalog: Catalog, name: str, *, dry_r
         return catalog.function(name)
     if mapping.enabled and not dry_run:
         raise errors.UsageError(f"the mapping {name} is enabled; first run {_format_update(mapping, '--no-enabled')}")
-    from sixfold.aws_lambda.event_source_mappings import get_destination  # slow to import
-
-    return dead_letters.create_placeholder(name, (mapping.topic,), get_destination(mapping))
+    return dead_letters.create_placeholder(name, (mapping.topic,), mapping.destination)
 
 
 async def _check_unforced(

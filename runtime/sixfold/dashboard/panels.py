@@ -61,7 +61,7 @@ _FIRST_VIEW_S = 1.0
 _SNAPSHOT_AGE_S_MAX = 60.0
 """Maximum age of a reading that is shown. A reading gets this old while no page is open, or the bus is down."""
 _INVOKER = "lambda.invoke"
-"""The framework's function that runs in the same process as a user's functions."""
+"""The function of Lambda's API that runs in the same process as a user's functions."""
 YOURS = "yours"
 
 

@@ -124,13 +124,13 @@ class Gateway:
     aws: list[Service] = field(default_factory=list)
     """AWS services on `POST /`. `routes(gateway)` appends to this list."""
     rest_apis: dict[str, list[Route]] = field(default_factory=dict)
-    """The routes of AWS services with REST paths, by service. A capability can replace the framework's entry."""
+    """The routes of AWS services with REST paths, by service. A capability can replace another one's entry."""
     aws_alternatives: dict[str, str] = field(default_factory=dict)
     """Error messages for calls of AWS services that are not served, by the name in the signature. See `aws`."""
     on_rejected: list[RejectionCallback] = field(default_factory=list)
     """Callbacks awaited for each AWS call that is rejected before it reaches a handler. See `on_start`."""
     target_lookups: list[TargetLookup] = field(default_factory=list)
-    """Lookups of Lambda functions, which hide those of `functions`. See `sixfold.aws_lambda.api.find_target`."""
+    """Lookups of Lambda functions, which hide those of `functions`."""
     signers: list[Signer] = field(default_factory=list)
     """Signers of requests in addition to the bootstrap credential. They are tried in order."""
     passwords: list[PasswordCheck] = field(default_factory=list)

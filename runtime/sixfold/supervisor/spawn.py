@@ -94,8 +94,7 @@ PYTHON = (sys.executable, "-P", "-m")
 """Command that runs a module. With -P, files in the current directory cannot replace imported modules."""
 GATEWAY = (
     "sixfold.gateway.server",
-    "sixfold.aws_lambda.invoke",
-    "sixfold.aws_lambda.event_source_mappings",
+    "sixfold.aws_lambda.handler",
     "uvicorn.lifespan.on",
     "encodings.idna",
 )

@@ -400,7 +400,7 @@ async def _run_workers(
     ready()
     try:
         with monitor:
-            await asyncio.gather(*tasks)
+            await (asyncio.gather(*tasks) if tasks else stopping.wait())
     finally:
         await cancel_and_wait(*tasks, reports)
         await reporter.finish()

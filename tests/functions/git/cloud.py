@@ -20,9 +20,9 @@ from tests.support import lambda_handlers
 from sixfold.auth import credentials
 from sixfold.aws_lambda import lambda_function
 from sixfold.capability import Capability
-from sixfold.catalog import LAMBDA
 from sixfold.files import system_file
 from sixfold_events import Event
+from sixfold_functions.aws_lambda.capability import capability as lambda_capability
 from sixfold_functions.git.capability import capability
 from sixfold_functions.iam.capability import capability as identity
 
@@ -97,7 +97,7 @@ def _to_file_changes(files: Mapping[str, str | None]) -> Json:
 @contextlib.contextmanager
 def running_cloud(kind: type[C], data_dir: Path, *others: Capability) -> Iterator[C]:
     """Runs Git, IAM, Lambda and the capabilities `others`."""
-    running = run_deploy(data_dir, identity, capability, LAMBDA, *others)
+    running = run_deploy(data_dir, identity, capability, lambda_capability, *others)
     with start_blocking_portal() as loop, loop.wrap_async_context_manager(running) as system:
         system_file.write(data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url))
         yield kind(system, loop, Account(system.url, credentials.read_token(credentials.bootstrap(data_dir))), 0)

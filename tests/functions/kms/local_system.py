@@ -23,7 +23,6 @@ from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.bus.base import Bus, Record
 from sixfold.capability import Capability
-from sixfold.catalog import LAMBDA
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -31,6 +30,7 @@ from sixfold.topics import TICKS
 from sixfold_events import Event
 from sixfold_events.types.iam import RoleDefined
 from sixfold_events.types.kms import AuditRecordAppended
+from sixfold_functions.aws_lambda.capability import capability as lambda_capability
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.api import operation
 from sixfold_functions.iam.capability import capability as identity_capability
@@ -166,7 +166,7 @@ async def run_kms(
     place: buses.BusLocation, user_functions: Sequence[AnyFunction] = (), extra_capabilities: Sequence[Capability] = ()
 ) -> AsyncIterator[System]:
     """Runs IAM, KMS and Lambda's API, with `user_functions` and `extra_capabilities`."""
-    capabilities = (LAMBDA, *CAPABILITIES, *extra_capabilities)
+    capabilities = (lambda_capability, *CAPABILITIES, *extra_capabilities)
     clock = ShiftedClock()
     bus = buses.open_bus(place, None if place.is_kafka else clock)
     async with run_system(capabilities, place.data_dir, functions=user_functions, clock=clock, bus=bus) as running:

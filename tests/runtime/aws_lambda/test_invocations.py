@@ -22,9 +22,9 @@ from tests.support import waiting
 from tests.support.handler_messages import read_messages, send_message
 from tests.support.waiting import eventually_sync
 
-from sixfold.aws_lambda import api
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.worker import dead_letters
+from sixfold_functions.aws_lambda import api
 
 
 async def test_boto3_invokes_a_lambda_handler(served: LambdaGateway) -> None:

@@ -19,8 +19,7 @@ from tests.support import lambda_handlers
 from tests.support.handler_messages import read_messages
 from tests.support.waiting import eventually
 
-from sixfold.aws_lambda import event_source_mappings, lambda_function, members
-from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner, build_function
+from sixfold.aws_lambda import lambda_function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import EARLIEST, Start, TopicPartition
 from sixfold.errors import DeclarationError
@@ -29,6 +28,8 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.testing import Harness
 from sixfold.worker import dead_letters, runner
 from sixfold.worker.settings import DEFAULT
+from sixfold_functions.aws_lambda import event_source_mappings, members
+from sixfold_functions.aws_lambda.event_source_mappings import EventSourceMappingRunner, build_function
 
 NOW_MS = 1_415_811_600_000
 BODY: dict[str, Any] = {"Topics": ["orders"], "StartingPosition": "TRIM_HORIZON"}

@@ -11,12 +11,12 @@ import pytest
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, running
 from tests.support.waiting import eventually_sync
 
-from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.bus import NewRecord, TopicPartition, TopicSpec, open_bus
 from sixfold.clock import SystemClock
 from sixfold.operations.tables import kept_exports
 from sixfold.publisher import create_record
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
+from sixfold_functions.aws_lambda.topics import MAPPINGS
 
 
 @pytest.mark.slow

@@ -6,10 +6,10 @@ import pytest
 from tests.runtime.gateway.conftest import RunningGateway
 
 from sixfold import capability
-from sixfold.aws_lambda.bindings import BINDINGS
 from sixfold.catalog import load_catalog
 from sixfold.gateway.aws import service
 from sixfold.gateway.routes import Gateway
+from sixfold_functions.aws_lambda.bindings import BINDINGS
 
 
 @pytest.mark.asyncio(loop_scope="module")

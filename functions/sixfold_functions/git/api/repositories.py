@@ -10,8 +10,6 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from sixfold.aws_lambda.api import INVOKE_ACTION, find_target
-from sixfold.aws_lambda.reference import Reference
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.errors import AwsError
@@ -19,6 +17,8 @@ from sixfold.gateway.routes import InvocationTarget
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
 from sixfold_events.unique_ids import to_pipeline_id
+from sixfold_functions.aws_lambda.api import INVOKE_ACTION, find_target
+from sixfold_functions.aws_lambda.reference import Reference
 from sixfold_functions.git import access, catalog, client, reflog, triggers
 from sixfold_functions.git.api.request import (
     HEADS,

@@ -12,11 +12,11 @@ import asyncio
 import msgspec
 
 from sixfold import errors
-from sixfold.aws_lambda.reference import Reference, parse_configured
 from sixfold.catalog import load_catalog
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.process import Process
+from sixfold_functions.aws_lambda.reference import Reference, parse_configured
 from sixfold_functions.pipeline import client, model, permission
 from sixfold_functions.pipeline.model import Work
 from sixfold_functions.shared.policy import condition_keys

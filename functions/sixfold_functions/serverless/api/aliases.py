@@ -8,9 +8,9 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from sixfold.aws_lambda.reference import Reference, invalid_parameter_error
-from sixfold.aws_lambda.request import FunctionResource, Result, select_page
 from sixfold.gateway.aws.errors import AwsError
+from sixfold_functions.aws_lambda.reference import Reference, invalid_parameter_error
+from sixfold_functions.aws_lambda.request import FunctionResource, Result, select_page
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.api.hosted_function import HostedFunction
 from sixfold_functions.serverless.api.request import LambdaRequest

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sixfold.aws_lambda.reference import invalid_parameter_error
-from sixfold.aws_lambda.request import Result
+from sixfold_functions.aws_lambda.reference import invalid_parameter_error
+from sixfold_functions.aws_lambda.request import Result
 from sixfold_functions.serverless.api.hosted_function import HostedFunction
 from sixfold_functions.serverless.api.request import LambdaRequest
 from sixfold_functions.serverless.catalog import APPLICATIONS

@@ -11,11 +11,11 @@ import uuid
 
 from msgspec.structs import replace
 
-from sixfold.aws_lambda.api import RUNTIME, format_version_key
 from sixfold.aws_lambda.execution_environment import VERSION
-from sixfold.aws_lambda.reference import Reference, invalid_parameter_error
-from sixfold.aws_lambda.request import Result, function_not_found_error, get_reference, select_page
 from sixfold.gateway.aws.errors import AwsError
+from sixfold_functions.aws_lambda.api import RUNTIME, format_version_key
+from sixfold_functions.aws_lambda.reference import Reference, invalid_parameter_error
+from sixfold_functions.aws_lambda.request import Result, function_not_found_error, get_reference, select_page
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.api.aliases import list_numbers

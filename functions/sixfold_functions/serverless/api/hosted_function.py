@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from sixfold import platform
-from sixfold.aws_lambda import members
-from sixfold.aws_lambda.api import RUNTIME
 from sixfold.aws_lambda.invoke import Outcome
-from sixfold.aws_lambda.reference import Reference
-from sixfold.aws_lambda.request import Result, function_not_found_error
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
+from sixfold_functions.aws_lambda import members
+from sixfold_functions.aws_lambda.api import RUNTIME
+from sixfold_functions.aws_lambda.reference import Reference
+from sixfold_functions.aws_lambda.request import Result, function_not_found_error
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.api import downloads
 from sixfold_functions.serverless.catalog import Catalog

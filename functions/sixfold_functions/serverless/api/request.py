@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from sixfold.aws_lambda import api
-from sixfold.aws_lambda.reference import INVALID, Reference, invalid_parameter_error, parse_reference
-from sixfold.aws_lambda.request import FunctionResource, authorize_function, get_reference
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.routes import Tags
+from sixfold_functions.aws_lambda import api
+from sixfold_functions.aws_lambda.reference import INVALID, Reference, invalid_parameter_error, parse_reference
+from sixfold_functions.aws_lambda.request import FunctionResource, authorize_function, get_reference
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless.api.hosted_function import HostedFunction
 from sixfold_functions.serverless.catalog import APPLICATIONS, Catalog

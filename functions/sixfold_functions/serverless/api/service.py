@@ -7,11 +7,6 @@ import functools
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from sixfold.aws_lambda import members
-from sixfold.aws_lambda import routes as framework
-from sixfold.aws_lambda.api import INVOKE_ACTION
-from sixfold.aws_lambda.bindings import BINDINGS
-from sixfold.aws_lambda.reference import INVALID
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.errors import AwsError
@@ -19,6 +14,11 @@ from sixfold.gateway.permissions import NO_RESOURCE, Permission, declare
 from sixfold.gateway.routes import InvocationTarget
 from sixfold.gateway.signed_requests import BUFFERED_BYTES_MAX
 from sixfold.process import Process
+from sixfold_functions.aws_lambda import members
+from sixfold_functions.aws_lambda import routes as lambda_routes
+from sixfold_functions.aws_lambda.api import INVOKE_ACTION
+from sixfold_functions.aws_lambda.bindings import BINDINGS
+from sixfold_functions.aws_lambda.reference import INVALID
 from sixfold_functions.serverless.api import aliases, concurrency, downloads, functions, tags
 from sixfold_functions.serverless.api.request import LambdaRequest
 from sixfold_functions.serverless.build.errors import BuildError
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from botocore.model import OperationModel
 
 OPERATIONS: dict[str, Operation[LambdaRequest]] = {
-    **{name: Operation(run, Access.READ) for name, run in framework.READS.items()},
-    **{name: Operation(run, Access.WRITE) for name, run in framework.WRITES.items()},
+    **{name: Operation(run, Access.READ) for name, run in lambda_routes.READS.items()},
+    **{name: Operation(run, Access.WRITE) for name, run in lambda_routes.WRITES.items()},
     "CreateFunction": Operation(functions.create_function, Access.LOCKED_WRITE),
     "UpdateFunctionCode": Operation(functions.update_function_code, Access.LOCKED_WRITE),
     "UpdateFunctionConfiguration": Operation(functions.update_function_configuration, Access.LOCKED_WRITE),
@@ -76,7 +76,7 @@ def _translate_errors(_operation: OperationModel) -> Iterator[None]:
 
 
 LAMBDA = frame.Api(
-    name=framework.SERVICE,
+    name=lambda_routes.SERVICE,
     addresses=(),
     operations=OPERATIONS,
     declarations=DECLARATIONS,

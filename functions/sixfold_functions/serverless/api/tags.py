@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from sixfold.aws_lambda import event_source_mappings as mappings
-from sixfold.aws_lambda.reference import invalid_parameter_error, parse_reference
-from sixfold.aws_lambda.request import FunctionResource, Result, authorize_function
 from sixfold.gateway.aws.account import ACCOUNT
+from sixfold_functions.aws_lambda import event_source_mappings as mappings
+from sixfold_functions.aws_lambda.reference import invalid_parameter_error, parse_reference
+from sixfold_functions.aws_lambda.request import FunctionResource, Result, authorize_function
 from sixfold_functions.serverless.api.request import TAG_RULES, LambdaRequest, require_changeable
 from sixfold_functions.serverless.catalog import APPLICATIONS
 

@@ -18,7 +18,6 @@ import msgspec
 
 from sixfold import errors
 from sixfold.aws_lambda import invoke
-from sixfold.aws_lambda.api import RUNTIME
 from sixfold.aws_lambda.execution_environment import (
     IDLE_TIMEOUT_S,
     Configuration,
@@ -27,13 +26,14 @@ from sixfold.aws_lambda.execution_environment import (
     Interpreter,
 )
 from sixfold.aws_lambda.invoke import Outcome
-from sixfold.aws_lambda.reference import INVALID, Reference
 from sixfold.bus.base import BusError
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.telemetry import logs
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
+from sixfold_functions.aws_lambda.api import RUNTIME
+from sixfold_functions.aws_lambda.reference import INVALID, Reference
 from sixfold_functions.serverless.build.installation import install
 from sixfold_functions.serverless.catalog import STORE, VERSIONS
 from sixfold_functions.serverless.invocation import routing

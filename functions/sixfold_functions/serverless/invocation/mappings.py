@@ -21,6 +21,7 @@ from sixfold.invocation.context import BatchContext
 from sixfold.worker.retry import AbandonedError
 from sixfold.worker.runner import RunningFunctions
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged, FunctionInvocationRequested
+from sixfold_functions.aws_lambda.asynchronous import check_outcome
 from sixfold_functions.serverless.invocation.connection import DISABLED, THROTTLED
 from sixfold_functions.serverless.invocation.invoker import Invoker
 
@@ -43,7 +44,7 @@ def build_target(
             invoked_at_ms=clocks.now_ms(ctx.process.clock),
         )
         outcome = await _call_when_possible(invoker, invocation, ctx, stopping)
-        invoke.check_outcome(mapping.function, outcome)
+        check_outcome(mapping.function, outcome)
         handler.apply_response(outcome.body, records, ctx)
 
     reference = HandlerReference(__name__, mapping.function, summary=f"Passes batches to {mapping.function}")

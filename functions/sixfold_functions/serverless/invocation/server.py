@@ -14,13 +14,13 @@ from typing import Any
 import msgspec
 
 from sixfold import platform
-from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.worker.runner import Reporter, RunningFunctions
 from sixfold.worker.settings import DEFAULT
+from sixfold_functions.aws_lambda.event_source_mappings import EventSourceMappingRunner
 from sixfold_functions.serverless.invocation import connection, mappings
 from sixfold_functions.serverless.invocation.invoker import Invoker
 

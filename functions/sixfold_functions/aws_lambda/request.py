@@ -1,6 +1,6 @@
 """What the operations of Lambda's API need of a request and of a function.
 
-There are two implementations of each. The framework's (`routes.py`, `api.py`) serve the gateway's own functions to the
+There are two implementations of each. Those here (`routes.py`, `api.py`) serve the gateway's own functions to the
 operator. The capability `serverless` adds the functions of its catalog, IAM's policies and the audit trail.
 """
 
@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 from sixfold.aws_lambda.invoke import Outcome
-from sixfold.aws_lambda.reference import Reference, parse_reference
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
+from sixfold_functions.aws_lambda.reference import Reference, parse_reference
 
 T = TypeVar("T")
 Result = Mapping[str, Any]

@@ -1,7 +1,7 @@
 """Operations of Lambda's API: Invoke, GetFunction, GetFunctionConfiguration and ListFunctions.
 
 An Invoke call of type `RequestResponse` calls the function immediately. `Event` stores the call in a topic, and the
-process that runs all functions executes it later (`invoke.py`). `DryRun` only checks the parameters. Source: AWS Lambda
+process that runs all functions executes it later (`asynchronous.py`). `DryRun` only checks the parameters. Source: AWS Lambda
 API Reference, Invoke.
 """
 
@@ -19,29 +19,22 @@ from sixfold import clock as clocks
 from sixfold.aws_lambda import invoke
 from sixfold.aws_lambda.execution_environment import VERSION
 from sixfold.aws_lambda.handler import MEMORY_MB, LambdaFunction
-from sixfold.aws_lambda.reference import Reference, invalid_parameter_error
-from sixfold.aws_lambda.request import FunctionResource, Request, Result, authorize_function, get_reference, select_page
-from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.routes import Gateway, InvocationTarget
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
-
-# Topics of Lambda's API.
-
-ASYNC_BYTES_MAX = 1024 * 1024
-"""Maximum payload of an asynchronous invocation, which is also AWS's limit."""
-
-INVOCATIONS = TopicSpec(name="lambda.invocations", record_bytes_max=ASYNC_BYTES_MAX + 64 * 1024)
-"""Allows the largest payload with a client context (up to 3,583 bytes) and our headers."""
-
-MAPPINGS = TopicSpec(name="lambda.mappings", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
-"""One partition, so that all readers see the changes in the same order."""
-
-topics = (INVOCATIONS, MAPPINGS)
-
+from sixfold_functions.aws_lambda.reference import Reference, invalid_parameter_error
+from sixfold_functions.aws_lambda.request import (
+    FunctionResource,
+    Request,
+    Result,
+    authorize_function,
+    get_reference,
+    select_page,
+)
+from sixfold_functions.aws_lambda.topics import ASYNC_BYTES_MAX
 
 SYNC_BYTES_MAX = 6 * 1024 * 1024
 """Lambda's limit for a synchronous call."""

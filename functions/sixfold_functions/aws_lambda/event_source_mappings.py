@@ -19,23 +19,13 @@ import structlog
 from msgspec.structs import replace
 
 from sixfold import clock as clocks
-from sixfold.aws_lambda import handler, processing_results
-from sixfold.aws_lambda.api import MAPPINGS
+from sixfold.aws_lambda import handler
 from sixfold.aws_lambda.handler import LambdaFunction
-from sixfold.aws_lambda.reference import Reference, format_resource_arn, invalid_parameter_error
-from sixfold.aws_lambda.request import (
-    FunctionResource,
-    Request,
-    Result,
-    function_not_found_error,
-    get_reference,
-    select_page,
-)
 from sixfold.bus import own_events, reader
 from sixfold.bus.base import EARLIEST, BusError, Record, Start, TopicPartition
 from sixfold.concurrency.backoff import Backoff
 from sixfold.declaration import filters
-from sixfold.declaration.functions import Batch, Retry
+from sixfold.declaration.functions import AnyFunction, Batch, Retry
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws.account import format_kafka_arn
 from sixfold.gateway.aws.errors import AwsError
@@ -49,6 +39,17 @@ from sixfold.worker.retry import AbandonedError
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold_events import DecodeError, Event
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
+from sixfold_functions.aws_lambda import processing_results
+from sixfold_functions.aws_lambda.reference import Reference, format_resource_arn, invalid_parameter_error
+from sixfold_functions.aws_lambda.request import (
+    FunctionResource,
+    Request,
+    Result,
+    function_not_found_error,
+    get_reference,
+    select_page,
+)
+from sixfold_functions.aws_lambda.topics import MAPPINGS
 
 # The process that runs all functions reads the topic `lambda.mappings`, and runs one worker for each mapping. The host
 # of released functions does the same for the mappings of its functions.
@@ -95,7 +96,7 @@ def build_function(mapping: EventSourceMappingChanged, target: LambdaFunction) -
         retry=Retry(
             attempts_max=attempts,
             age_max_s=mapping.record_age_s if mapping.record_age_s > 0 else None,
-            on_failure=get_destination(mapping),
+            on_failure=mapping.destination,
         ),
         start=position,
         report_failures=mapping.report_failures,
@@ -104,9 +105,10 @@ def build_function(mapping: EventSourceMappingChanged, target: LambdaFunction) -
     )
 
 
-def get_destination(mapping: EventSourceMappingChanged) -> str:
-    """Returns the topic for the records that `mapping` could not handle."""
-    return mapping.on_failure or f"lambda.{mapping.uuid}.dlq"
+async def run_mappings(process: Process, functions: Sequence[AnyFunction]) -> None:
+    """Runs the mappings of the Lambda handlers among `functions`, until the process stops."""
+    handlers = {function.name: function for function in functions if isinstance(function, LambdaFunction)}
+    await EventSourceMappingRunner(process, handlers).run(process.stopping)
 
 
 class EventSourceMappingRunner:

@@ -1,18 +1,18 @@
-"""The operations of Lambda's API that the framework serves: invocations, functions and event source mappings."""
+"""The operations of Lambda's API without the capability `serverless`: invocations, functions and event source mappings."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
-from sixfold.aws_lambda import api, members
-from sixfold.aws_lambda import event_source_mappings as mappings
-from sixfold.aws_lambda.bindings import BINDINGS
-from sixfold.aws_lambda.reference import invalid_parameter_error
-from sixfold.aws_lambda.request import FunctionResource, Request, Result
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws import rest, service, validation
 from sixfold.gateway.aws.service import Call
+from sixfold_functions.aws_lambda import api, members
+from sixfold_functions.aws_lambda import event_source_mappings as mappings
+from sixfold_functions.aws_lambda.bindings import BINDINGS
+from sixfold_functions.aws_lambda.reference import invalid_parameter_error
+from sixfold_functions.aws_lambda.request import FunctionResource, Request, Result
 
 SERVICE = "lambda"
 READS: Mapping[str, Callable[[Request], Awaitable[Result]]] = {
@@ -33,7 +33,7 @@ _OPERATIONS = {**READS, **WRITES}
 
 
 def routes(gateway: Gateway) -> list[Route]:
-    """Serves Lambda's API to the operator, unless a capability serves it."""
+    """Serves Lambda's API to the operator, unless another capability serves it."""
     handlers = dict.fromkeys(_OPERATIONS, functools.partial(_handle, gateway))
     gateway.rest_apis.setdefault(SERVICE, rest.routes(SERVICE, BINDINGS, handlers))
     return []
