@@ -140,7 +140,7 @@ def render_page() -> str:
     handlers: dict[str, Handler] = {}
     sections = []
     for capability in load_catalog().capabilities:
-        directory = PACKAGE / capability.name.replace("-", "_")
+        directory = PACKAGE / ("aws_lambda" if capability.name == "lambda" else capability.name.replace("-", "_"))
         if directory.is_dir():
             own_handlers = list(iter_handlers(capability))
             handlers |= {handler.name: handler for handler in own_handlers}

@@ -108,6 +108,9 @@ class Capability:
     """`module:attribute` of a sequence of `TopicSpec`, for topics with settings other than the defaults."""
     routes: str | None = None
     """`module:attribute` of `def routes(gateway: sixfold.gateway.Gateway) -> Sequence[sixfold.gateway.Route]`."""
+    aws_protocols: str | None = None
+    """`module:attribute` of a class that implements `sixfold.gateway.aws.protocols.Protocols`. Each gateway uses it, for
+    the AWS services of all capabilities."""
     commands: str | None = None
     """`module:attribute` of a typer.Typer, mounted as `sixfold <name> …`."""
     command_groups: Mapping[str, tuple[str, str]] = field(default_factory=dict)

@@ -25,11 +25,12 @@ from tests.support.waiting import eventually
 from sixfold.auth import credentials, sigv4
 from sixfold.capability import Capability
 from sixfold.declaration import key_by
-from sixfold.gateway.aws import account, service
+from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold.testing import simulation
 from sixfold.worker.dead_letters import parse_dead_letter
 from sixfold_events import Event, cloudevents
+from sixfold_functions.shared.aws import models
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Event)
@@ -82,7 +83,7 @@ class System:
     async def call(self, service_name: str, operation: str, /, **parameters: Any) -> Any:
         """Calls an AWS API as the operator, with the headers and retries of AWS's SDKs. Raises RejectedError."""
         with self.injector.exempt():
-            model = service.load_model(service_name).operation_model(operation)
+            model = models.load_model(service_name).operation_model(operation)
             secret = credentials.read_token(self.process.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
         protocol = "query" if service_name == "iam" else "json"
         for name, member in model.input_shape.members.items():

@@ -19,15 +19,15 @@ from tests.runtime.aws_lambda.invoked_app import echo
 from tests.serverless.lambda_cloud import PREFIX, Cloud, open_cloud, pack
 
 from sixfold.bus import TopicSpec
-from sixfold.gateway.aws import service, validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_functions.aws_lambda import members
 from sixfold_functions.serverless.api.hosted_function import ARCHITECTURE
 from sixfold_functions.serverless.api.service import OPERATIONS
+from sixfold_functions.shared.aws import models, validation
 
-MODEL = service.load_model("lambda")
+MODEL = models.load_model("lambda")
 OTHER_VALUES: dict[str, Any] = {
     "FunctionName": "other",
     "Qualifier": "1",

@@ -5,7 +5,7 @@ They repeat botocore's model, so that a gateway need not load it before the firs
 
 from __future__ import annotations
 
-from sixfold.gateway.aws.rest import Binding
+from sixfold_functions.shared.aws.rest import Binding
 
 BINDINGS = {
     "CreateAlias": Binding("POST", "/2015-03-31/functions/{FunctionName}/aliases"),

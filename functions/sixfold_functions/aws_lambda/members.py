@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from sixfold.gateway.aws import validation
 from sixfold_functions.aws_lambda.reference import invalid_parameter_error, parse_reference
+from sixfold_functions.shared.aws import validation
 
 if TYPE_CHECKING:
     from botocore.model import OperationModel, StructureShape

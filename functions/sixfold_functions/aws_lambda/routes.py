@@ -6,13 +6,13 @@ import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.aws import rest, service, validation
 from sixfold.gateway.aws.service import Call
 from sixfold_functions.aws_lambda import api, members
 from sixfold_functions.aws_lambda import event_source_mappings as mappings
 from sixfold_functions.aws_lambda.bindings import BINDINGS
 from sixfold_functions.aws_lambda.reference import invalid_parameter_error
 from sixfold_functions.aws_lambda.request import FunctionResource, Request, Result
+from sixfold_functions.shared.aws import models, rest, validation
 
 SERVICE = "lambda"
 READS: Mapping[str, Callable[[Request], Awaitable[Result]]] = {
@@ -40,7 +40,7 @@ def routes(gateway: Gateway) -> list[Route]:
 
 
 async def _handle(gateway: Gateway, call: Call) -> Result:
-    operation = service.load_model(SERVICE).operation_model(call.operation)
+    operation = models.load_model(SERVICE).operation_model(call.operation)
     members.validate(operation, call.parameters)
     result = await _OPERATIONS[call.operation](_OperatorRequest(gateway, call))
     return validation.filter_output(operation.output_shape, result)

@@ -279,7 +279,7 @@ class ApiCall:
 
         Policies and the audit trail then treat it like an AWS operation.
         """
-        from sixfold.gateway.aws.endpoint import is_tls  # only a gateway has loaded it
+        from sixfold.gateway.routes import is_tls  # only a gateway has loaded it
 
         scope = request.scope
         address = request.client.host if request.client else ""

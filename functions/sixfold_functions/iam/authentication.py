@@ -15,13 +15,13 @@ from sixfold.auth.sigv4 import SignatureError
 from sixfold.bus.base import BusError
 from sixfold.gateway import Principal
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import get_status
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.iam import AccessKeyUsed
 from sixfold_functions.iam.api_call import OPERATOR_SESSION_S
 from sixfold_functions.iam.directory import FRESH_S, open_directory, read_directory
 from sixfold_functions.iam.sts import sessions
+from sixfold_functions.shared.aws.models import get_status
 from sixfold_functions.shared.root_key.root_key import RootKeyError
 from sixfold_functions.shared.root_key.vault import open_vault
 

@@ -18,10 +18,9 @@ from starlette.responses import JSONResponse, Response
 
 from sixfold import clock as clocks
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.aws import endpoint
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import get_status, load_model
 from sixfold.gateway.problems import Problem
+from sixfold.gateway.routes import is_tls
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin, agent_credentials
@@ -32,6 +31,7 @@ from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsa
 from sixfold_functions.iam.directory import read_directory
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE, StsService
+from sixfold_functions.shared.aws.models import get_status, load_model
 from sixfold_functions.shared.root_key.vault import open_vault
 
 SESSION_S_MAX = 3600
@@ -103,7 +103,7 @@ class InstanceCredentialsService:
         source_ip = request.client.host if request.client else ""
         try:
             role_arn, credentials = await self._issue(
-                request.scope["principal"].name, source_ip, by_tls=endpoint.is_tls(request.scope)
+                request.scope["principal"].name, source_ip, by_tls=is_tls(request.scope)
             )
         except AwsError as rejection:
             raise Problem(

@@ -20,9 +20,9 @@ SERVICE = "kms"
 def _get_operation_model(name: str) -> OperationModel | None:
     if name == MAINTENANCE:  # AWS lacks it, and an idle system need not load the model every hour
         return None
-    from sixfold.gateway.aws import service
+    from sixfold_functions.shared.aws import models
 
-    model = service.load_model(SERVICE)
+    model = models.load_model(SERVICE)
     return model.operation_model(name) if name in model.operation_names else None
 
 
@@ -30,7 +30,7 @@ def parse_parameters(operation: str, body: bytes) -> dict[str, Any]:
     """Parses and validates the parameters of a request. Raises AwsError."""
     if not body:
         return {}
-    from sixfold.gateway.aws import parser, validation
+    from sixfold_functions.shared.aws import parser, validation
 
     model = _get_operation_model(operation)
     shape = None if model is None else model.input_shape
@@ -41,7 +41,7 @@ def parse_parameters(operation: str, body: bytes) -> dict[str, Any]:
 
 def encode_parameters(operation: str, parameters: Mapping[str, Any]) -> bytes:
     """Encodes the parameters of a KMS request as JSON."""
-    from sixfold.gateway.aws import serializer
+    from sixfold_functions.shared.aws import serializer
 
     model = _get_operation_model(operation)
     return b"" if model is None else serializer.serialize_json(model.input_shape, parameters)
@@ -49,7 +49,7 @@ def encode_parameters(operation: str, parameters: Mapping[str, Any]) -> bytes:
 
 def encode_result(operation: str, result: Mapping[str, Any]) -> bytes:
     """Encodes the result of a KMS operation as JSON."""
-    from sixfold.gateway.aws import serializer
+    from sixfold_functions.shared.aws import serializer
 
     model = _get_operation_model(operation)
     return b"" if model is None else serializer.serialize_json(model.output_shape, result)
@@ -57,7 +57,7 @@ def encode_result(operation: str, result: Mapping[str, Any]) -> bytes:
 
 def parse_result(operation: str, body: bytes) -> dict[str, Any]:
     """Parses the JSON result of a KMS operation."""
-    from sixfold.gateway.aws import parser
+    from sixfold_functions.shared.aws import parser
 
     model = _get_operation_model(operation)
     return {} if model is None else parser.parse_json(model.output_shape, body)

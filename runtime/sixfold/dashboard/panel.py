@@ -19,12 +19,12 @@ from starlette.types import Message
 from sixfold import capability
 from sixfold.catalog import Catalog
 from sixfold.dashboard.blocks import Action, Cell, Page, Tone
-from sixfold.gateway.aws import account, endpoint, service, validation
+from sixfold.gateway.aws import account, protocols
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.problems import Problem
-from sixfold.gateway.routes import Authorizer, Tags
+from sixfold.gateway.routes import Authorizer, Tags, is_tls
 
 T = TypeVar("T")
 _CONTINUATION_FIELDS = ("nextToken", "NextToken", "NextMarker", "Marker")
@@ -109,7 +109,7 @@ class View:
         """Calls an operation of the AWS service `name`, with parameters and a result as in boto3. Raises AwsError."""
         aws_service = next(candidate for candidate in self.context.gateway.aws if candidate.name == name)
         if not aws_service.validates:
-            validation.check(service.load_model(name).operation_model(operation).input_shape, parameters)
+            protocols.require().check_parameters(name, operation, parameters)
         response = await aws_service.invoke(self.build_call(name, operation, region, **parameters))
         if response and any(response.get(field) for field in _CONTINUATION_FIELDS):
             self.omissions.add(f"Only one page of the results of {operation} is shown. The AWS CLI lists all.")
@@ -195,8 +195,8 @@ class View:
     def build_call(self, name: str, operation: str, region: str = account.REGION, /, **parameters: Any) -> Call:
         """Builds an AWS API call for the signed-in user, but does not execute it. `name` is the AWS service."""
         client = self._request.client
-        is_tls = endpoint.is_tls(self._request.scope)
+        has_tls = is_tls(self._request.scope)
         address = client.host if client else ""
         return Call(
-            str(uuid.uuid4()), name, operation, parameters, self.principal, address, "dashboard", region, is_tls
+            str(uuid.uuid4()), name, operation, parameters, self.principal, address, "dashboard", region, has_tls
         )

@@ -27,10 +27,9 @@ from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
 from sixfold.gateway.auth import SAFE_METHODS, Authentication
-from sixfold.gateway.aws import endpoint, s3
+from sixfold.gateway.aws import protocols
 from sixfold.gateway.guard import Guard
 from sixfold.gateway.host_names import HostNames
-from sixfold.gateway.permissions import NoPermission
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.gateway.signed_requests import SignatureAuthenticator
 from sixfold.operations import garbage_collection
@@ -60,15 +59,8 @@ def create_app(
         routes.extend(rest_routes)
     _schedule_garbage_collection(gateway, capabilities)
     forwards = zones.is_multi_zone() and bool(zones.get_home_url(process.data_dir))
-    aws = endpoint.AwsEndpoint(gateway.aws, gateway.on_rejected, gateway.aws_alternatives, forwards=forwards)
     if gateway.aws:
-        # Public, because the endpoint authorizes each operation itself. First, because routes are tried in order.
-        routes.insert(0, Route(path="/", endpoint=aws.handle, methods=("POST",), public=True))
-        routes.append(Route(path=endpoint.CBOR_PATH, endpoint=aws.handle, methods=("POST",), public=True))
-        no_permission = NoPermission("the response is always an error")
-        routes.append(
-            Route(path="/", endpoint=aws.reject_get, allow=("operator", "role", "user"), permission=no_permission)
-        )
+        protocols.require().add_endpoint(routes, gateway, forwards=forwards)
     return assemble(gateway, catalog, monitoring, routes, Verifier(process.data_dir, process.clock), forwards=forwards)
 
 
@@ -195,7 +187,9 @@ async def _handle_sixfold_error(request: Request, error: Exception) -> Response:
     problem = problems.from_exception(error)
     if problem.status == 500 and problem is not error:
         return await _handle_unexpected_error(request, error)
-    return s3.to_error_response(request.scope, problem) or problems.to_response(problem)
+    aws = protocols.find()
+    s3_response = aws.to_s3_error_response(request.scope, problem) if aws else None
+    return s3_response or problems.to_response(problem)
 
 
 async def _handle_unexpected_error(request: Request, error: Exception) -> Response:

@@ -16,7 +16,7 @@ from sixfold.auth import sigv4
 from sixfold.auth.credentials import Principal, Verifier
 from sixfold.bus.base import BusUnavailableError
 from sixfold.gateway import problems
-from sixfold.gateway.aws import endpoint
+from sixfold.gateway.aws import protocols
 from sixfold.gateway.host_names import HostNames
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import PasswordCheck
@@ -117,7 +117,7 @@ def to_rejection(scope: Scope, problem: Problem) -> Response:
     """Returns the response to a request that reaches no route, in a format that its client shows."""
     if problem.status >= 500 and Headers(scope=scope).get("user-agent", "").startswith("git/"):
         return PlainTextResponse(f"{problem}\n", problem.status)
-    return endpoint.to_rejection_response(scope, problem) or problems.to_response(problem)
+    return protocols.to_rejection_response(scope, problem) or problems.to_response(problem)
 
 
 def _is_cross_site(headers: Headers) -> bool:

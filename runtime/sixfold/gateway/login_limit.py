@@ -20,7 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sixfold import clock as clocks
 from sixfold.auth import sigv4
 from sixfold.gateway import auth, problems
-from sixfold.gateway.aws import endpoint
+from sixfold.gateway.aws import protocols
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.signed_requests import is_presigned
 
@@ -161,7 +161,7 @@ class LoginLimit:
             structlog.get_logger().warning("too many failed logins", action="login.limited", address=login.network)
         headers = {"Retry-After": f"{FAILURE_INTERVAL_S:.0f}", "x-amzn-ErrorType": "ThrottlingException"}
         problem = Problem(429, f"too many failed logins from {login.network}, and {detail}", headers=headers)
-        response = endpoint.to_rejection_response(scope, problem) or problems.to_response(problem)
+        response = protocols.to_rejection_response(scope, problem) or problems.to_response(problem)
         await response(scope, receive, send)
 
 

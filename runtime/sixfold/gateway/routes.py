@@ -145,3 +145,11 @@ class Gateway:
     """Additional sources for `/metrics`. See `on_start`."""
     list_own_processes: Callable[[], Sequence[ProcessStatus]] | None = None
     """Set by `sixfold run --port`: returns the processes of that command. The gateway then shows only `functions`."""
+
+
+def is_tls(scope: Scope) -> bool:
+    """Whether a request used TLS.
+
+    The client's headers are ignored: uvicorn takes the scheme only from trusted proxies.
+    """
+    return bool(scope["scheme"] == "https")

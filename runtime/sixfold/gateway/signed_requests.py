@@ -1,6 +1,6 @@
 """Authenticates signed requests. Their bodies are buffered until the signature is verified, within a memory limit.
 
-Only S3's bodies are streamed (`aws/s3.py`). Requests can be signed with the bootstrap credential (access key id
+Only S3's bodies are streamed. Requests can be signed with the bootstrap credential (access key id
 `bootstrap`, its token as the secret) and with access keys that capabilities know.
 """
 
@@ -16,7 +16,7 @@ from starlette.types import Message, Receive, Scope
 from sixfold import clock as clocks
 from sixfold.auth import sigv4
 from sixfold.auth.credentials import Principal, Verifier
-from sixfold.gateway.aws import endpoint, parser, s3
+from sixfold.gateway.aws import protocols
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX, BODY_TIMEOUT_S, SignedCallback, Signer
@@ -67,13 +67,13 @@ class SignatureAuthenticator:
         if not header:  # continues as the same call with its parameters in a form, also if it is rejected
             scope["method"] = "POST"
             scope["aws_presigned"] = True
-            scope["headers"] = [(b"content-type", endpoint.FORM.encode()), *scope["headers"]]
+            scope["headers"] = [(b"content-type", protocols.FORM.encode()), *scope["headers"]]
         claim = await self._look_up_key(header, request)
         scope["aws_region"] = claim.signed.region
         scope["aws_service"] = claim.signed.service
-        if header and claim.signed.service == s3.SERVICE:
-            await self._verify(claim, s3.get_payload_hash(scope))
-            return claim.principal, s3.open_body(scope, receive)
+        if header and claim.signed.service == protocols.S3 and (aws := protocols.find()):
+            await self._verify(claim, aws.get_s3_payload_hash(scope))
+            return claim.principal, aws.open_s3_body(scope, receive)
         has_code = claim.signed.service == "lambda"  # an archive can be in the body; its route has a limit too
         body = await self._bodies.read(receive, BUFFERED_BYTES_MAX if has_code else BODY_BYTES_MAX)
         await self._verify(claim, hashlib.sha256(body).hexdigest())
@@ -92,7 +92,7 @@ class SignatureAuthenticator:
                 signed = sigv4.parse(header)
                 examined = sigv4.examine(signed, request, self._clock.now())
             else:
-                fields = parser.parse_form(request.query.encode())
+                fields = protocols.require().parse_form(request.query.encode())
                 signed, request, examined = sigv4.examine_presigned(fields, request, self._clock.now())
             return UnverifiedRequest(
                 signed, request, examined, *await self._require_secret(signed.access_key, examined)
@@ -197,7 +197,8 @@ def to_problem(error: sigv4.SignatureError) -> Problem:
 
 def is_presigned(scope: Scope) -> bool:
     """Whether a request without an Authorization header is an AWS call by a presigned URL."""
-    return scope["path"] == "/" and scope["method"] in ("GET", "POST") and b"X-Amz-Signature=" in scope["query_string"]
+    is_call = scope["path"] == "/" and scope["method"] in ("GET", "POST")
+    return is_call and b"X-Amz-Signature=" in scope["query_string"] and protocols.find() is not None
 
 
 def _to_sigv4_request(scope: Scope) -> sigv4.Request:

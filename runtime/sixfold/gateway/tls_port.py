@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from sixfold.gateway.aws import endpoint
+from sixfold.gateway.aws import protocols
 from sixfold.gateway.problems import Problem
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class RequireTls:
             return
         # Not 401, after which git would send its password. Git shows the body only if it is plain text.
         headers = {"x-amzn-ErrorType": "InvalidRequest"}
-        aws_response = endpoint.to_rejection_response(scope, Problem(400, _REJECTION, headers=headers))
+        aws_response = protocols.to_rejection_response(scope, Problem(400, _REJECTION, headers=headers))
         response = aws_response or PlainTextResponse(f"{_REJECTION}\n", 400, headers)
         await response(scope, receive, send)
 

@@ -168,6 +168,7 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
     references += [provider.topics for provider in catalog.capabilities if provider.topics]
     if spawn.GATEWAY[0] in modules:
         references += [provider.routes for provider in catalog.capabilities if provider.routes]
+        references += [provider.aws_protocols for provider in catalog.capabilities if provider.aws_protocols]
         references += [provider.build_function for provider in catalog.capabilities if provider.build_function]
     for reference in references:
         try:

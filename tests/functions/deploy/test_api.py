@@ -24,10 +24,10 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync, wait_for_next_ms
 
 from sixfold.auth import credentials
-from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.deploy import catalog, checks, owners, registration
 from sixfold_functions.deploy.api import revisions, service
+from sixfold_functions.shared.aws import models
 
 pytestmark = pytest.mark.slow
 

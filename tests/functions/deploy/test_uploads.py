@@ -22,13 +22,13 @@ from tests.functions.deploy.cloud import Cloud, Json, rejection, unique
 from tests.functions.deploy.local_system import hooks, write_files
 from tests.support.pages import ROOT, Page
 
-from sixfold.gateway.aws import s3 as wire
 from sixfold.gateway.problems import Problem
 from sixfold.operations import garbage_collection
 from sixfold_functions.deploy import catalog, model, retention
 from sixfold_functions.deploy.api import s3 as api
 from sixfold_functions.deploy.capability import capability
 from sixfold_functions.deploy.revision import sources, uploads
+from sixfold_functions.shared.aws import s3 as wire
 
 pytestmark = pytest.mark.slow
 

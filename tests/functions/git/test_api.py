@@ -18,13 +18,13 @@ from tests.support.pages import ROOT, Page
 from tests.support.waiting import collect, eventually_sync
 
 from sixfold.bus.base import TopicPartition, TopicSpec
-from sixfold.gateway.aws import service as models
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.git import catalog, client
 from sixfold_functions.git.api import service
 from sixfold_functions.git.review import approval_rules
+from sixfold_functions.shared.aws import models
 
 PAGE = Page(ROOT / "docs" / "services" / "codecommit-api.md")
 MODEL = models.load_model("codecommit")

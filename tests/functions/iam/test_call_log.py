@@ -19,7 +19,6 @@ from sixfold.auth import credentials
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.gateway.app import create_app
-from sixfold.gateway.aws import endpoint
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
@@ -29,6 +28,7 @@ from sixfold_functions.iam import admin, api_call, development_issuer, directory
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.sts.service import StsService
 from sixfold_functions.iam.topics import TOPICS
+from sixfold_functions.shared.aws import endpoint
 from sixfold_functions.shared.root_key import root_key
 
 ASSUME = {

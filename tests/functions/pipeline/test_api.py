@@ -26,9 +26,9 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold.bus import EARLIEST, TopicPartition, reader
-from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.pipeline.api import lost_secrets, secret_files, service
+from sixfold_functions.shared.aws import models
 
 pytestmark = pytest.mark.slow
 

@@ -23,13 +23,13 @@ from sixfold.aws_lambda import lambda_function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import EARLIEST, Start, TopicPartition
 from sixfold.errors import DeclarationError
-from sixfold.gateway.aws import parser, service
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.testing import Harness
 from sixfold.worker import dead_letters, runner
 from sixfold.worker.settings import DEFAULT
 from sixfold_functions.aws_lambda import event_source_mappings, members
 from sixfold_functions.aws_lambda.event_source_mappings import EventSourceMappingRunner, build_function
+from sixfold_functions.shared.aws import models, parser
 
 NOW_MS = 1_415_811_600_000
 BODY: dict[str, Any] = {"Topics": ["orders"], "StartingPosition": "TRIM_HORIZON"}
@@ -40,7 +40,7 @@ MSK = "arn:aws:kafka:local:000000000000:cluster/sixfold/1"
 
 
 def create_mapping(**fields: Any) -> Any:
-    operation = service.load_model("lambda").operation_model("CreateEventSourceMapping")
+    operation = models.load_model("lambda").operation_model("CreateEventSourceMapping")
     parameters = parser.parse_json(
         operation.input_shape, json.dumps({"FunctionName": "echo", **BODY, **fields}).encode()
     )

@@ -24,9 +24,9 @@ from botocore.parsers import create_parser
 from botocore.serialize import create_serializer
 
 from sixfold import errors
-from sixfold.gateway.aws import account, cbor, endpoint, parser, validation
-from sixfold.gateway.aws import service as models
+from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
+from sixfold_functions.shared.aws import cbor, endpoint, models, parser, validation
 
 KMS, STS, IAM = SERVICES = [models.load_model(name) for name in ("kms", "sts", "iam")]
 CBOR_SERVICES = [models.load_model(name) for name in ("cloudwatch", "codedeploy", "codepipeline")]

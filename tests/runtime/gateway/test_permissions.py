@@ -13,8 +13,8 @@ from starlette.responses import Response
 from sixfold.auth.credentials import Principal
 from sixfold.gateway import Route, permissions
 from sixfold.gateway.app import mount
-from sixfold.gateway.aws.endpoint import AwsEndpoint, AwsRequest
 from sixfold.gateway.aws.service import Call, Service
+from sixfold_functions.shared.aws.endpoint import AwsEndpoint, AwsRequest
 
 ACTION = "sts:GetCallerIdentity"
 SECRET = "the result"

@@ -29,8 +29,8 @@ from tests.support.waiting import eventually
 from sixfold.auth import credentials
 from sixfold.files import system_file
 from sixfold.gateway import http_protocol, server, signed_requests
-from sixfold.gateway.aws import endpoint
 from sixfold.gateway.host_names import HostNames
+from sixfold_functions.shared.aws import endpoint
 
 ASSUME = b"Action=AssumeRoleWithWebIdentity&Version=2011-06-15"
 POST = b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-www-form-urlencoded\r\n"

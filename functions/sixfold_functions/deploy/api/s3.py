@@ -18,7 +18,6 @@ from starlette.responses import Response
 
 from sixfold.files.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.aws import s3
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.permissions import Permission
 from sixfold.gateway.problems import Problem
@@ -28,6 +27,7 @@ from sixfold_functions.deploy.api.request import SOURCE
 from sixfold_functions.deploy.entries import Upload
 from sixfold_functions.deploy.revision import uploads
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared.aws import s3
 
 ACTION = "s3:PutObject"
 OBJECT_BYTES_MAX = 1 << 30

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from sixfold.gateway import Gateway, permissions
-from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
 from sixfold.process import Process
@@ -24,7 +23,7 @@ from sixfold_functions.deploy.api import (
     tags,
 )
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request, build_arn
-from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws import frame, validation
 from sixfold_functions.shared.aws.operation import LocalOperation, Operation
 
 if TYPE_CHECKING:

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from sixfold.gateway import permissions
-from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
 from sixfold_functions.git import access, catalog, client, recovery, refs
@@ -24,7 +23,7 @@ from sixfold_functions.git.api import (
 from sixfold_functions.git.api.request import SOURCE, CodeCommitRequest, parse_object_id
 from sixfold_functions.git.object_database import PathConflictError, UnsafeObjectError
 from sixfold_functions.git.storage import command
-from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws import frame, validation
 from sixfold_functions.shared.aws.operation import Operation
 
 if TYPE_CHECKING:

@@ -25,7 +25,6 @@ from sixfold.files import private_files
 from sixfold.files.content_store import Owner
 from sixfold.files.state_file import StateFile
 from sixfold.gateway import Gateway, Principal, Route
-from sixfold.gateway.aws import s3
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
@@ -34,6 +33,7 @@ from sixfold_functions.pipeline.api import secret_files
 from sixfold_functions.pipeline.build import artifacts
 from sixfold_functions.pipeline.model import IN_PROGRESS, Execution, Run
 from sixfold_functions.pipeline.names import with_current_name
+from sixfold_functions.shared.aws import s3
 
 BUCKET = "sixfold-artifacts"
 ARTIFACT_BYTES_MAX = 1 << 30

@@ -9,15 +9,14 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from sixfold.gateway import permissions
-from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
-from sixfold.gateway.aws.validation import Violation
 from sixfold_functions.pipeline import catalog, client
 from sixfold_functions.pipeline.api import action_types, executions, jobs, pipelines, state, tags, webhooks
 from sixfold_functions.pipeline.api.request import SOURCE, CodePipelineRequest
-from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws import frame, validation
 from sixfold_functions.shared.aws.operation import Operation
+from sixfold_functions.shared.aws.validation import Violation
 
 if TYPE_CHECKING:
     from botocore.model import OperationModel, StructureShape

@@ -24,7 +24,7 @@ _UNRECORDED = frozenset({"ClientContext", "Code", "Environment", "Payload", "Zip
 
 
 class LambdaRequest(ApiRequest[Catalog]):
-    """The `Request` of the framework's operations, with the lookups of the other operations."""
+    """The `Request` of the operations in `aws_lambda`, with the lookups of the other operations."""
 
     def is_recorded(self, member: str) -> bool:
         return member not in _UNRECORDED and super().is_recorded(member)

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from sixfold.gateway import Gateway, Route
-from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.permissions import NO_RESOURCE, Permission, declare
 from sixfold.gateway.routes import InvocationTarget
@@ -25,7 +24,7 @@ from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.catalog import STORE
 from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.launches import VariablesError
-from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws import frame, rest
 from sixfold_functions.shared.aws.operation import Access, Operation
 
 if TYPE_CHECKING:
@@ -102,7 +101,7 @@ async def _find_target(process: Process, name: str, qualifier: str) -> Invocatio
 
 
 def serve(gateway: Gateway) -> list[Route]:
-    """Replaces the framework's form of Lambda's API in `gateway`. Returns the other routes that it needs."""
+    """Replaces the routes of the capability `lambda` in `gateway`. Returns the other routes that it needs."""
     limits = dict.fromkeys(("CreateFunction", "UpdateFunctionCode"), BUFFERED_BYTES_MAX)
     handlers = frame.build_handlers(gateway, LAMBDA)
     gateway.rest_apis[LAMBDA.name] = rest.routes(LAMBDA.name, BINDINGS, handlers, DECLARATIONS, limits)

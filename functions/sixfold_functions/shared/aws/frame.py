@@ -19,12 +19,13 @@ import msgspec
 
 from sixfold import errors, home_files
 from sixfold.auth.credentials import Principal
-from sixfold.gateway.aws import account, parser, service, validation
+from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Handler, Service
 from sixfold.gateway.permissions import Declaration
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared.aws import models, parser, validation
 from sixfold_functions.shared.aws.operation import Access, ApiContext, ApiRequest, LocalOperation, Operation, Result
 from sixfold_functions.shared.catalog import Entries, Store
 
@@ -107,7 +108,7 @@ async def call(process: Process, api: Api[D, R], operation: str, /, **parameters
     cannot be recorded or stored.
     """
     declaration = api.operations[operation]
-    model = service.load_model(api.name).operation_model(operation)
+    model = models.load_model(api.name).operation_model(operation)
     parameters = {name: value for name, value in parameters.items() if value is not None}
     local_parameters = {name: parameters.pop(name) for name in declaration.local_parameters if name in parameters}
     context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), None)
@@ -136,7 +137,7 @@ async def call_local(
     await context.recorder.create_topic()
     audited = {_to_camel_case(name): value for name, value in parameters.items() if name not in operation.secrets}
     local_call = build_local_call(api.name, operation.name, msgspec.to_builtins(audited))
-    model = OperationModel({"name": operation.name}, service.load_model(api.name))  # it has no errors of its own
+    model = OperationModel({"name": operation.name}, models.load_model(api.name))  # it has no errors of its own
     try:
         async with _open_request(api, context, local_call, operation.access) as request:
             with api.translate_errors(model):
@@ -166,7 +167,7 @@ def build_local_call(service_name: str, operation: str, parameters: Mapping[str,
 
 
 def _command_error(service_name: str, error: AwsError) -> errors.SixfoldError:
-    if service.get_status(error, service.load_model(service_name)) >= 500:
+    if models.get_status(error, models.load_model(service_name)) >= 500:
         return errors.SixfoldError(error.message)
     return CallRejectedError(error)
 
@@ -174,7 +175,7 @@ def _command_error(service_name: str, error: AwsError) -> errors.SixfoldError:
 async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Result:
     """Runs one call. Raises AwsError."""
     operation = api.operations[api_call.operation]
-    model = service.load_model(api.name).operation_model(api_call.operation)
+    model = models.load_model(api.name).operation_model(api_call.operation)
     # An unknown caller is rejected before the parameters are checked.
     iam.get_caller(api_call, int(context.process.clock.now()))
     if api.validate is not None:

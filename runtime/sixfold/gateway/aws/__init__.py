@@ -1,1 +1,1 @@
-"""Serves AWS's API protocols on one port. Uses botocore's service models to parse, validate and answer requests."""
+"""What the gateway knows of AWS's APIs: the account, calls and errors. A capability provides their wire formats."""

@@ -1,4 +1,4 @@
-"""Reads botocore's models of AWS APIs. Its imports take 4 MB, so `service.load_model` imports it at the first call."""
+"""Reads botocore's models of AWS APIs. Its imports take 4 MB, so `models.load_model` imports it at the first call."""
 
 from __future__ import annotations
 

@@ -20,10 +20,11 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope
 
+from sixfold.gateway.aws import protocols
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_TIMEOUT_S
 
-SERVICE = "s3"
+SERVICE = protocols.S3
 PARTS_MAX = 10_000
 """Maximum number of parts of a multipart upload, as at AWS."""
 _CHUNKED = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"

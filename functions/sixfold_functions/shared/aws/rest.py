@@ -18,12 +18,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from sixfold import errors
-from sixfold.gateway.aws import endpoint, parser, serializer, service
-from sixfold.gateway.aws import service as models
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Handler
 from sixfold.gateway.permissions import Declaration, NoPermission
-from sixfold.gateway.routes import BODY_BYTES_MAX, POLICY_KINDS, Endpoint, Route
+from sixfold.gateway.routes import BODY_BYTES_MAX, POLICY_KINDS, Endpoint, Route, is_tls
+from sixfold_functions.shared.aws import models, parser, serializer
 
 if TYPE_CHECKING:
     from botocore.model import OperationModel, ServiceModel
@@ -116,7 +115,7 @@ def _build_call(operation: OperationModel, request: Request, request_id: str, pa
         "" if request.client is None else request.client.host,
         request.headers.get("user-agent", "")[:256],
         request.scope.get("aws_region", ""),
-        endpoint.is_tls(request.scope),
+        is_tls(request.scope),
         request.headers.get("amz-sdk-invocation-id", ""),
     )
 
@@ -173,6 +172,6 @@ def _build_response(operation: OperationModel, result: Mapping[str, Any], reques
 
 
 def _build_error_response(error: AwsError, model: ServiceModel, request_id: str) -> Response:
-    status = service.get_status(error, model)
+    status = models.get_status(error, model)
     headers = {"x-amzn-ErrorType": error.code, "x-amzn-RequestId": request_id}
     return Response(serializer.serialize_rest_error(error, model, status), status, headers, JSON)

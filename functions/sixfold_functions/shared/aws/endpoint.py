@@ -1,6 +1,6 @@
 """The endpoint for AWS clients: finds and executes the operation, encodes the response.
 
-The checks have AWS's order: signature (in `signed_requests.py`), operation, syntax of the parameters, limits of the
+The checks have AWS's order: signature (in the gateway), operation, syntax of the parameters, limits of the
 model. Then the operation itself decides.
 """
 
@@ -20,12 +20,13 @@ from starlette.types import Scope
 
 from sixfold import errors
 from sixfold.auth.credentials import Principal
-from sixfold.gateway.aws import cbor, parser, s3, serializer, service, validation
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.protocols import FORM
 from sixfold.gateway.aws.service import Address, Call, Handler, RejectionCallback, Service, UnknownOperation
 from sixfold.gateway.problems import HomeOnlyError, Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
-from sixfold.gateway.routes import BODY_TIMEOUT_S
+from sixfold.gateway.routes import BODY_TIMEOUT_S, is_tls
+from sixfold_functions.shared.aws import cbor, models, parser, s3, serializer, validation
 
 if TYPE_CHECKING:
     from botocore.model import OperationModel, ServiceModel
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
 # The JSON protocol has the operation in `X-Amz-Target`, the query protocol in the form (`Action`, `SubjectVersion`). Sources:
 # Smithy's awsJson1_1 and awsQuery protocols.
 
-FORM = "application/x-www-form-urlencoded"
 CBOR_PATH = "/service/{service}/operation/{operation}"
 _CBOR_PATH = re.compile(CBOR_PATH.format(service="([^/]+)", operation="([^/]+)"))
 _PROTOCOL_HEADER = "smithy-protocol"
@@ -244,7 +244,7 @@ class AwsEndpoint:
                     f"{', '.join(undeclared)}; add it to the service's `declarations`"
                 )
         self._services = {aws_service.name: aws_service for aws_service in services}
-        self._models = service.ServiceModels(
+        self._models = models.ServiceModels(
             [aws_service.name for aws_service in services if not aws_service.addresses],
             {address: aws_service.name for aws_service in services for address in aws_service.addresses},
         )
@@ -293,7 +293,7 @@ class AwsEndpoint:
                 operation = target.operation[:NAME_CHARS_MAX]
                 model = self._models.find(target.address)
                 if model is not None:
-                    service.check_scope(model, request.service, codec.unscoped)
+                    models.check_scope(model, request.service, codec.unscoped)
                 operation_model, handler, call = self._prepare_call(codec, target, request, request_id)
             except AwsError as aws_error:
                 for record in self._recorders:
@@ -361,14 +361,6 @@ class AwsEndpoint:
         )
 
 
-def is_tls(scope: Scope) -> bool:
-    """Whether a request used TLS.
-
-    The client's headers are ignored: uvicorn takes the scheme only from trusted proxies.
-    """
-    return bool(scope["scheme"] == "https")
-
-
 def to_rejection_response(scope: Scope, problem: Problem) -> Response | None:
     """Returns `problem` as an error response in AWS's format if the request is an AWS call; otherwise None."""
     if scope["method"] != "POST" or not (scope["path"] == "/" or _CBOR_PATH.fullmatch(scope["path"])):
@@ -413,7 +405,7 @@ async def _read_body(request: Request, bytes_max: int) -> bytes:
 
 
 def _encode_error(codec: Codec, error: AwsError, model: ServiceModel | None, request_id: str) -> Response:
-    status = service.get_status(error, model)
+    status = models.get_status(error, model)
     response = _build_response(status, codec, codec.encode_error(error, model, status, request_id), request_id)
     if model is not None and "awsQueryCompatible" in model.metadata:  # its clients expect the query protocol's codes
         response.headers["x-amzn-query-error"] = f"{error.code};{'Receiver' if status >= 500 else 'Sender'}"

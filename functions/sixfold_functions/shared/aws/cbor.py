@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, NoReturn
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.parser import DEPTH_MAX
+from sixfold_functions.shared.aws.parser import DEPTH_MAX
 
 _EPOCH_TIME_TAG = 1
 
