@@ -10,13 +10,13 @@ import sys
 
 from sixfold.errors import UsageError
 
-_GATEWAY = ("anycrc", "botocore", "cbor2", "cryptography", "httptools", "regex", "starlette", "uvicorn")
+_GATEWAY = ("cryptography", "httptools", "starlette", "uvicorn")
 MODULES = {
     "gateway": _GATEWAY,
     "services": (
         *_GATEWAY,
         *("asyncssh", "boto3", "dulwich", "h11", "joserfc", "markdown_it", "obstore", "packaging", "pygments"),
-        *("dotenv", "tzdata", "uv"),
+        *("anycrc", "botocore", "cbor2", "dotenv", "regex", "tzdata", "uv"),
     ),
     "kubernetes": (*_GATEWAY, "lightkube"),
     "reload": ("watchfiles",),

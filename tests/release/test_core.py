@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from collections.abc import Iterator
@@ -9,13 +10,16 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
-from tests.support import releases
+from tests.support import pods, releases
 from tests.support.pages import ROOT, read_first_files
 
 from sixfold import capability, extras
+from sixfold.auth import credentials
+from sixfold.telemetry import logs
 
 PACKAGES_MAX = 30
 BYTES_MAX = 80_000_000
+GATEWAY_BYTES_MAX = 100_000_000
 pytestmark = pytest.mark.core
 FILES = read_first_files()
 ORDER = '{"customer": "ada", "amount_cents": 40000}'
@@ -40,6 +44,11 @@ class Installation:
         command = [str(self.bin / "sixfold"), *arguments]
         return subprocess.run(command, cwd=self.directory, env=environment, capture_output=True, text=True, check=False)
 
+    def measure_bytes(self) -> int:
+        """Returns the size of the installed packages, without bytecode."""
+        paths = [Path(parent, name) for parent, _, names in os.walk(self.packages, followlinks=True) for name in names]
+        return sum(path.stat().st_size for path in paths if path.suffix != ".pyc")
+
     def publish_and_tail(self) -> str:
         self.run("--app", "app.py", "publish", "order.placed", "--data", ORDER, "--count", "3")
         return self.run("--app", "app.py", "tail", "limit.reached", "--follow", "--count", "1")
@@ -59,9 +68,8 @@ def core(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Inst
 
 @pytest.mark.slow
 def test_the_core_is_small(core: Installation) -> None:
-    paths = [Path(parent, name) for parent, _, names in os.walk(core.packages, followlinks=True) for name in names]
     assert len(list(core.packages.glob("*.dist-info"))) <= PACKAGES_MAX
-    assert sum(path.stat().st_size for path in paths if path.suffix != ".pyc") <= BYTES_MAX
+    assert core.measure_bytes() <= BYTES_MAX
 
 
 @pytest.mark.slow
@@ -165,5 +173,26 @@ def test_the_gateway_runs_without_the_services(wheel: Path, tmp_path: Path) -> N
         assert '{"customer":"ada"}' in installation.publish_and_tail()
         assert "check-limit" in installation.run("top", "--once")
         assert "http://127.0.0.1" in installation.run("dashboard", "--print")
+        processes = json.loads(installation.run("status", "--json"))["processes"]
+        assert {(process["state"], process["restarts"]) for process in processes} == {("running", 0)}
     finally:
         installation.call("down")
+
+
+@pytest.mark.slow
+async def test_probes_metrics_and_the_dashboard_need_no_aws_library(wheel: Path, tmp_path: Path) -> None:
+    installation = Installation(tmp_path, wheel, releases.requirements("gateway"))
+    assert [path.name for path in installation.packages.glob("boto*")] == []
+    assert installation.measure_bytes() <= GATEWAY_BYTES_MAX
+
+    command = [str(installation.bin / "sixfold"), "run", "--port", "0", "app.py"]
+    environment = releases.build_environment(**{logs.FORMAT_VARIABLE: "json"})
+    with pods.start(command, environment, tmp_path / "log", tmp_path) as pod:
+        await pod.wait_for_status("/readyz", 200)
+        assert (await pod.get("/livez")).status_code == 200
+        for path in ("/metrics", "/?X-Amz-Signature=0"):
+            assert (await pod.get(path)).status_code == 401
+        secret = credentials.read_token(tmp_path / ".sixfold" / credentials.DIRECTORY / credentials.BOOTSTRAP)
+        assert pods.list_processes((await pod.get("/metrics", secret)).text)
+        session = (await pod.sign_in(secret)).json()["token"]
+        assert "check-limit" in await pod.read_page("functions", session)
