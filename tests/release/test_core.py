@@ -15,6 +15,7 @@ from tests.support.pages import ROOT, read_first_files
 
 from sixfold import capability, extras
 from sixfold.auth import credentials
+from sixfold.cli import main
 from sixfold.telemetry import logs
 
 PACKAGES_MAX = 30
@@ -80,6 +81,15 @@ def test_the_core_runs_the_readmes_function(core: Installation) -> None:
     assert '{"customer":"ada"}' in core.publish_and_tail()
     assert "check-limit" in core.run("functions", "list")
     assert "faults: 0" in core.run("--app", "app.py", "doctor", "--port", "0")
+
+
+@pytest.mark.slow
+def test_the_help_shows_what_works_and_one_line_about_the_rest(core: Installation) -> None:
+    *lines, last_line = core.run("--help").strip().splitlines()
+    names = {name for line in lines if line.startswith("  ") for name in line.split("  ")[1].split(", ")}
+    assert names == {name for name, entry in main.COMMANDS.items() if entry.extra is None}
+    assert [line for line in lines if "extra" in line or line == "Services"] == []
+    assert last_line == "More commands come with the extra `gateway` or `services`."
 
 
 @pytest.mark.slow

@@ -298,10 +298,14 @@ class Root(LazyGroup):
         """Prints the help, as Typer does, but without its frames, so that it fits on one screen."""
         typer.echo("Usage: sixfold COMMAND [ARGS]... [--app FILE] [--bus URL] [--data-dir PATH]")
         typer.echo("`sixfold COMMAND --help` explains a command and these options.")
-        for panel, items in itertools.groupby(self.get_entries().items(), key=lambda item: item[1].panel):
+        entries = self.get_entries()
+        installed = {name: entry for name, entry in entries.items() if extras.is_installed(entry.extra)}
+        for panel, items in itertools.groupby(installed.items(), key=lambda item: item[1].panel):
             typer.secho(f"\n{panel}", bold=True)
             for line in _format_entries(dict(items)):
                 typer.echo(line)
+        if missing := [entry for name, entry in entries.items() if name not in installed]:
+            typer.echo(f"\n{_format_missing_commands(missing)}")
 
 
 def _find_service_commands() -> dict[str, CommandEntry]:
@@ -334,9 +338,13 @@ def _find_service_commands() -> dict[str, CommandEntry]:
 def _format_entries(entries: Mapping[str, CommandEntry]) -> Iterator[str]:
     """Yields the lines of the main help for `entries`."""
     for summary, neighbours in itertools.groupby(entries, key=lambda name: entries[name].summary):
-        names = list(neighbours)
-        note = "".join(_format_missing_extra(entries[name]) for name in names)
-        yield f"  {', '.join(names):{_NAMES_COLUMNS}} {summary.removesuffix('.')}{note}"
+        yield f"  {', '.join(neighbours):{_NAMES_COLUMNS}} {summary.removesuffix('.')}"
+
+
+def _format_missing_commands(missing: Sequence[CommandEntry]) -> str:
+    """Returns the line of the main help about the commands whose extra is not installed."""
+    names = dict.fromkeys(f"`{entry.extra}`" for entry in missing)
+    return f"More commands come with the extra {' or '.join(names)}."
 
 
 def _format_missing_extra(entry: CommandEntry) -> str:
