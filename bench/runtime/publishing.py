@@ -9,7 +9,7 @@ from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
 from bench.runtime.sides import SideError, command, job, start_process
 from sixfold.bus import TopicPartition, TopicSpec
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 
 RECORDS = 240_000
 

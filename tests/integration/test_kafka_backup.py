@@ -23,8 +23,9 @@ from sixfold import errors
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_exporter
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin as kafka_admin
-from sixfold.bus.kafka import offsets, pacing
+from sixfold.bus.kafka import offsets
 from sixfold.bus.kafka.bus import KafkaBus
+from sixfold.bus.kafka.client import pacing
 from sixfold.bus.kafka.export import importer
 from sixfold.files import system_file
 from sixfold.process import Process

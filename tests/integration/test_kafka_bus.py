@@ -35,12 +35,13 @@ from sixfold.bus.base import (
     TopicPartition,
     UnknownTopicError,
 )
-from sixfold.bus.kafka import sender, transactions
+from sixfold.bus.kafka import transactions
 from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.connector import Connector
+from sixfold.bus.kafka.client import sender
+from sixfold.bus.kafka.client.connector import Connector
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.offsets import OffsetReader
-from sixfold.bus.kafka.settings import KafkaSettings
 
 pytestmark = pytest.mark.kafka
 

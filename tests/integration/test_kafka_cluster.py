@@ -24,7 +24,7 @@ from sixfold.bus import changelog_topics, open_bus
 from sixfold.bus.base import Bus, BusError, NewRecord, Offsets, TopicPartition
 from sixfold.bus.kafka import offsets
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state.tables import Tables
 from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record

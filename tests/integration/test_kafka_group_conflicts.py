@@ -17,7 +17,7 @@ from tests.support.listener import Recorder
 from tests.support.records import create_topic
 
 from sixfold.bus.base import Bus, BusError, TopicPartition
-from sixfold.bus.kafka import aiokafka_internals
+from sixfold.bus.kafka.client import aiokafka_internals
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(300)]
 

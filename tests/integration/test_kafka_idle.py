@@ -21,7 +21,8 @@ from tests.support.records import create_topic, publish_numbers, read_records, v
 
 from sixfold import Context, Event, Publisher, function
 from sixfold.bus.base import Bus, TopicPartition
-from sixfold.bus.kafka import long_polling, pool
+from sixfold.bus.kafka import long_polling
+from sixfold.bus.kafka.client import pool
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.integrity, pytest.mark.timeout(300)]
 PARTITIONS = 6

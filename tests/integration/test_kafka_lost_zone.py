@@ -14,9 +14,9 @@ from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.zones import NAMES, Zones, run_zones
 
 from sixfold.bus.base import Bus, NewRecord, TopicPartition
-from sixfold.bus.kafka import connection
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.clock import SystemClock
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.needs("ip")]

@@ -20,7 +20,7 @@ from tests.support.records import create_topic, read_values
 from sixfold import Context, Event, Publisher, function
 from sixfold.bus.base import Bus, FencedError, NewRecord, TopicPartition
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.declaration.functions import AnyFunction, Delivery
 
 pytestmark = [pytest.mark.kafka, pytest.mark.integrity]

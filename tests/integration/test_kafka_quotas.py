@@ -24,7 +24,7 @@ from sixfold import Context, Event, function
 from sixfold.bus.base import Bus, NewRecord, TopicPartition
 from sixfold.bus.kafka import consumer as consumers
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.process import Process
 from sixfold.publisher import create_record

@@ -13,9 +13,10 @@ from tests.support import brokers, buses, naming, waiting
 from tests.support.records import create_topic, read_values
 
 from sixfold.bus.base import Bus, BusError, BusRejectedError, NewRecord, RecordTooLargeError
-from sixfold.bus.kafka import aiokafka_internals, topic_config
+from sixfold.bus.kafka import topic_config
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client import aiokafka_internals
+from sixfold.bus.kafka.client.settings import KafkaSettings
 
 pytestmark = pytest.mark.kafka
 

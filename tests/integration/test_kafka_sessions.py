@@ -13,8 +13,8 @@ from tests.support.records import create_topic
 
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusRejectedError, FatalBusError, TopicPartition
-from sixfold.bus.kafka import connection, pool, session_timeout, settings
 from sixfold.bus.kafka.bus import KafkaBus
+from sixfold.bus.kafka.client import connection, pool, session_timeout, settings
 
 pytestmark = pytest.mark.kafka
 

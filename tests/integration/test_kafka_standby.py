@@ -18,7 +18,7 @@ from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, open_bus
 from sixfold.bus.base import Bus, Cleanup, Consumer, FencedError, TopicPartition, TopicSpec
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import restore
 from sixfold.bus.kafka.state.store import StateStore
 

@@ -30,7 +30,7 @@ from tests.support.waiting import eventually_sync
 
 from sixfold import Context, Event, TableSpec, function
 from sixfold.bus import Bus, NewRecord, TopicPartition, open_bus, reader
-from sixfold.bus.kafka.topic_versions import TopicVersionsRequest
+from sixfold.bus.kafka.client.topic_versions import TopicVersionsRequest
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
 from sixfold.publisher import create_record

@@ -15,8 +15,8 @@ import pytest
 
 from sixfold import errors
 from sixfold.bus import open_bus
-from sixfold.bus.kafka import aiokafka_internals, connection
-from sixfold.bus.kafka import settings as kafka_settings
+from sixfold.bus.kafka.client import aiokafka_internals, connection
+from sixfold.bus.kafka.client import settings as kafka_settings
 from sixfold.schema_registry import settings as registry_settings
 from sixfold.supervisor.listener import open_listener
 from sixfold.tls import settings as tls_settings

@@ -18,7 +18,7 @@ from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.protocol.admin import DeleteGroupsRequest
 from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
-from sixfold.bus.kafka import aiokafka_internals
+from sixfold.bus.kafka.client import aiokafka_internals
 from sixfold.testing.containers import KAFKA_IMAGE, KafkaContainer
 
 LOCAL = Path(__file__).parent.parent / "kafka" / "local"

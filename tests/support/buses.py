@@ -31,7 +31,7 @@ def open_bus(place: BusLocation, clock: clocks.Clock | None = None) -> Bus:
     clock = clock or clocks.SystemClock()
     if place.is_kafka:
         from sixfold.bus.kafka import bus as kafka
-        from sixfold.bus.kafka import settings as kafka_settings
+        from sixfold.bus.kafka.client import settings as kafka_settings
         from sixfold.bus.kafka.client_thread import ThreadedBus
 
         short = kafka_settings.KafkaSettings(

@@ -11,7 +11,7 @@ from tests.support import buses
 from sixfold import clock as clocks
 from sixfold.bus.base import UnknownTopicError
 from sixfold.bus.kafka.admin import TopicAdmin
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 
 
 class Names:

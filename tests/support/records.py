@@ -12,7 +12,7 @@ from sixfold.bus import reader
 from sixfold.bus.base import Bus, NewRecord, Record, State, TopicPartition, TopicSpec
 from sixfold.bus.kafka import positions
 from sixfold.bus.kafka.admin import TopicAdmin
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
 
 

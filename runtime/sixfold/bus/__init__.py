@@ -92,9 +92,9 @@ def open_bus(
             "SIXFOLD_KAFKA_USER and SIXFOLD_KAFKA_PASSWORD_FILE instead"
         )
     if scheme == "kafka" and rest.startswith("//") and rest.strip("/"):
-        from sixfold.bus.kafka import settings as kafka_settings
         from sixfold.bus.kafka.bus import KafkaBus
-        from sixfold.bus.kafka.settings import KafkaSettings
+        from sixfold.bus.kafka.client import settings as kafka_settings
+        from sixfold.bus.kafka.client.settings import KafkaSettings
 
         _check_brokers(rest.strip("/"))
         read_settings = functools.partial(kafka_settings.read, dict(os.environ), data_dir)
@@ -136,7 +136,7 @@ def _check_brokers(bootstrap: str) -> None:
 
 def read_session_timeout_s(data_dir: Path) -> float:
     """Returns how long Kafka keeps a member that sends no heartbeats, by the settings that `open_bus` reads."""
-    from sixfold.bus.kafka import settings as kafka_settings
+    from sixfold.bus.kafka.client import settings as kafka_settings
 
     return kafka_settings.read(dict(os.environ), data_dir).session_timeout_s
 
@@ -259,7 +259,7 @@ def read_variables(url: str, data_dir: Path) -> dict[str, str]:
     """Returns this process's settings for the bus at `url` as environment variables, with secrets. Raises UsageError."""
     if not url.startswith("kafka:"):
         return {}
-    from sixfold.bus.kafka import settings
+    from sixfold.bus.kafka.client import settings
 
     values = settings.read_values(os.environ, data_dir)
     zone = values.pop("ZONE", "")

@@ -28,18 +28,10 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.bus.kafka import (
-    aiokafka_internals,
-    auth,
-    connection,
-    error_codes,
-    pacing,
-    topic_config,
-    topic_requests,
-    topic_versions,
-)
-from sixfold.bus.kafka.connector import Connector
-from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
+from sixfold.bus.kafka import topic_config, topic_requests
+from sixfold.bus.kafka.client import aiokafka_internals, auth, connection, error_codes, pacing, topic_versions
+from sixfold.bus.kafka.client.connector import Connector
+from sixfold.bus.kafka.client.settings import CONNECT_ATTEMPT_S, KafkaSettings
 from sixfold.bus.kafka.topic_requests import REPLICAS, Result, TopicRequest
 from sixfold.concurrency.waits import Wait
 

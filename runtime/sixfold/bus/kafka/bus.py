@@ -34,19 +34,18 @@ from sixfold.bus.base import (
 from sixfold.bus.kafka import (
     admin,
     channel,
-    connection,
     consumer,
     groups,
     long_polling,
     offset_reset,
     offsets,
-    pacing,
     positions,
     producer,
     rebalance,
     transactions,
 )
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client import connection, pacing
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import deletion_check, readers, restore, store
 from sixfold.bus.kafka.state.exporter import KafkaStateExporter
 from sixfold.bus.kafka.topic_listing import TopicLister

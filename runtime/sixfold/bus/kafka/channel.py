@@ -14,19 +14,16 @@ from aiokafka import errors as kafka
 from sixfold import clock as clocks
 from sixfold.bus import validation
 from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLargeError, TopicPartition
-from sixfold.bus.kafka import (
-    admin,
+from sixfold.bus.kafka import admin, leader_epochs, offsets, positions
+from sixfold.bus.kafka.client import (
     aiokafka_internals,
     api_versions,
     connection,
     error_codes,
-    leader_epochs,
-    offsets,
-    positions,
     raw_connection,
     raw_protocol,
 )
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency.backoff import Backoff
 
 # Connections to the leaders of partitions.

@@ -19,10 +19,10 @@ import uvloop
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import EARLIEST, Listener, Record, Start, SyncRowReader, TopicPartition
-from sixfold.bus.kafka import connection
 from sixfold.bus.kafka.bus import KafkaBus
+from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client.record_buffer import RecordBuffer
 from sixfold.bus.kafka.consumer import KafkaConsumer
-from sixfold.bus.kafka.record_buffer import RecordBuffer
 
 T = TypeVar("T")
 CLOSE_TIMEOUT_S = 5.0

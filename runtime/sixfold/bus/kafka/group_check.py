@@ -20,8 +20,8 @@ from aiokafka.protocol.types import Boolean, CompactArray, CompactString, Int8, 
 
 from sixfold.bus.assignment import select_inputs
 from sixfold.bus.base import GroupConflictError
-from sixfold.bus.kafka import aiokafka_internals, error_codes
 from sixfold.bus.kafka.admin import TopicAdmin
+from sixfold.bus.kafka.client import aiokafka_internals, error_codes
 
 PROTOCOL = "sixfold-copartition"
 """Name of the assignment strategy of Sixfold's consumers."""

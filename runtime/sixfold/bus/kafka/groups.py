@@ -10,8 +10,9 @@ from aiokafka.protocol.admin import DescribeGroupsRequest
 from aiokafka.protocol.group import LeaveGroupRequest
 
 from sixfold.bus.base import TopicPartition
-from sixfold.bus.kafka import aiokafka_internals, error_codes, offset_reset
+from sixfold.bus.kafka import offset_reset
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin
+from sixfold.bus.kafka.client import aiokafka_internals, error_codes
 from sixfold.bus.kafka.transactions import ClientContext
 
 

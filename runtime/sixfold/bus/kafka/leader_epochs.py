@@ -19,10 +19,11 @@ from aiokafka.protocol.types import Array, Int16, Int32, Int64, Schema, String
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, TopicPartition
-from sixfold.bus.kafka import aiokafka_internals, positions
+from sixfold.bus.kafka import positions
 from sixfold.bus.kafka.admin import TopicAdmin
+from sixfold.bus.kafka.client import aiokafka_internals
+from sixfold.bus.kafka.client.topic_versions import TopicVersion
 from sixfold.bus.kafka.positions import NO_EPOCH, LogVersion
-from sixfold.bus.kafka.topic_versions import TopicVersion
 
 EPOCH_ERRORS = (74, 75)
 """FENCED_LEADER_EPOCH and UNKNOWN_LEADER_EPOCH: the broker knows a later or only an earlier epoch than the request."""

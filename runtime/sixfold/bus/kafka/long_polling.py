@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from aiokafka import errors as kafka
 
-from sixfold.bus.kafka import aiokafka_internals
 from sixfold.bus.kafka.admin import TopicAdmin
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client import aiokafka_internals
+from sixfold.bus.kafka.client.settings import KafkaSettings
 
 WAIT_MS_MAX = 5_000
 """Also the longest time until an idle consumer sees an open transaction, or suspects that its broker is silent."""

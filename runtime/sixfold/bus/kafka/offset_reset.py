@@ -13,8 +13,9 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.base import FencedError, State, TopicPartition
-from sixfold.bus.kafka import aiokafka_internals, connection, error_codes, positions, transactions
+from sixfold.bus.kafka import positions, transactions
 from sixfold.bus.kafka.admin import CommittedOffset
+from sixfold.bus.kafka.client import aiokafka_internals, connection, error_codes
 from sixfold.bus.kafka.state import changelog
 from sixfold.bus.kafka.transactions import ClientContext
 

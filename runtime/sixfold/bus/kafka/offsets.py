@@ -13,9 +13,10 @@ from aiokafka import errors as kafka
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Offsets, Start, TopicPartition
-from sixfold.bus.kafka import admin, aiokafka_internals, connection
-from sixfold.bus.kafka.connector import Connector
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka import admin
+from sixfold.bus.kafka.client import aiokafka_internals, connection
+from sixfold.bus.kafka.client.connector import Connector
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency.single_flight import SingleFlightLock
 
 OffsetLookup = Callable[[Any, Iterable[TopicPartition]], Awaitable[dict[TopicPartition, int]]]

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 
 from sixfold.bus.base import NewRecord
+from sixfold.bus.kafka.client.sender import Append, OwnershipCheck
 from sixfold.bus.kafka.producer import KafkaProducer
-from sixfold.bus.kafka.sender import Append, OwnershipCheck
 
 
 class Outbox:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sixfold.bus.base import TopicPartition
 
 if TYPE_CHECKING:  # it imports aiokafka
-    from sixfold.bus.kafka.topic_versions import TopicVersion
+    from sixfold.bus.kafka.client.topic_versions import TopicVersion
 
 NO_EPOCH = -1
 _FORMAT = re.compile(

@@ -19,7 +19,8 @@ from aiokafka import ConsumerRebalanceListener
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Listener, TopicPartition
-from sixfold.bus.kafka import admin, aiokafka_internals, connection, topic_versions
+from sixfold.bus.kafka import admin
+from sixfold.bus.kafka.client import aiokafka_internals, connection, topic_versions
 from sixfold.bus.kafka.topic_listing import TopicLister
 
 _log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import Cleanup, TopicConflictError, TopicSpec
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 
 DEFAULT_BATCH_BYTES_MAX = 1_048_588
 """Kafka's default for `max.message.bytes`."""

@@ -14,7 +14,8 @@ from typing import NamedTuple
 from aiokafka import errors as kafka
 
 from sixfold.bus.base import FAILURE_BYTES, Cleanup, TopicRejectedError, TopicSpec
-from sixfold.bus.kafka import error_codes, topic_config
+from sixfold.bus.kafka import topic_config
+from sixfold.bus.kafka.client import error_codes
 
 REPLICAS = "replication.factor"
 """Stands for the number of replicas, their placement and `min.insync.replicas`. They are given up together: a single

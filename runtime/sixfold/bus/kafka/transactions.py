@@ -35,28 +35,17 @@ from sixfold.bus.base import (
     State,
     TopicPartition,
 )
-from sixfold.bus.kafka import (
-    admin,
-    aiokafka_internals,
-    connection,
-    leader_epochs,
-    offsets,
-    pacing,
-    positions,
-    producer,
-    rebalance,
-    start_positions,
-    topic_versions,
-)
+from sixfold.bus.kafka import admin, leader_epochs, offsets, positions, producer, rebalance, start_positions
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin, to_kafka_partition
-from sixfold.bus.kafka.connector import Connector
+from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing, topic_versions
+from sixfold.bus.kafka.client.connector import Connector
+from sixfold.bus.kafka.client.sender import Append, OwnershipCheck, Sender
+from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.bus.kafka.client.transaction_timeout import TransactionTimeout
 from sixfold.bus.kafka.long_polling import SharedFetcher
 from sixfold.bus.kafka.outbox import Outbox
 from sixfold.bus.kafka.producer import STOP_TIMEOUT_S, close_sender, create_producer, stop
-from sixfold.bus.kafka.sender import Append, OwnershipCheck, Sender
-from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, tables
-from sixfold.bus.kafka.transaction_timeout import TransactionTimeout
 
 T = TypeVar("T")
 

@@ -24,12 +24,13 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, FencedError, NewRecord, Record, TopicPartition
-from sixfold.bus.kafka import auth, channel, positions, raw_connection, raw_protocol, settings
+from sixfold.bus.kafka import channel, positions
 from sixfold.bus.kafka.admin import TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.channel import KafkaChannel
-from sixfold.bus.kafka.record_buffer import FetchedBatches, RecordBuffer
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client import auth, raw_connection, raw_protocol, settings
+from sixfold.bus.kafka.client.record_buffer import FetchedBatches, RecordBuffer
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
 from sixfold.bus.kafka.transactions import CommitCoordinator
 

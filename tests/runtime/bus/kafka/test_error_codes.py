@@ -6,7 +6,7 @@ import pytest
 from aiokafka import errors as kafka
 
 from sixfold.bus.base import BusError, BusRejectedError, BusUnavailableError, FencedError, GroupConflictError
-from sixfold.bus.kafka import connection, error_codes
+from sixfold.bus.kafka.client import connection, error_codes
 
 RENAMED = {-1, 6, 10, 13, 17, 39}
 """Codes for which aiokafka has a former name."""

@@ -16,8 +16,8 @@ from tests.support.records import create_topic
 
 from sixfold.bus import open_bus
 from sixfold.bus.base import LATEST, NewRecord, TopicPartition
-from sixfold.bus.kafka import fetch_scheduler
-from sixfold.bus.kafka.fetch_scheduler import FetchScheduler
+from sixfold.bus.kafka.client import fetch_scheduler
+from sixfold.bus.kafka.client.fetch_scheduler import FetchScheduler
 from sixfold.testing import simulation
 from sixfold.worker.settings import WorkerSettings
 

@@ -18,11 +18,12 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
 from sixfold.bus.base import FencedError, Record, TopicPartition
-from sixfold.bus.kafka import admin, connection, consumer, offsets, rebalance
+from sixfold.bus.kafka import admin, consumer, offsets, rebalance
 from sixfold.bus.kafka import producer as producers
 from sixfold.bus.kafka.bus import KafkaBus
+from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client.record_buffer import FetchedBatches
 from sixfold.bus.kafka.client_thread import ClientThread, ThreadedConsumer, _ThreadedListener, _ThreadProxy
-from sixfold.bus.kafka.record_buffer import FetchedBatches
 
 NEVER_S = 3600.0
 ORDERS = TopicPartition("orders", 0)

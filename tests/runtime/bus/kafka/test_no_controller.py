@@ -11,7 +11,7 @@ from sixfold import clock as clocks
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import BusRejectedError, UnsupportedBrokerError
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 
 
 async def test_a_broker_without_a_controller_says_what_it_cannot_do(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.group import HeartbeatRequest
 from aiokafka.protocol.produce import ProduceRequest
 
-from sixfold.bus.kafka import pacing, pool
+from sixfold.bus.kafka.client import pacing, pool
 from sixfold.testing import simulation
 
 TIMEOUT_S = 15.0

@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from sixfold.bus.kafka import aiokafka_internals, connection
-from sixfold.bus.kafka.silent_brokers import SilentBrokerDetector
+from sixfold.bus.kafka.client import aiokafka_internals, connection
+from sixfold.bus.kafka.client.silent_brokers import SilentBrokerDetector
 from sixfold.testing import simulation
 
 NEVER_S = 3600.0

@@ -28,17 +28,9 @@ from aiokafka.record.memory_records import MemoryRecords
 from sixfold.bus import changelog_topics, changes
 from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec, UnsupportedBrokerError
 from sixfold.bus.embedded import record_batch
-from sixfold.bus.kafka import (
-    admin,
-    aiokafka_internals,
-    connection,
-    error_codes,
-    offsets,
-    pacing,
-    topic_config,
-    topic_versions,
-)
+from sixfold.bus.kafka import admin, offsets, topic_config
 from sixfold.bus.kafka.bus import KafkaBus
+from sixfold.bus.kafka.client import aiokafka_internals, connection, error_codes, pacing, topic_versions
 
 SETTINGS_REFRESH_S = 30.0
 """Interval at which the settings and first offsets of topics are read. These are the most expensive requests."""

@@ -28,18 +28,10 @@ from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, changes
 from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicRejectedError, TopicSpec
 from sixfold.bus.embedded import record_batch
-from sixfold.bus.kafka import (
-    admin,
-    aiokafka_internals,
-    connection,
-    offset_reset,
-    offsets,
-    pacing,
-    positions,
-    producer,
-)
+from sixfold.bus.kafka import admin, offset_reset, offsets, positions, producer
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.sender import Append, Sender
+from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing
+from sixfold.bus.kafka.client.sender import Append, Sender
 from sixfold.bus.kafka.state import changelog
 from sixfold.bus.kafka.transactions import ClientContext
 from sixfold.concurrency.tasks import cancel_and_wait

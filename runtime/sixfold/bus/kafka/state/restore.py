@@ -17,8 +17,9 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, FatalBusError, Offsets, Record, TopicPartition
-from sixfold.bus.kafka import admin, aiokafka_internals, leader_epochs, offsets, positions, topic_versions
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka import admin, leader_epochs, offsets, positions
+from sixfold.bus.kafka.client import aiokafka_internals, topic_versions
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, lost_rows, store
 from sixfold.bus.reader import read_to_end
 

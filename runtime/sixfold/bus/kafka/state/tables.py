@@ -19,8 +19,9 @@ from sixfold.bus.base import (
     RecordTooLargeError,
     TopicPartition,
 )
-from sixfold.bus.kafka import admin, connection, offsets, rebalance, topic_versions
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka import admin, offsets, rebalance
+from sixfold.bus.kafka.client import connection, topic_versions
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, store
 from sixfold.bus.kafka.state.restore import Logs, ReplicaCleaner, RestoreProgress, Restorer
 

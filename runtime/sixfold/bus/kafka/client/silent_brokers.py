@@ -18,7 +18,7 @@ from typing import Any
 import structlog
 from aiokafka import conn
 
-from sixfold.bus.kafka import aiokafka_internals, connection
+from sixfold.bus.kafka.client import aiokafka_internals, connection
 from sixfold.concurrency.tasks import cancel_and_wait
 
 SLOW_CONNECT_S = 1.0

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sixfold.bus.base import FETCH_SHARE_BYTES_MIN, compute_fetch_share_bytes
-from sixfold.bus.kafka import aiokafka_internals
+from sixfold.bus.kafka.client import aiokafka_internals
 
 SMALL_FETCH_BYTES = FETCH_SHARE_BYTES_MIN // 2
 """A response with fewer bytes of records shows that the consumer has no backlog at that broker."""

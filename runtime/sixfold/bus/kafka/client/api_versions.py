@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from sixfold.bus.base import UnsupportedBrokerError
-from sixfold.bus.kafka import aiokafka_internals, error_codes, raw_protocol
+from sixfold.bus.kafka.client import aiokafka_internals, error_codes, raw_protocol
 
 
 class Api(NamedTuple):

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Record, TopicPartition
-from sixfold.bus.kafka import connection
+from sixfold.bus.kafka.client import connection
 
 
 class FetchedBatches(NamedTuple):

@@ -17,9 +17,9 @@ from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.kafka import aiokafka_internals, settings
-from sixfold.bus.kafka.connection import format_address, probe_broker
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client import aiokafka_internals, settings
+from sixfold.bus.kafka.client.connection import format_address, probe_broker
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency import commands
 
 if TYPE_CHECKING:

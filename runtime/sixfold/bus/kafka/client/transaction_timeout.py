@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 
 from sixfold.bus.base import BusError, BusRejectedError, BusUnavailableError, TopicPartition
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client.settings import KafkaSettings
 
 SLOW_SHARE = 0.2
 """A transaction is slow if it uses this share of the usual timeout, including the delay that a quota then imposes."""

@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 from aiokafka import errors as kafka
 
 from sixfold.bus.base import BusError, BusUnavailableError, FencedError, NewRecord, TopicPartition
-from sixfold.bus.kafka import aiokafka_internals, pacing
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client import aiokafka_internals, pacing
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency.rate_budget import RateBudget
 
 CHECK_INTERVAL_S = 2.0

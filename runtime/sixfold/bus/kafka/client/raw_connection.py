@@ -11,8 +11,8 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from sixfold.bus.kafka import aiokafka_internals, raw_protocol
-from sixfold.bus.kafka.connector import Connector
+from sixfold.bus.kafka.client import aiokafka_internals, raw_protocol
+from sixfold.bus.kafka.client.connector import Connector
 
 CLIENT_ID = "sixfold-channel"
 """Not that of the other connections, so that they do not use up a quota for this client id."""

@@ -20,10 +20,10 @@ from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, ClusterChangedError
-from sixfold.bus.kafka import aiokafka_internals, api_versions, auth, connection
-from sixfold.bus.kafka.pool import ConnectionPool, VirtualConnection
-from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.bus.kafka.silent_brokers import SilentBrokerDetector
+from sixfold.bus.kafka.client import aiokafka_internals, api_versions, auth, connection
+from sixfold.bus.kafka.client.pool import ConnectionPool, VirtualConnection
+from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.bus.kafka.client.silent_brokers import SilentBrokerDetector
 
 RECONNECT_BACKOFF_S = 0.25
 """Wait after a failed connection while a client has none to any broker, and after a rejected login. `retry_backoff_ms`

@@ -29,7 +29,7 @@ from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.group import HeartbeatRequest, JoinGroupRequest, SyncGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
-from sixfold.bus.kafka import aiokafka_internals
+from sixfold.bus.kafka.client import aiokafka_internals
 
 IDLE_TIMEOUT_S = 15.0
 """A connection is closed after this time without a request, except for the last free one."""

@@ -17,7 +17,7 @@ import structlog
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.produce import ProduceRequest
 
-from sixfold.bus.kafka import aiokafka_internals
+from sixfold.bus.kafka.client import aiokafka_internals
 
 CHECK_INTERVAL_S = 2.0
 """Interval at which a request without a response is checked for progress."""

@@ -30,8 +30,8 @@ from sixfold.bus.base import (
     UnknownTopicError,
     UnsupportedBrokerError,
 )
-from sixfold.bus.kafka import aiokafka_internals, error_codes, pacing
-from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.bus.kafka.client import aiokafka_internals, error_codes, pacing
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency import tasks
 
 # Selects the bootstrap brokers that accept a connection at once.

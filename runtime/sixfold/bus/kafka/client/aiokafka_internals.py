@@ -41,8 +41,8 @@ from aiokafka.protocol.transaction import AddOffsetsToTxnRequest, AddPartitionsT
 from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 
 from sixfold.bus.base import BusRejectedError, NewRecord, Record
-from sixfold.bus.kafka import error_codes
-from sixfold.bus.kafka.record_batch import RecordBatch
+from sixfold.bus.kafka.client import error_codes
+from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.packed_headers import PackedHeaders
 from sixfold.concurrency.backoff import Backoff
 
