@@ -125,7 +125,7 @@ class LongPoller:
         """By broker: the last fetch, if it was empty."""
         self._idle_brokers: set[int] = set()
         self._interrupter = aiokafka_internals.FetchInterrupter(client)
-        aiokafka_internals.wrap_fetches(client, self._fetch)
+        aiokafka_internals.wrap_fetches(client, "long_polling", self._fetch)
 
     @property
     def is_idle(self) -> bool:

@@ -5,6 +5,7 @@ Private members can change in any release, so `pyproject.toml` allows only one m
 upgrade, compare the sources of both versions. A test checks that every member used here exists.
 
 A patch changes one of Sixfold's clients, and never a class or a module: an application may have clients of its own.
+A method with several patches has a `PatchList` below, which gives their order.
 `test_aiokafka_faults.py` shows each patched fault on plain aiokafka, so an upgrade shows which patches can go.
 """
 
@@ -42,6 +43,7 @@ from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 
 from sixfold.bus.base import BusRejectedError, NewRecord, Record
 from sixfold.bus.kafka.client import error_codes
+from sixfold.bus.kafka.client.patches import PatchList
 from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.packed_headers import PackedHeaders
 from sixfold.concurrency.backoff import Backoff
@@ -52,6 +54,29 @@ GROUP_ID_NOT_FOUND = 69
 BROKER_BACKOFF = Backoff(0.05, 0.5)
 """Delays the requests for one broker that is down, as `reconnect.backoff.ms` does (KIP-144). Each failure also asks
 another broker for metadata. Without the delay, these requests slow down the election that the clients wait for."""
+
+# The methods that have several patches. A request passes each list from its start, and the response from its end.
+
+CLIENT_SEND_PATCHES = PatchList(
+    "send",
+    (
+        "long_polling",  # may send a fetch several times, or not at all
+        "fetch_scheduler",  # sees each fetch that is sent
+        "leader_epochs",  # a fetch that has waited names the current epochs
+        "produce_check",
+        "concurrent_transactions",
+        "newer_errors",  # sees each response as the broker has sent it
+    ),
+)
+"""Of a network client. The first three belong to consumers, and the next two to producers."""
+CONNECTION_SEND_PATCHES = PatchList("send", ("pacing", "guard"))
+METADATA_UPDATE_PATCHES = PatchList("_metadata_update", ("own_topics", "reachability"))
+COORDINATOR_SEND_PATCHES = PatchList("_send_req", ("assignment_check", "member_id", "offset_errors"))
+"""Of a group's coordinator. Each is for another kind of request."""
+HEARTBEAT_PATCHES = PatchList("_do_heartbeat", ("consumer", "newer_errors"))
+
+Send = Callable[..., Awaitable[Any]]
+"""The method that a patch wraps."""
 
 # Network clients and their connections.
 
@@ -110,7 +135,7 @@ def route_connections(network: AIOKafkaClient, source: ConnectionSource, servers
     router = _Router(network, source)
     network.bootstrap = functools.partial(router.bootstrap, servers)
     network._get_conn = router.get_connection
-    network._metadata_update = functools.partial(router.update_metadata, network._metadata_update)
+    METADATA_UPDATE_PATCHES.add(network, "reachability", router.update_metadata)
 
 
 class _Router:
@@ -206,12 +231,11 @@ def limit_metadata_to_own_topics(network: AIOKafkaClient) -> None:
 
     aiokafka would read all topics of the cluster, every five minutes and after each broken connection.
     """
-    update = network._metadata_update
 
-    async def update_own_topics(cluster: Any, topics: Any) -> bool:
+    async def update_own_topics(update: Callable[..., Awaitable[bool]], cluster: Any, topics: Any) -> bool:
         return bool(await update(cluster, None if topics is None else _TopicNames(topics)))
 
-    network._metadata_update = update_own_topics
+    METADATA_UPDATE_PATCHES.add(network, "own_topics", update_own_topics)
 
 
 def abort_network_client(network: AIOKafkaClient) -> None:
@@ -266,9 +290,8 @@ def guard_requests(connection: AIOKafkaConnection) -> None:
     settings. It also expects OSError from a write to a broken connection, but uvloop raises RuntimeError (issue 1038).
     A request that the broker lacks, or has only in other versions, raises IncompatibleBrokerVersion.
     """
-    send = connection.send
 
-    def send_guarded(request: Request, **options: Any) -> Any:
+    def send_guarded(send: Send, request: Request, **options: Any) -> Any:
         if type(request) is MetadataRequest:
             request._allow_auto_topic_creation = False
         try:
@@ -281,7 +304,7 @@ def guard_requests(connection: AIOKafkaConnection) -> None:
             connection.close(reason=conn.CloseReason.CONNECTION_BROKEN)
             raise kafka.KafkaConnectionError(f"the connection broke: {error}") from error
 
-    connection.send = send_guarded
+    CONNECTION_SEND_PATCHES.add(connection, "guard", send_guarded)
 
 
 def _missing_request_error(connection: AIOKafkaConnection, request: Request) -> BaseException:
@@ -376,15 +399,14 @@ def _hide_fields(struct_class: type) -> type:
 # Newer error codes. aiokafka knows about half of Kafka's codes, and reports the others as `UnknownError`.
 
 _last_response: ContextVar[deque[Response] | None] = ContextVar("last_response", default=None)
-"""Receives the last response in a method that `_name_errors` has wrapped."""
+"""Receives the last response in a method that `_call_and_name_errors` wraps."""
 
 
 def name_newer_errors(client: AIOKafkaAdminClient | AIOKafkaConsumer | AIOKafkaProducer) -> None:
     """Makes a new client raise the classes of `error_codes`. A consumer also needs `name_newer_consumer_errors`."""
     network = get_network_client(client)
-    send = network.send
 
-    async def send_and_note(node_id: int, request: Request, **options: Any) -> Response:
+    async def send_and_note(send: Send, node_id: int, request: Request, **options: Any) -> Response:
         response = await send(node_id, request, **options)
         if type(request) is ProduceRequest:
             _name_produce_errors(client, response)
@@ -392,7 +414,7 @@ def name_newer_errors(client: AIOKafkaAdminClient | AIOKafkaConsumer | AIOKafkaP
             last_response.append(response)  # new tasks inherit it, so it must not keep records in memory
         return response
 
-    network.send = send_and_note
+    CLIENT_SEND_PATCHES.add(network, "newer_errors", send_and_note)
     _name_errors(network, "coordinator_lookup")
     if isinstance(client, AIOKafkaAdminClient):
         _name_errors(client, "create_partitions", "find_coordinator", "list_consumer_groups")
@@ -406,27 +428,29 @@ def name_newer_consumer_errors(consumer: AIOKafkaConsumer) -> None:
     _name_errors(consumer._fetcher, "_proc_offset_request")
     if has_group(consumer):
         coordinator = consumer._coordinator
-        _name_errors(coordinator, "_do_rejoin_group", "_do_heartbeat", "_do_commit_offsets", "_do_fetch_commit_offsets")
+        _name_errors(coordinator, "_do_rejoin_group", "_do_commit_offsets", "_do_fetch_commit_offsets")
+        HEARTBEAT_PATCHES.add(coordinator, "newer_errors", _call_and_name_errors)
 
 
 def _name_errors(owner: object, *method_names: str) -> None:
-    async def call(method: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
-        last_response: deque[Response] = deque(maxlen=1)
-        outer = _last_response.get()
-        _last_response.set(last_response)
-        try:
-            return await method(*arguments, **options)
-        except kafka.KafkaError as error:
-            cause = error_codes.unwrap(error)
-            is_unknown = isinstance(cause, kafka.UnknownError) and last_response
-            if is_unknown and (code := _find_newer_code(last_response[0].to_object())):
-                raise error_codes.get_class(code)(*cause.args) from None
-            raise
-        finally:
-            _last_response.set(outer)
-
     for name in method_names:
-        setattr(owner, name, functools.partial(call, getattr(owner, name)))
+        setattr(owner, name, functools.partial(_call_and_name_errors, getattr(owner, name)))
+
+
+async def _call_and_name_errors(method: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
+    last_response: deque[Response] = deque(maxlen=1)
+    outer = _last_response.get()
+    _last_response.set(last_response)
+    try:
+        return await method(*arguments, **options)
+    except kafka.KafkaError as error:
+        cause = error_codes.unwrap(error)
+        is_unknown = isinstance(cause, kafka.UnknownError) and last_response
+        if is_unknown and (code := _find_newer_code(last_response[0].to_object())):
+            raise error_codes.get_class(code)(*cause.args) from None
+        raise
+    finally:
+        _last_response.set(outer)
 
 
 def _find_newer_code(fields: Any) -> int | None:
@@ -532,7 +556,6 @@ def check_produce_requests(producer: AIOKafkaProducer, may_send: Callable[[list[
     If that returns False, the batches return to the queue. A request may wait long for a connection or a quota after
     its batches have left the queue, and aiokafka has no hook there.
     """
-    send = producer.client.send
 
     def build_checked(request: ProduceRequest, struct_class: Any) -> Any:
         del request.build  # this reference cycle would keep the batches in memory
@@ -540,12 +563,12 @@ def check_produce_requests(producer: AIOKafkaProducer, may_send: Callable[[list[
             raise _RequestWithheldError("not sent, because a consumer has lost its partitions")
         return request.build(struct_class)
 
-    def send_checked(node_id: int, request: Request, **options: Any) -> Any:
+    def send_checked(send: Send, node_id: int, request: Request, **options: Any) -> Any:
         if type(request) is ProduceRequest:
             request.build = functools.partial(build_checked, request)
         return send(node_id, request, **options)
 
-    producer.client.send = send_checked
+    CLIENT_SEND_PATCHES.add(producer.client, "produce_check", send_checked)
 
 
 _CONCURRENT_DELAYS_S = (0.001, 0.001, 0.002, 0.004, 0.008)
@@ -556,9 +579,8 @@ def retry_concurrent_transactions(producer: AIOKafkaProducer) -> None:
 
     That takes about a millisecond. aiokafka would wait for 20 ms, whatever its settings are.
     """
-    send = producer.client.send
 
-    async def send_with_retries(node_id: int, request: Request, **options: Any) -> Any:
+    async def send_with_retries(send: Send, node_id: int, request: Request, **options: Any) -> Any:
         for delay_s in _CONCURRENT_DELAYS_S:
             response = await send(node_id, request, **options)
             if type(request) is AddOffsetsToTxnRequest:
@@ -570,11 +592,13 @@ def retry_concurrent_transactions(producer: AIOKafkaProducer) -> None:
             await asyncio.sleep(delay_s)
         return await send(node_id, request, **options)
 
-    def select_send(node_id: int, request: Request, **options: Any) -> Any:
+    def select_send(send: Send, node_id: int, request: Request, **options: Any) -> Any:
         may_begin = type(request) in (AddPartitionsToTxnRequest, AddOffsetsToTxnRequest)
-        return (send_with_retries if may_begin else send)(node_id, request, **options)
+        if may_begin:
+            return send_with_retries(send, node_id, request, **options)
+        return send(node_id, request, **options)
 
-    producer.client.send = select_send
+    CLIENT_SEND_PATCHES.add(producer.client, "concurrent_transactions", select_send)
 
 
 def _retrieve_drain_error(batch: MessageBatch) -> None:
@@ -766,11 +790,9 @@ def rejoin_with_member_id(consumer: AIOKafkaConsumer) -> None:
     aiokafka's heartbeats and commits lack the static name, so a replaced member gets UNKNOWN_MEMBER_ID. It would then
     join as a new process and replace the other one, forever. With the old id, it gets FENCED_INSTANCE_ID (KIP-345).
     """
-    coordinator = consumer._coordinator
-    send = coordinator._send_req
     last_member_id = JoinGroupRequest.UNKNOWN_MEMBER_ID
 
-    async def send_with_member_id(request: Request) -> Response:
+    async def send_with_member_id(send: Send, request: Request) -> Response:
         nonlocal last_member_id
         if not isinstance(request, JoinGroupRequest):
             return await send(request)
@@ -782,22 +804,20 @@ def rejoin_with_member_id(consumer: AIOKafkaConsumer) -> None:
             last_member_id = JoinGroupRequest.UNKNOWN_MEMBER_ID
         return response
 
-    coordinator._send_req = send_with_member_id
+    COORDINATOR_SEND_PATCHES.add(consumer._coordinator, "member_id", send_with_member_id)
 
 
 def check_assignments(consumer: AIOKafkaConsumer, is_accepted: Callable[[bytes], bool]) -> None:
     """Makes the consumer join again, instead of using an encoded assignment for which `is_accepted` returns False."""
-    coordinator = consumer._coordinator
-    send = coordinator._send_req
 
-    async def send_and_check(request: Request) -> Response:
+    async def send_and_check(send: Send, request: Request) -> Response:
         response = await send(request)
         is_assignment = isinstance(request, SyncGroupRequest) and response.error_code == kafka.NoError.errno
         if is_assignment and not is_accepted(response.member_assignment):
             response.error_code = kafka.RebalanceInProgressError.errno
         return response
 
-    coordinator._send_req = send_and_check
+    COORDINATOR_SEND_PATCHES.add(consumer._coordinator, "assignment_check", send_and_check)
 
 
 SendHeartbeat = Callable[[], Awaitable[bool]]
@@ -809,8 +829,7 @@ def wrap_heartbeats(consumer: AIOKafkaConsumer, wrapper: Callable[[SendHeartbeat
 
     aiokafka does not report when a heartbeat succeeded, and its interval cannot change while the consumer runs.
     """
-    coordinator = consumer._coordinator
-    coordinator._do_heartbeat = functools.partial(wrapper, coordinator._do_heartbeat)
+    HEARTBEAT_PATCHES.add(consumer._coordinator, "consumer", wrapper)
 
 
 def disconnect_from_coordinator(consumer: AIOKafkaConsumer) -> None:
@@ -843,10 +862,8 @@ def check_offset_responses(consumer: AIOKafkaConsumer) -> None:
     aiokafka reads only those of partitions, so it would take a coordinator that is loading or has moved for a group
     without offsets. GROUP_ID_NOT_FOUND does mean that; some brokers report it for a new group.
     """
-    coordinator = consumer._coordinator
-    send = coordinator._send_req
 
-    async def send_and_check(request: Request) -> Response:
+    async def send_and_check(send: Send, request: Request) -> Response:
         response = await send(request)
         if not isinstance(request, OffsetFetchRequest):
             return response
@@ -857,7 +874,7 @@ def check_offset_responses(consumer: AIOKafkaConsumer) -> None:
             response.topics = [("", [(-1, -1, "", response.error_code)])]  # partition, offset, metadata, error code
         return response
 
-    coordinator._send_req = send_and_check
+    COORDINATOR_SEND_PATCHES.add(consumer._coordinator, "offset_errors", send_and_check)
 
 
 def abort_consumer(consumer: AIOKafkaConsumer) -> None:
@@ -925,10 +942,8 @@ def fetch_with_leader_epochs(
     `check_response(partition, epoch, error code)` returns the error code that aiokafka gets for the partition.
     Partitions are tuples of topic and number.
     """
-    network = consumer._client
-    send = network.send
 
-    async def send_with_epochs(node_id: int, request: Request, **options: Any) -> Any:
+    async def send_with_epochs(send: Send, node_id: int, request: Request, **options: Any) -> Any:
         if not isinstance(request, FetchRequest):
             return await send(node_id, request, **options)
         epochs = {
@@ -943,7 +958,7 @@ def fetch_with_leader_epochs(
             ]
         return response
 
-    network.send = send_with_epochs
+    CLIENT_SEND_PATCHES.add(consumer._client, "leader_epochs", send_with_epochs)
     _tolerate_late_errors(consumer)
 
 
@@ -968,20 +983,21 @@ SendFetch = Callable[[FetchRequest], Awaitable[Any]]
 """Sends one fetch request and returns its response."""
 
 
-def wrap_fetches(consumer: AIOKafkaConsumer, wrapper: Callable[[int, FetchRequest, SendFetch], Awaitable[Any]]) -> None:
+def wrap_fetches(
+    consumer: AIOKafkaConsumer, name: str, wrapper: Callable[[int, FetchRequest, SendFetch], Awaitable[Any]]
+) -> None:
     """Makes a started consumer send each fetch through `wrapper`, which also gets the broker's id.
 
+    `name` is its place in `CLIENT_SEND_PATCHES`.
     aiokafka sends the next fetch as soon as the last response was read, and does not report the size of responses.
     """
-    network = consumer._client
-    send = network.send
 
-    def send_wrapped(node_id: int, request: Request, **options: Any) -> Any:
+    def send_wrapped(send: Send, node_id: int, request: Request, **options: Any) -> Any:
         if not isinstance(request, FetchRequest):
             return send(node_id, request, **options)
         return wrapper(node_id, request, functools.partial(send, node_id, **options))
 
-    network.send = send_wrapped
+    CLIENT_SEND_PATCHES.add(consumer._client, name, send_wrapped)
 
 
 def get_fetch_wait_ms(request: Request) -> int:

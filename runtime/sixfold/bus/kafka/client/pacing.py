@@ -65,11 +65,10 @@ THROTTLING = ThrottleMeter()
 
 
 class Pacer:
-    """Replaces the method `send` of one aiokafka connection. Times are those of the event loop."""
+    """Wraps the method `send` of one aiokafka connection. Times are those of the event loop."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self._send = connection.send
         self._timeout_s = aiokafka_internals.take_over_request_timeout(connection)
         self._loop = asyncio.get_running_loop()
         self.throttled_until_s = -math.inf
@@ -106,12 +105,12 @@ class Pacer:
         """From this time on, the connection is neither throttled nor active, unless it gets another request."""
         return max(self.throttled_until_s, self._receiving_s) + 2 * CHECK_INTERVAL_S
 
-    def send(self, request: Any, **options: Any) -> Awaitable[Any]:
-        """Sends `request`; call `wait_for_quota` first. The result raises TimeoutError if nothing advances."""
+    def send(self, send: aiokafka_internals.Send, request: Any, **options: Any) -> Awaitable[Any]:
+        """Sends `request` with `send`; call `wait_for_quota` first. The result raises TimeoutError if nothing advances."""
         now_s = self._loop.time()
         if type(request) is FetchRequest and self._fetch_bytes_max is not None:
             aiokafka_internals.set_fetch_bytes_max(request, self._fetch_bytes_max)
-        responding = self._send(request, **options)
+        responding = send(request, **options)
         if type(request) is ProduceRequest and not self._is_upload_fast:
             self._uploading_until_s = now_s + aiokafka_internals.count_produce_bytes(request) / UPLOAD_BYTES_PER_S_MIN
         return self._receive(request, responding, now_s)
@@ -179,7 +178,7 @@ def pace(connection: Any) -> None:
     """Gives an open aiokafka connection a `Pacer`, unless it has one."""
     if not hasattr(connection, "pacer"):
         connection.pacer = Pacer(connection)
-        connection.send = connection.pacer.send
+        aiokafka_internals.CONNECTION_SEND_PATCHES.add(connection, "pacing", connection.pacer.send)
 
 
 def get_pacer(client: Any, node_id: int) -> Pacer | None:
