@@ -21,7 +21,7 @@ from sixfold_events import Event
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-FIRST_RELEASE = "10fac64035f3ba82d37e0b1cc351463f812af9bd"
+FIRST_RELEASE = "92d97ed84b5bcaa6c40e1f7a63e117737039f3d0"
 """The commit that stands for version 0.1.0 until it has a tag. It has the last generated stored data."""
 WHEEL_SOURCES = ("runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE")
 
