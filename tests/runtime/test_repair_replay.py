@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import datetime
 import email.utils
 import os
 import time
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -304,3 +306,65 @@ def test_each_call_is_profiled_if_the_code_cannot_be_read_completely(handler: An
     calls = unstable_calls.UnstableCalls(function(on=Pay, emits=Fee, tables="rows")(handler))
     is_sampled = not all(calls.is_due() for _ in range(2 * unstable_calls.WATCHED_CALLS))
     assert is_sampled == (handler is use_nothing)
+
+
+@contextlib.contextmanager
+def use_time_zone(name: str) -> Iterator[None]:
+    try:
+        with mock.patch.dict(os.environ, TZ=name):
+            time.tzset()
+            yield
+    finally:
+        time.tzset()
+
+
+async def test_another_time_zone_than_that_of_the_workers_needs_force() -> None:
+    with use_time_zone("EST5EDT"):
+        async with open_incident() as incident:
+            with use_time_zone("UTC"), pytest.raises(errors.UsageError, match=r"time zone UTC, .* EST/EDT .*set TZ"):
+                await incident.repair()
+            assert await incident.read() == {"ada": 3}
+            assert (await incident.repair()).corrected_rows == 1
+
+
+async def test_a_handler_that_calls_hash_needs_force() -> None:
+    async def shard(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.table("other").put(pay.account, hash(pay.account) % 2)
+
+    async with open_incident(shard) as incident:
+        with pytest.raises(errors.UsageError, match=r"calls hash\(\)"):
+            await incident.repair()
+
+
+@pytest.mark.parametrize(("right", "wrong"), [(None, "nobody"), ("ada", None), ("ada", "bob")])
+async def test_a_change_of_the_filter_of_copied_events_is_not_repaired_silently(
+    tmp_path: Path, right: str | None, wrong: str | None
+) -> None:
+    """The replay reads the copies, which the filter of their time has selected."""
+    clock = ManualClock()
+
+    @contextlib.asynccontextmanager
+    async def deploy(account: str | None) -> AsyncIterator[Incident]:
+        patterns = [{"value": {"account": [account]}}] if account else []
+
+        @function(on="payments", tables="totals", key_by="account", filter=patterns)
+        async def total(pay: dict[str, Any], ctx: Context) -> None:
+            ctx.table("totals").put(ctx.key, await ctx.table("totals").get(ctx.key, 0) + 1)
+
+        async with Harness(total, clock=clock, data_dir=tmp_path) as harness:
+            await harness.publish({"account": "ada"}, {"account": "bob"}, topic="payments")
+            await harness.advance(datetime.timedelta(minutes=1))
+            yield Incident(harness, total, clock)
+
+    async with deploy(right) as incident:
+        await incident.export("before")
+    async with deploy(wrong):
+        pass
+    async with deploy(right) as incident:
+        await incident.export("after")
+        with pytest.raises(errors.UsageError, match=r"filter=.* since the export"):
+            await incident.repair("before")
+        (warning,) = (await incident.repair("before", force=True)).warnings
+        assert "filter=" in warning
+    async with deploy(right) as incident:
+        assert not (await incident.repair("after")).warnings

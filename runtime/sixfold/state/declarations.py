@@ -6,6 +6,8 @@ it is deleted with them. The function `NAME.key-by` has no table, so it commits 
 
 from __future__ import annotations
 
+import datetime
+import time
 import zlib
 from collections.abc import Mapping
 from typing import Any
@@ -55,12 +57,35 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tables: tuple[str, ...]
     code_digest: str = ""
     """See `app_imports.py`. Only a repair reads it."""
+    time_zone: str = ""
+    """The result of `describe_time_zone`. Only a repair reads it."""
 
 
 def describe_selection(function: AnyFunction) -> Selection:
     patterns = tuple(hash_text(repr(pattern)) for pattern in function.filter)
     code_digest = app_imports.get_import(function.module).code_digest
-    return Selection(patterns=patterns, tombstones=function.tombstones, tables=function.tables, code_digest=code_digest)
+    return Selection(
+        patterns=patterns,
+        tombstones=function.tombstones,
+        tables=function.tables,
+        code_digest=code_digest,
+        time_zone=describe_time_zone(),
+    )
+
+
+def describe_time_zone() -> str:
+    """Returns the local time zone of this process, such as `EST/EDT (UTC-05:00)`."""
+    if not (time.timezone or time.altzone):
+        return "UTC"
+    offset = datetime.timezone(datetime.timedelta(seconds=-time.timezone))
+    return f"{'/'.join(dict.fromkeys(time.tzname))} ({offset})"
+
+
+def hash_filter(function: AnyFunction) -> str:
+    """Returns the `hash_text` of what decides which records the `NAME.key-by` of `function` copies."""
+    types = sorted(cls.__event__.type for cls in function.key_by)
+    patterns = sorted(map(repr, function.filter))
+    return hash_text(repr((types, patterns, function.tombstones)))
 
 
 def list_additions(previous: Selection, selection: Selection) -> list[str]:

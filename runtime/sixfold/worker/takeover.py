@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
+from sixfold import clock as clocks
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Consumer, FencedError, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
@@ -55,6 +56,11 @@ class Takeover:
         """The topics that it began to read while it had rows from other inputs. They are new, or were created again."""
         self._by_key_id = ""
         """For a `NAME.key-by`: the result of `changes.hash_by_key_id` at its first takeover."""
+        self._filter_hash = ""
+        if isinstance(function, key_by.KeyByFunction):
+            self._filter_hash = declarations.hash_filter(function.target)
+        self._filter_since_us = 0
+        """For a `NAME.key-by`: when that hash has last changed; 0 if it never has."""
         self._checked_topics: set[str] = set()
         """The topics that were checked for compaction."""
         self._known_windows = {spec.name for spec in function.windows}
@@ -164,7 +170,10 @@ class Takeover:
         recreated = f"{offset_metadata.RECREATED_PREFIX}1" if topic in self._recreated_topics else ""
         late = f"{offset_metadata.LATE_INPUT_PREFIX}1" if topic in self._late_topics else ""
         copied_to = self._by_key_id and offset_metadata.COPIED_TO_PREFIX + self._by_key_id
-        return ";".join(filter(None, (count, truncated, recreated, late, copied_to, self._encode_keys(topic))))
+        filter_hash = self._filter_hash and offset_metadata.FILTER_PREFIX + self._filter_hash
+        filter_since = offset_metadata.encode_time(offset_metadata.FILTER_TIME_PREFIX, self._filter_since_us)
+        parts = (count, truncated, recreated, late, copied_to, filter_hash, filter_since, self._encode_keys(topic))
+        return ";".join(filter(None, parts))
 
     async def read_states(self, bases: Mapping[TopicPartition, int]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
@@ -226,6 +235,7 @@ class Takeover:
         for partition, base in bases.items():
             metadata = await self._consumer.metadata(partition)
             progress.check_parts(function, partition, metadata)
+            self._note_filter(metadata)
             state = states.get(partition.partition)
             texts[partition] = await progress.convert(
                 self._process.require_bus(),
@@ -239,6 +249,16 @@ class Takeover:
         await self._commit_keys(bases, texts)
         await self._commit_first_offsets(bases)
         return texts
+
+    def _note_filter(self, metadata: str) -> None:
+        """A repair cannot replay the records that an earlier filter has left out, so it needs the time of the change."""
+        since_us = offset_metadata.decode_time(offset_metadata.FILTER_TIME_PREFIX, metadata)
+        if self._has_other_filter(metadata):
+            since_us = 1000 * clocks.now_ms(self._process.clock)
+        self._filter_since_us = max(self._filter_since_us, since_us)
+
+    def _has_other_filter(self, metadata: str) -> bool:
+        return offset_metadata.get_part(offset_metadata.FILTER_PREFIX, metadata) not in ("", self._filter_hash)
 
     async def _commit_first_offsets(self, bases: Mapping[TopicPartition, int]) -> None:
         """Shows `changes.check_start` that the function has read these topics while they were empty."""
@@ -256,18 +276,24 @@ class Takeover:
         function = self._function
         return declarations.encode_keys(function.target, topic) if isinstance(function, key_by.KeyByFunction) else ""
 
+    def _has_other_keys(self, topic: str, metadata: str) -> bool:
+        keys = self._encode_keys(topic)
+        return bool(keys) and keys not in metadata.split(";")
+
     async def _commit_keys(self, bases: Mapping[TopicPartition, int], texts: Mapping[TopicPartition, str]) -> None:
         """Stores new keys before the first copy, because a crash can leave copies without an offset."""
         prefixes = (
             offset_metadata.PARTITIONS_PREFIX,
             offset_metadata.TRUNCATED_PREFIX,
             offset_metadata.COPIED_TO_PREFIX,
+            offset_metadata.FILTER_PREFIX,
+            offset_metadata.FILTER_TIME_PREFIX,
             offset_metadata.KEYS_PREFIX,
         )
         changed = {
             partition: offset_metadata.replace_parts(text, prefixes, self.encode_fixed_parts(partition.topic))
             for partition, text in texts.items()
-            if (keys := self._encode_keys(partition.topic)) and keys not in text.split(";")
+            if self._has_other_keys(partition.topic, text) or self._has_other_filter(text)
         }
         if changed:
             with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called

@@ -22,9 +22,11 @@ import msgspec
 
 from sixfold import app_imports, encryption, errors, origin, times
 from sixfold import clock as clocks
+from sixfold.bus import offset_metadata
 from sixfold.bus.base import OffsetAndMetadata, Record, TopicPartition
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
+from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.devtools import recording
 from sixfold.devtools.repair import saved_replay, spool
@@ -45,7 +47,7 @@ from sixfold.operations.tables.imported_keys import ImportedKeys
 from sixfold.operations.tables.snapshot import Handled, Revision, Snapshot, read_checkpoint, unfinished_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
-from sixfold.state import rows, timers
+from sixfold.state import declarations, rows, timers
 from sixfold.state.partitioners import Partitioners
 from sixfold.worker import pause, retry, settings
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW
@@ -106,7 +108,8 @@ async def repair(
     """Calls `on_report`, and with `apply` then writes the rows and `output_files`. The handler is called twice for each event.
 
     Code that reads the system's clock, the module `random` or the environment needs `force` to write rows. So do workers
-    with other code, and a data directory in which the old state cannot be saved.
+    with other code or another time zone, copies that another filter has selected, and a data directory in which the old
+    state cannot be saved.
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
@@ -187,6 +190,7 @@ class _Session:
         self._replays: dict[int, tuple[PartitionReplay, PartitionReplay]] = {}
         self.is_repeated = False
         self._is_paused = False
+        self._has_other_filter = False
         self._snapshot_ms = 0
         self._replay_s = self._comparison_s = 0.0
         """How long each has taken the last time."""
@@ -296,14 +300,28 @@ class _Session:
         )
 
     def check_stable(self, report: Report) -> None:
-        """Raises UsageError if a row of `report` may differ only because the clock, a random value or a variable does."""
+        """Raises UsageError if the replay may have had other events, times, random values or variables than the workers."""
+        if self._has_other_filter:
+            raise errors.UsageError(
+                f"{self._describe_other_filter()} If that change was the bug, correct the rows with `sixfold tables "
+                "import`, or give the function a new name=. Otherwise add --force"
+            )
         if report.corrected_rows and (reason := next(self._list_unstable_reads(), None)):
             raise errors.UsageError(
                 f"the code {reason}, so a right row may be among the {report.corrected_rows:,} that differ. Check them "
                 "without --apply. Then add --force, or correct them with `sixfold tables import`"
             )
 
+    def _describe_other_filter(self) -> str:
+        return (
+            f"{self._function.name} has another filter=, or other types in key_by=, than at some time since the export. "
+            f"The replay reads {self._function.by_key_topic}, which has the events that were selected then."
+        )
+
     def _list_unstable_reads(self) -> Iterator[str]:
+        own_zone = declarations.describe_time_zone()
+        for zone in sorted({stored.time_zone for stored in self._live.list_selections()} - {"", own_zone}):
+            yield f"runs in this shell's time zone {own_zone}, not in the workers' {zone} (set TZ as they have it)"
         for place, variable in sorted(self._progress.environment_reads.items()):
             yield f"reads {variable} from this shell's environment at {place}, not from that of the workers"
         for call in sorted(self._unstable_calls.descriptions):
@@ -351,6 +369,11 @@ class _Session:
             raise unfinished_error(live.name, state.rewind)
         self._is_paused = state is not None
         self.is_repeated = bool(state and state.rewind)
+        if self._function.key_by:
+            texts = await self._bus.committed_metadata(live.name + key_by.SUFFIX)
+            self._has_other_filter = any(
+                _has_other_filter(text, self._function, head.time_ms) for text in texts.values()
+            )
         if any(live.log_ids.get(topic) != log_id for topic, log_id in head.log_ids.items()):
             raise errors.UsageError(
                 "the export is from another bus, or a topic or group was deleted since; use a newer one"
@@ -448,6 +471,8 @@ class _Session:
             yield f"Timers that have fired too early: {count:,}. They are not set again, because they would fire twice."
         for reason in self._list_unstable_reads():
             yield f"The code {reason}. A row that depends on it can differ without a bug, so --apply needs --force."
+        if self._has_other_filter:
+            yield f"{self._describe_other_filter()} So --apply needs --force."
         if _has_other_code(self._live, function):
             yield f"{function.name} has last run with other code than --app. If that has the bug, start this code first."
         if self._imported.digests:
@@ -482,6 +507,13 @@ def _list_handled(
     offsets: Mapping[TopicPartition, OffsetAndMetadata], store: row_store.RowStore
 ) -> dict[TopicPartition, Handled]:
     return {partition: Handled(partition, entry, store) for partition, entry in sorted(offsets.items())}
+
+
+def _has_other_filter(metadata: str, function: AnyFunction, exported_ms: int) -> bool:
+    """Whether `NAME.key-by`, which has committed `metadata`, may have copied other records than `function` selects."""
+    since_us = offset_metadata.decode_time(offset_metadata.FILTER_TIME_PREFIX, metadata)
+    stored_hash = offset_metadata.get_part(offset_metadata.FILTER_PREFIX, metadata)
+    return since_us > 1000 * exported_ms or stored_hash not in ("", declarations.hash_filter(function))
 
 
 def _has_other_code(live: Snapshot, function: AnyFunction) -> bool:

@@ -40,6 +40,8 @@ _CLOCKS = (
 )
 _DEFAULT_CLOCKS = (time.strftime, time.localtime, time.gmtime, time.ctime)
 """They read the clock unless they get a time. Libraries usually pass one."""
+_SUSPECTED_CALLS = (*_DEFAULT_CLOCKS, hash)
+"""They count only in the user's own code. The hash of a text differs in each process."""
 _SHARED_GENERATOR = random.random.__self__  # type: ignore[attr-defined]
 _STABLE_PACKAGES = (
     *app_imports.EXEMPT_PACKAGES,
@@ -93,7 +95,7 @@ class UnstableCalls:
             return
         self._needs_profile |= any(step.opname == "IMPORT_NAME" for step in dis.get_instructions(target))
         for reference, place in determinism.list_references(target):
-            if inspect.isbuiltin(reference) and (_is_unstable(reference) or reference in _DEFAULT_CLOCKS):
+            if inspect.isbuiltin(reference) and (_is_unstable(reference) or reference in _SUSPECTED_CALLS):
                 self.descriptions.add(f"{_format_call(reference)} at {place.file}:{place.line}")
             elif models.has_fields(reference):
                 self._inspect_type(reference)
@@ -143,7 +145,7 @@ def _is_unstable(target: types.BuiltinFunctionType) -> bool:
 
 
 def _format_call(target: types.BuiltinFunctionType) -> str:
-    return f"{target.__name__}()" if target in (*_CLOCKS, *_DEFAULT_CLOCKS) else "a random generator"
+    return f"{target.__name__}()" if target in (*_CLOCKS, *_SUSPECTED_CALLS) else "a random generator"
 
 
 def _is_called_by_handler(innermost: types.FrameType) -> bool:
