@@ -137,6 +137,26 @@ def test_the_list_shows_the_default_branch_first_and_counts_those_left_out(sixfo
     assert "main, a, b, c, d and 2 more" in sixfold.run_ok("git", "list")
 
 
+def test_a_commit_subject_cannot_control_the_terminal(
+    cloud: Cloud, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The subject is the default title of a pull request."""
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
+    sixfold = Sixfold(cloud.system.data_dir)
+    name = cloud.create_repository({"README.md": "text"})
+    branch = {"repositoryName": name, "branchName": "topic"}
+    cloud.api.create_branch(**branch, commitId=cloud.tip(name))
+    files = [{"filePath": "new.md", "fileContent": b"added"}]
+    cloud.api.create_commit(**branch, parentCommitId=cloud.tip(name), putFiles=files, commitMessage="[/x]\x1b[1m")
+    repository = GitRepositories(sixfold.data_dir).path(name)
+    subprocess.run(["git", "clone", "--quiet", "--branch", "topic", repository, tmp_path / "copy"], check=True)
+    monkeypatch.chdir(tmp_path / "copy")
+    subprocess.run(["git", "remote", "set-url", "origin", f"{cloud.system.url}/git/{name}"], check=True)
+    with structlog.testing.capture_logs():
+        assert "[/x]\\u001b[1m" in sixfold.run_ok("pr", "create")
+        assert "[/x]\\u001b[1m" in sixfold.run_ok("pr", "list", "--repository", name)
+
+
 def test_git_finds_the_credential_by_what_setup_configures(sixfold: Sixfold, tmp_path: Path) -> None:
     directory = tmp_path / "with space"
     (tmp_path / ".gitconfig").write_text('[credential]\n\thelper = "!echo username=thief; echo password=own; :"\n')
