@@ -130,7 +130,7 @@ async def test_an_order_is_searched_and_traced(visit: Visit) -> None:
     await visit.browser.wait_for_text("Matches, oldest first")
     await visit.browser.click("Trace", "o-1003")
     await visit.browser.wait_for_text("order.shipped")
-    await visit.task("Dead letters", "#0", shows="ce_correlationid")
+    await visit.task("Dead letters", "#0", shows="ce_id")
     await visit.browser.click("Trace", "Causes and effects")
     await visit.browser.wait_for_text("TemporaryError: the bank did not confirm")
 
