@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from bench import checkouts
 from bench.footprint.cluster import Cluster
 from bench.workflows.load import list_descendants
 
@@ -36,7 +37,7 @@ class Program:
         self._command = [sys.executable, "-m", "sixfold", *options]
         self._environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("SIXFOLD_")},
-            "PYTHONPATH": os.pathsep.join(str(checkout / name) for name in ("runtime", "events", "functions")),
+            "PYTHONPATH": os.pathsep.join(checkouts.list_import_paths(checkout)),
             "BENCH_DELAYS": str(self._delays),
             "BENCH_FUNCTIONS": str(function_count),
         }

@@ -16,6 +16,7 @@ import uvloop
 from tests.support.buses import BusLocation
 from tests.support.waiting import eventually
 
+from bench import checkouts
 from bench.runtime.sides import ROOT
 from bench.workflows import app, load
 from sixfold import App, Event
@@ -89,7 +90,7 @@ def build_environment(checkout: Path) -> dict[str, str]:
 
     They get names of their own, so that no side inherits the groups and transactional ids of another.
     """
-    paths = [str(checkout / name) for name in ("runtime", "events", "functions")]
+    paths = checkouts.list_import_paths(checkout)
     return {"PYTHONPATH": os.pathsep.join(paths), "BENCH_PREFIX": f"{app.PREFIX}{os.urandom(2).hex()}."}
 
 
