@@ -157,7 +157,7 @@ class _Operations:
         def stopping(request: Any, struct_class: Any) -> Any:
             if any(topic.endswith(changelog_topics.SUFFIX) for topic, _ in request._topics):
                 ProduceRequest.build = build
-                os.kill(os.getpid(), signal.SIGSTOP)
+                signal.raise_signal(signal.SIGSTOP)  # after `os.kill`, this thread could run on for a while
             return build(request, struct_class)
 
         ProduceRequest.build = stopping
