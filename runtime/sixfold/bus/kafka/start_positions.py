@@ -116,6 +116,8 @@ def check_complete(
     expected = max((newest.tables[table] for table in behind), default=_get_noted_sequence(evidence, declared))
     if not behind and expected <= newest.sequence:
         return
+    if not behind and (noted := evidence.noted):
+        behind = [table for table in declared or () if positions.hash_name(table) == noted.table]
     names = " and ".join(changelog_topics.format_topic_name(group, table) for table in behind) or "a changelog"
     directories = " and ".join(map(str, lost_rows.list_directories(data_dir, group)))
     saved = (
