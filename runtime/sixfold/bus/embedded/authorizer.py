@@ -79,6 +79,8 @@ class Authorizer:
         elif isinstance(request, protocol.Join):
             self._require("Read", "group", request.group)
             self._require_topics("Read", request.topics)
+        elif isinstance(request, protocol.ListGroups):
+            return  # as on Kafka, the response has only the groups that the client may describe
         elif not isinstance(request, protocol.Revoked | protocol.Leave):  # these affect only the client's consumers
             self._check_topic_request(request)
 

@@ -305,7 +305,6 @@ class Broker:
             on_disk_error=self._on_disk_error,
         )
         self._handlers: dict[type, Callable[[protocol.Call], protocol.Reply]] = {
-            protocol.ListGroups: self._list_groups,
             protocol.CreateTopics: self._create_topics,
             protocol.DeleteTopic: self._delete_topic,
             protocol.DeleteRecords: self._delete_records,
@@ -375,6 +374,9 @@ class Broker:
         elif isinstance(request, protocol.ListTopics):
             self._committer.flush()
             session.push(protocol.Topics(id=request.id, topics=self._list_topics(session), log_id=self._log_id))
+        elif isinstance(request, protocol.ListGroups):
+            self._committer.flush()
+            session.push(protocol.Groups(id=request.id, names=self._list_groups(session)))
         elif isinstance(request, protocol.Export):
             self._committer.flush()
             session.push(protocol.Exported(id=request.id, page=self._exports.build_page(session.number, request)))
@@ -498,8 +500,12 @@ class Broker:
             topic for name, topic in self._catalog.topics.items() if authorizer.is_allowed("Describe", "topic", name)
         ]
 
-    def _list_groups(self, request: protocol.Call) -> protocol.Reply:
-        return protocol.Groups(id=request.id, names=self._group_offsets.list_names())
+    def _list_groups(self, session: Session) -> list[str]:
+        names = self._group_offsets.list_names()
+        if not session.requires_token:
+            return names
+        authorizer = self._get_authorizer(session)
+        return [name for name in names if authorizer.is_allowed("Describe", "group", name)]
 
     def _list_members(self, request: protocol.Call) -> protocol.Reply:
         assert isinstance(request, protocol.ListMembers)

@@ -84,13 +84,12 @@ async def test_each_call_for_an_undeclared_resource_is_rejected(owner: EmbeddedB
         protocol.GetOffsets(partitions=[own, secret]),
         protocol.OffsetAt(partition=secret, timestamp_ms=0),
         protocol.GetCommitted(group="other"),
-        protocol.ListGroups(),
         protocol.ListMembers(group="other"),
         protocol.GetState(group="awaited", table="rows", partition=0, key=b"k"),
         protocol.ScanState(group="awaited", table="rows", partition=0),
         protocol.Export(number=1, positions={}, without=()),
     ]
-    assert {*map(type, calls), protocol.Leave} == set(typing.get_args(protocol.Call))
+    assert {*map(type, calls), protocol.Leave, protocol.ListGroups} == set(typing.get_args(protocol.Call))
     async with connect(directory, AccessList(ACLS)) as bus:
         for call in calls:
             with pytest.raises(BusRejectedError, match="not authorized"):
@@ -105,6 +104,15 @@ async def test_each_call_for_an_undeclared_resource_is_rejected(owner: EmbeddedB
         await bus.alter_topic(replace(OWN, record_bytes_max=3000))
         await owner.reset_offsets("awaited", {TopicPartition(OWN.name, 0): 0})
         assert await bus.committed_metadata("awaited") == {TopicPartition(OWN.name, 0): ""}
+
+
+async def test_only_the_declared_groups_are_listed(owner: EmbeddedBus, directory: Path) -> None:
+    """A function with an inbox lists them before it handles events that were there at its first start."""
+    for group in ("awaited", "other"):
+        await owner.reset_offsets(group, {TopicPartition(OWN.name, 0): 0})
+    async with connect(directory, AccessList(ACLS)) as bus:
+        assert await bus.groups() == ["awaited"]
+    assert await owner.groups() == ["awaited", "other"]
 
 
 async def test_a_fetch_gets_no_undeclared_topic_also_if_that_is_created_later(
