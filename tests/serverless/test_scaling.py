@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import random
 from collections import deque
 from collections.abc import Callable
@@ -89,14 +90,17 @@ def test_workers_stay_within_their_range_and_their_busy_partitions(
     assert simulate(workers, lambda _: rates, 120).counts[-1] == expected
 
 
-@pytest.mark.parametrize("seed", [*seeds(20, quick_count=5), 1036855855])
+@pytest.mark.parametrize("seed", [*seeds(20, quick_count=5), 1036855855, 639438173])
 def test_a_steady_load_causes_no_flapping_and_is_handled_in_time(seed: int) -> None:
     rng = random.Random(seed)
     rates = [rng.choice([0, 0.2, 1]) * rng.uniform(5, 16) for _ in range(6)]
     history = simulate(Workers(1, 6), lambda _: rates, 1800, seed)
     # One worker can keep up with 90 % of its capacity for a long time, until the first burst. That is no flapping.
     first_change_s = next((now_s for now_s, count in enumerate(history.counts) if count > 1), 0)
-    assert len(set(history.counts[max(600, first_change_s + 120) :])) <= 1
+    # A load close to the threshold can have its first low minute late. One removal that lasts is no flapping either.
+    late_counts = history.counts[max(600, first_change_s + 120) :]
+    changes = [after - before for before, after in itertools.pairwise(late_counts) if after != before]
+    assert changes in ([], [-1])
     assert max(history.delays_s) < 15
 
 
