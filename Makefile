@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-# Tests also wait, so three processes keep two cores busy. tests/ci/scheduling.py says which one runs what.
+# Tests also wait, so three processes keep two cores busy. tests/support/ci/scheduling.py says which one runs what.
 PROCESSES ?= 3
 # More than two long tests at a time starve each other.
 SLOW_PROCESSES ?= 2
@@ -81,11 +81,11 @@ test-slow: $(STAMP) ## Run the slow and long tests of one area (AREA=mysql; see 
 	$(PYTEST) --numprocesses $(SLOW_PROCESSES) -m "$(SLOW)" $(if $(AREA),--area=$(AREA)) $(if $(FAILURES),--repeat-failed="$(FAILURES)")
 
 test-core: $(TEST_STAMP) ## Only what depends most on Python's version: events, workflows, the bare wheel and the tutorial
-	$(PYTEST) -m "(slow and core) or not (slow or core or kafka)" tests/release/test_core.py tests/integration/test_tutorial.py \
-	  tests/events tests/runtime/workflows tests/runtime/test_handler_types.py tests/runtime/test_platform.py
+	$(PYTEST) -m "(slow and core) or not (slow or core or kafka)" tests/project/release/test_core.py tests/system/test_tutorial.py \
+	  tests/framework/events tests/framework/workflows tests/framework/test_handler_types.py tests/framework/test_platform.py
 
 test-workflows: $(TEST_STAMP) ## Only the quick tests of workflows, and their generated test (SEEDS=500)
-	$(PYTEST) -m "not slow and not kafka" tests/runtime/workflows
+	$(PYTEST) -m "not slow and not kafka" tests/framework/workflows
 	$(BIN)/python -m tests.models --model workflows $(SEED_OPTIONS)
 
 # The event loop of a workflow uses private parts of asyncio, which differ between versions.
@@ -137,17 +137,17 @@ bench: $(STAMP) ## Measure the log and the volume, or one subject (NAME=mysql, r
 	$(BIN)/python -m $(or $(bench.$(NAME)),$(error NAME=$(NAME): expected one of $(BENCH_NAMES)))
 
 screenshots: $(STAMP) ## Regenerate the pictures of the dashboard in docs/images, by running its tests in Chromium
-	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/dashboard/test_browser.py tests/dashboard/test_workflows.py tests/dashboard/test_releases.py
+	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/framework/dashboard/test_browser.py tests/framework/dashboard/test_workflows.py tests/framework/dashboard/test_releases.py
 
 # The simulations by MODEL: a module with its options. docs/internals/tests.md says what each checks.
 SEED_OPTIONS = --first $(FIRST) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(MUTATION),--mutation $(MUTATION))
 MODELS := worker careless changes event_time failover grow rate repair workflows
 $(foreach model,$(MODELS),$(eval simulate.$(model) = tests.models --model $(model) --bus $$(BUS) $$(SEED_OPTIONS)))
-simulate.volume = tests.simulation $(SEED_OPTIONS)
-simulate.mysql = tests.histories --kind $(KIND) $(if $(BATCH),--batch $(BATCH)) $(SEED_OPTIONS)
-simulate.delivery = tests.delivery --steps $(STEPS) $(SEED_OPTIONS)
-simulate.retries = tests.retries $(SCENARIOS) $(if $(MATCH),--log --match '$(MATCH)')
-simulate.faults = tests.faults --bus $(BUS) --minutes $(MINUTES) --seed $(SEED)
+simulate.volume = tests.models.volume $(SEED_OPTIONS)
+simulate.mysql = tests.models.mysql --kind $(KIND) $(if $(BATCH),--batch $(BATCH)) $(SEED_OPTIONS)
+simulate.delivery = tests.models.delivery --steps $(STEPS) $(SEED_OPTIONS)
+simulate.retries = tests.models.retries $(SCENARIOS) $(if $(MATCH),--log --match '$(MATCH)')
+simulate.faults = tests.models.faults --bus $(BUS) --minutes $(MINUTES) --seed $(SEED)
 MODEL_NAMES = $(sort $(patsubst simulate.%,%,$(filter simulate.%,$(.VARIABLES))))
 
 simulate: $(TEST_STAMP) ## Run a simulation with seeded faults (MODEL=worker, volume, failover, … SEEDS=500 FIRST=0; see docs/internals/tests.md)
@@ -155,11 +155,11 @@ simulate: $(TEST_STAMP) ## Run a simulation with seeded faults (MODEL=worker, vo
 
 fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all together, TARGETS="policy jwt")
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[fuzz]'
-	$(BIN)/python -m tests.fuzz $(TARGETS) --minutes $(MINUTES)
+	$(BIN)/python -m tests.models.fuzz $(TARGETS) --minutes $(MINUTES)
 
 docs: $(TEST_STAMP) ## Write docs/reference, functions/README.md and the record of the public API from the code
 	$(BIN)/python -m docs.reference
-	$(BIN)/python -m tests.release.public_api
+	$(BIN)/python -m tests.project.release.public_api
 
 site: $(STAMP) ## Build the documentation site into build/site; a broken link fails it
 	$(BIN)/python -m docs.site

@@ -64,7 +64,13 @@ async def local_kafka(directory: Path, settings: str = "") -> str:
     """
     if os.environ.get("SIXFOLD_TEST_KAFKA"):
         return os.environ["SIXFOLD_TEST_KAFKA"]
-    command = [str(ROOT / "tests" / "kafka" / "local"), "start", str(directory), "--parent", str(os.getpid())]
+    command = [
+        str(ROOT / "tests" / "support" / "kafka" / "local"),
+        "start",
+        str(directory),
+        "--parent",
+        str(os.getpid()),
+    ]
     # Not uvloop's subprocess: the brokers would inherit its ends of the pipes, which then never close.
     environment = {"KAFKA_SETTINGS": settings, **os.environ}
     started = await asyncio.to_thread(

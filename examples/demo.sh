@@ -85,9 +85,9 @@ if kill -0 "$(cat "$directory/broker-1/pid" 2>/dev/null)" 2>/dev/null; then
   echo "Using the local Kafka that is running in $directory" >&2
 else
   echo "Starting a local Apache Kafka in $directory (the first run fetches its jars)" >&2
-  trap 'tests/kafka/local stop "$directory"' EXIT
+  trap 'tests/support/kafka/local stop "$directory"' EXIT
 fi
-bootstrap=$(KAFKA_QUICK=1 tests/kafka/local start "$directory" --parent $$ | report_waits "starting Kafka")
+bootstrap=$(KAFKA_QUICK=1 tests/support/kafka/local start "$directory" --parent $$ | report_waits "starting Kafka")
 
 # In the background, so that this script can forward SIGTERM. Ctrl-C reaches both processes anyway.
 "$python" -m examples.demo --bus "kafka://$bootstrap" --launcher "$launcher" "${@:2}" &

@@ -8,7 +8,7 @@
 #
 # Way out: read on from the returned offset to the first record whose timestamp is late enough.
 set -euo pipefail
-kafka=$(dirname "${BASH_SOURCE[0]}")/../tests/kafka/local # starts the pinned release from its jars
+kafka=$(dirname "${BASH_SOURCE[0]}")/../tests/support/kafka/local # starts the pinned release from its jars
 work=$(mktemp -d)
 trap '"$kafka" stop "$work/kafka"; rm -rf "$work"' EXIT
 python3 -m venv "$work/venv"

@@ -7,7 +7,7 @@
 #
 # Way out: compare the assignment with the subscription, and join again with other metadata if they differ.
 set -euo pipefail
-kafka=$(dirname "${BASH_SOURCE[0]}")/../tests/kafka/local # starts the pinned release from its jars
+kafka=$(dirname "${BASH_SOURCE[0]}")/../tests/support/kafka/local # starts the pinned release from its jars
 work=$(mktemp -d)
 trap '"$kafka" stop "$work/kafka"; rm -rf "$work"' EXIT
 python3 -m venv "$work/venv"

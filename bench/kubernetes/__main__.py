@@ -16,7 +16,7 @@ import sys
 from collections.abc import Mapping
 
 import structlog
-from tests.kubernetes import clusters
+from tests.cloud.kubernetes import clusters
 
 from bench.kubernetes import lost_pod, memory, releases, timers
 from bench.runtime import scale

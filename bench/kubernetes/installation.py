@@ -16,8 +16,8 @@ from types import ModuleType
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
-from tests.kubernetes import images, rules
-from tests.kubernetes.clusters import Cluster
+from tests.cloud.kubernetes import images, rules
+from tests.cloud.kubernetes.clusters import Cluster
 from tests.support.waiting import eventually
 
 from bench.broker import create_directory

@@ -7,7 +7,7 @@ import random
 import time
 from typing import NamedTuple
 
-from tests.kubernetes.clusters import Cluster
+from tests.cloud.kubernetes.clusters import Cluster
 from tests.support.waiting import eventually
 
 from bench.kubernetes import checker, installation, replicas, traffic

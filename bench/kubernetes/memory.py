@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 
-from tests.kubernetes.clusters import Cluster
+from tests.cloud.kubernetes.clusters import Cluster
 from tests.support.records import read_all
 from tests.support.waiting import eventually
 

@@ -12,8 +12,8 @@ import time
 from collections import Counter, deque
 from typing import NamedTuple
 
-from tests.kubernetes.clusters import Cluster
-from tests.kubernetes.images import CommandError
+from tests.cloud.kubernetes.clusters import Cluster
+from tests.cloud.kubernetes.images import CommandError
 from tests.support.waiting import eventually
 
 from bench.kubernetes import bank, checker, installation, traffic

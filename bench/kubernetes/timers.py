@@ -9,7 +9,7 @@ import statistics
 import time
 from collections.abc import Sequence
 
-from tests.kubernetes.clusters import Cluster
+from tests.cloud.kubernetes.clusters import Cluster
 from tests.support.waiting import eventually
 
 from bench.kubernetes import alarms, checker, installation

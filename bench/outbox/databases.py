@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import sqlalchemy as sa
-from tests.functions.mysql import databases as mysql
+from tests.cloud.mysql import databases as mysql
 from tests.support import pgbouncer, postgresql
 
 from bench.outbox import app, checker, schema

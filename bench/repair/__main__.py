@@ -21,7 +21,7 @@ EXPORTS = 20
 PAUSE_S_MAX = 15
 PEAK_MB_MAX = 300
 REPLAY_CPU_VS_WORKER_MAX = 2.5
-MOVE_TEST = "tests/integration/test_order_service.py::test_move_to_kafka_loses_nothing_and_repeats_no_step"
+MOVE_TEST = "tests/system/test_order_service.py::test_move_to_kafka_loses_nothing_and_repeats_no_step"
 
 
 class Result(NamedTuple):

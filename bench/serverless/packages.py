@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tests.runtime.cli.commands import Sixfold
-from tests.serverless.systems import Project, format_app, run_serverless
+from tests.cloud.serverless.systems import Project, format_app, run_serverless
+from tests.framework.cli.commands import Sixfold
 from tests.support.projects import LOCAL_INDEX, build_wheel, write_files
 
 from bench.broker import Broker, create_directory

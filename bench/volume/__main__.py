@@ -83,7 +83,7 @@ async def main() -> int:
         shutil.rmtree(directory, ignore_errors=True)
         if read_broker_pid(kafka) is not None:
             # Not uvloop's subprocess, as in `local_kafka`. The broker would stop by itself, and leave its gigabytes.
-            stop = [str(ROOT / "tests" / "kafka" / "local"), "stop", str(kafka)]
+            stop = [str(ROOT / "tests" / "support" / "kafka" / "local"), "stop", str(kafka)]
             await asyncio.to_thread(subprocess.run, stop, check=False)
         shutil.rmtree(kafka, ignore_errors=True)
     outcome.details["rounds"] = bench_scale.rounds

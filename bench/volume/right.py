@@ -11,10 +11,10 @@ import random
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.simulation.backups import read_payloads
-from tests.simulation.lossy import LossyDisk
-from tests.simulation.world import World
-from tests.simulation.writer import Writer, stabilize
+from tests.models.volume.backups import read_payloads
+from tests.models.volume.lossy import LossyDisk
+from tests.models.volume.world import World
+from tests.models.volume.writer import Writer, stabilize
 from tests.support.object_store import MemoryStore
 
 from bench.runtime import rounds

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from tests.faults import cell
+from tests.models.faults import cell
 from tests.support.zones import Zones, run_zones
 
 from bench.zones import clients

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from tests.runtime.sample_events import Bill, Order, orders
+from tests.framework.sample_events import Bill, Order, orders
 from tests.support.buses import BusLocation
 from tests.support.naming import Names
 from tests.support.waiting import eventually

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.functions.backup import test_backup
-from tests.functions.deploy.rollout_driver import LIMITS, World
-from tests.functions.kms.local_system import CAPABILITIES
-from tests.functions.kms.test_import_material import wrap_material
+from tests.cloud.backup import test_backup
+from tests.cloud.deploy.rollout_driver import LIMITS, World
+from tests.cloud.kms.local_system import CAPABILITIES
+from tests.cloud.kms.test_import_material import wrap_material
 from tests.support.examples import seeds
 
 from sixfold import Context, function

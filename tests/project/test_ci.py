@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from tests.ci import areas, simulations
 from tests.conftest import missing
 from tests.project.test_support import read_sources
+from tests.support.ci import areas, simulations
 
 ROOT = Path(__file__).parents[2]
 CONTRIBUTING = (ROOT / "CONTRIBUTING.md").read_text()
@@ -50,7 +50,7 @@ def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
     clone = directory / "clone"
     for path in (
         *(tools / name for name in ("make", "apt-get", "git", "micromamba", "setpriv")),
-        *(clone / name for name in ("tests/kafka/containers", "tests/kafka/local")),
+        *(clone / name for name in ("tests/support/kafka/containers", "tests/support/kafka/local")),
         *(clone / "build/debian/venv/bin" / name for name in ("uv", "python")),
     ):
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -110,7 +110,7 @@ def test_the_stage_core_has_each_file_that_the_stage_slow_leaves_to_it() -> None
         ("*test-core*", "core"),
         ("make test-slow*/slow", "slow"),
         ("containers image", "slow"),
-        ("python -m tests.ci.simulations", "simulations"),
+        ("python -m tests.support.ci.simulations", "simulations"),
     ],
 )
 def test_a_failed_stage_fails_the_run_and_all_others_still_run(tmp_path: Path, fails: str, stage: str) -> None:
@@ -127,7 +127,9 @@ def test_an_audit_without_its_database_is_not_run(tmp_path: Path) -> None:
 
 
 def test_a_failed_exploration_ends_with_the_commands_that_repeat_it(tmp_path: Path) -> None:
-    run = run_ci(tmp_path, "explore", FAILS="python -m tests.ci.explore*", SAYS="Repeat it with: make it\nmore\n")
+    run = run_ci(
+        tmp_path, "explore", FAILS="python -m tests.support.ci.explore*", SAYS="Repeat it with: make it\nmore\n"
+    )
     assert (run.code, run.table) == (1, {"explore": "FAILED", "total": "FAILED"})
     assert "Repeat it with: make it\n\nstage " in run.output
 

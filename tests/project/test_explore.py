@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.ci import explore, plugin
 from tests.support.checkout import ROOT
+from tests.support.ci import explore, plugin
 from tests.support.waiting import CLOCK
 
 SAMPLE = """
@@ -49,7 +49,7 @@ def test_each_seed_has_its_own_cases_and_the_printed_commands_repeat_them(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    monkeypatch.setenv("PYTEST_PLUGINS", "_hypothesis_pytestplugin,tests.ci.plugin")
+    monkeypatch.setenv("PYTEST_PLUGINS", "_hypothesis_pytestplugin,tests.support.ci.plugin")
     Path("test_sample.py").write_text(SAMPLE)
     Path("literals.py").write_text("NAMES = ['ada', 'grace']")
     jobs = [explore.Job("sample", explore.PYTEST)]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.runtime.cli.commands import Sixfold, read_until
+from tests.framework.cli.commands import Sixfold, read_until
 from tests.support import forked, leftovers
 from tests.support.timeouts import HANG_TIMEOUT_S
 

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.ci import scheduling, times
 from tests.support.checkout import ROOT
+from tests.support.ci import scheduling, times
 
 BUSY = """
 import os, subprocess, sys
@@ -40,7 +40,7 @@ def run_files(directory: Path, files: dict[str, str], *options: str) -> str:
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    environment["PYTEST_PLUGINS"] = "xdist.plugin,tests.ci.plugin,tests.ci.scheduling"
+    environment["PYTEST_PLUGINS"] = "xdist.plugin,tests.support.ci.plugin,tests.support.ci.scheduling"
     command = [sys.executable, "-m", "pytest", "--verbose", "--dist=loadgroup", "--no-loadscope-reorder", *options]
     return subprocess.check_output(command, cwd=directory, env=environment, text=True)
 
@@ -57,7 +57,7 @@ def test_the_cpu_time_of_a_file_includes_its_children_and_daemons(tmp_path: Path
 def test_clusters_and_tests_on_the_shared_broker_each_get_one_process_and_the_longest_come_first(
     tmp_path: Path,
 ) -> None:
-    names = ["tests/test_a.py", "tests/test_b.py", "tests/faults/test_c.py", "tests/functions/mysql/test_d.py"]
+    names = ["tests/test_a.py", "tests/test_b.py", "tests/models/faults/test_c.py", "tests/cloud/mysql/test_d.py"]
     output = run_files(tmp_path, dict.fromkeys(names, PLAIN), "-n2")
     tests: dict[str, list[str]] = {}
     for process, test in re.findall(r"\[(gw\d)\] .*PASSED \S+/test_(\w\.py::\w+)", output):

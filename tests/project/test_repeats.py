@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.ci import repeats
 from tests.support.checkout import ROOT
+from tests.support.ci import repeats
 
 pytestmark = pytest.mark.slow
 
@@ -77,7 +77,7 @@ def run_sample(directory: Path, *options: str) -> int:
     (directory / "pytest.ini").write_text("[pytest]\nmarkers =\n slow\n integrity\n")
     (directory / "test_sample.py").write_text(SAMPLE)
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "CI": "true"}
-    environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin,tests.ci.plugin"}
+    environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin,tests.support.ci.plugin"}
     command = [sys.executable, "-m", "pytest", "--repeat-failed=failures", *options]
     return subprocess.run(command, cwd=directory, env=environment, check=False).returncode
 

@@ -17,9 +17,11 @@ from sixfold.testing import simulation
 TESTS = Path(__file__).parents[1]
 GUARD_S_MIN = 5
 """A shorter timeout is expected to expire. A longer one guards against a hang."""
-VIRTUAL_TIME = ("models/", "simulation/", "runtime/workflows/", "runtime/test_simulation.py", "support/travel_app.py")
+VIRTUAL_TIME = ("models/", "framework/workflows/", "framework/test_simulation.py", "support/travel_app.py")
 """Simulations, and workflows whose timeouts are the subject of a test."""
-HANDLERS = ("runtime/aws_lambda/invoked_app.py", "support/lambda_handlers.py")
+REAL_TIME = ("models/delivery/", "models/faults/", "models/fuzz/", "models/mysql/", "models/retries/")
+"""The simulations that use the real clock. No exemption applies to them."""
+HANDLERS = ("framework/aws_lambda/invoked_app.py", "support/lambda_handlers.py")
 """Handlers that block until a test releases them."""
 
 
@@ -27,7 +29,8 @@ def find_lines(keywords: str, is_match: Callable[[ast.AST], bool], *, exempt: tu
     """Returns the places of matching nodes. Only parses files that match the pattern `keywords`."""
     places = []
     for name, text in read_sources().items():
-        if not name.startswith(exempt) and re.search(keywords, text):
+        is_exempt = name.startswith(exempt) and not name.startswith(REAL_TIME)
+        if not is_exempt and re.search(keywords, text):
             nodes = filter(is_match, ast.walk(ast.parse(text)))
             places += [f"tests/{name}:{getattr(node, 'lineno', 0)}" for node in nodes]
     return places

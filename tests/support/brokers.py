@@ -21,7 +21,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 from sixfold.bus.kafka.client import aiokafka_internals
 from sixfold.testing.containers import KAFKA_IMAGE, KafkaContainer
 
-LOCAL = Path(__file__).parent.parent / "kafka" / "local"
+LOCAL = Path(__file__).parent / "kafka" / "local"
 START_TIMEOUT_S = 300
 """The first start may have to download the jars or the image."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.functions.git.git_client import Git
+from tests.cloud.git.git_client import Git
 
 ROOT = Path(__file__).parents[2]
 SERVICE = Path("examples") / "05-web-service"

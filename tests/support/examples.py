@@ -7,7 +7,7 @@ import os
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
-from tests.ci import plugin
+from tests.support.ci import plugin
 
 FACTOR = int(os.environ.get("SIXFOLD_TEST_EXAMPLES_FACTOR", "1"))
 SEED = plugin.read_seed()

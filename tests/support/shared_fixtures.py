@@ -4,7 +4,7 @@ A failed test may leave a shared database, cluster or system with stopped proces
 module would fail too, and hide the cause.
 
 A test that passes may still leave a recovery running. So tests that kill processes use a fixture with function scope,
-which waits until the shared one is healthy. `shop` in `tests/functions/mysql/conftest.py` is an example.
+which waits until the shared one is healthy. `shop` in `tests/cloud/mysql/conftest.py` is an example.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.runtime.cli.commands import Sixfold
+from tests.framework.cli.commands import Sixfold
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 

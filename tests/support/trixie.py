@@ -1,6 +1,6 @@
 """MariaDB 11.8 from Debian 13 (trixie) for tests on an older Debian. Nothing is installed, and root is not needed.
 
-    PATH=$(.venv/bin/python -m tests.support.trixie):$PATH .venv/bin/pytest tests/functions/mysql
+    PATH=$(.venv/bin/python -m tests.support.trixie):$PATH .venv/bin/pytest tests/cloud/mysql
 
 The packages come from the mirror in the machine's apt sources, and apt checks their signatures. The programs need a
 newer C library, so they are patched to use the loader and the libraries that are unpacked next to them.

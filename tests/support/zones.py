@@ -8,7 +8,7 @@
         zones.cut("a")
 
 A zone that is cut off or destroyed drops packets. A killed process on loopback would reject them immediately.
-All of it is in namespaces that end with this process. They need root: see `tests.faults.cell.unavailable_reason`.
+All of it is in namespaces that end with this process. They need root: see `tests.models.faults.cell.unavailable_reason`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.faults.cell import ip
+from tests.models.faults.cell import ip
 from tests.support import brokers
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.tree import COMMAND_TIMEOUT_S

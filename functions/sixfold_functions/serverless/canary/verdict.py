@@ -2,7 +2,7 @@
 
 The two versions handle different partitions, with different traffic. So the rules compare rates, and ask for evidence
 that equal versions would hardly ever show. A delay alone is no evidence: a hot partition, an old backlog and a restore
-of tables cause one too. `tests/serverless/test_verdict.py` simulates these cases.
+of tables cause one too. `tests/cloud/serverless/test_verdict.py` simulates these cases.
 """
 
 from __future__ import annotations

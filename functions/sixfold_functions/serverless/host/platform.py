@@ -1,6 +1,6 @@
 """What releases need from the place where functions run: one machine (`local.py`), or Kubernetes.
 
-All decisions are made elsewhere, for both. `tests/serverless/contract.py` has the contract.
+All decisions are made elsewhere, for both. `tests/cloud/serverless/contract.py` has the contract.
 """
 
 from __future__ import annotations

@@ -1,0 +1,243 @@
+"""Snapshots, restores and clones of a real database."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.cloud.mysql import databases
+from tests.cloud.mysql.databases import Database
+from tests.framework.cli.commands import Sixfold
+from tests.support.pages import ROOT, Page
+from tests.support.tree import start_detached
+from tests.support.waiting import eventually_sync
+
+from sixfold import clock, times
+from sixfold.bus import open_bus
+from sixfold.catalog import load_catalog
+from sixfold.files import private_files
+from sixfold.process import Process
+from sixfold_functions.mysql.backup import snapshots
+from sixfold_functions.mysql.replication import binlog
+from sixfold_functions.shared import debian
+from sixfold_functions.shared.root_key import unseal_secrets
+from sixfold_functions.volume import client as volumes
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+ROWS = "SELECT id FROM orders ORDER BY id"
+
+
+@pytest.fixture(scope="module")
+def shared_shop(sixfold: Sixfold) -> Database:
+    shop = databases.up(sixfold, "shop", "--replicas", "0")
+    shop.run("CREATE TABLE orders (id SERIAL PRIMARY KEY, body LONGBLOB)")
+    return shop
+
+
+def insert_order(database: Database, body: str = "'confidential'") -> list[tuple[Any, ...]]:
+    """Inserts a row. Returns the ids of all."""
+    return database.run(f"INSERT INTO orders (body) VALUES ({body})", ROWS)
+
+
+def take_snapshot(database: Database) -> dict[str, Any]:
+    """Runs a check. Returns the newest snapshot, which must have the last transaction."""
+    database.wait_until_synced()  # a comparison of the servers commits too
+    last = database.run("SELECT @@gtid_binlog_pos")[0][0]
+    eventually_sync(
+        lambda: database.sixfold.json("mysql", "snapshot", database.name)["check"]["gtid"] == last, "checked"
+    )
+    newest: dict[str, Any] = database.sixfold.json("mysql", "list-backups", database.name)["snapshots"][-1]
+    assert newest["gtid"] == last
+    return newest
+
+
+@contextlib.contextmanager
+def derived_database(sixfold: Sixfold, verb: str, new: str, source: str, *args: str) -> Iterator[Database]:
+    port = databases.free_port()
+    yield Database(sixfold, sixfold.json("mysql", verb, new, "--from", source, "--replicas=0", "--port", port, *args))
+    sixfold.run_ok("mysql", "delete", new, "--yes")
+
+
+def forget_local_snapshots(sixfold: Sixfold) -> None:
+    for directory in sixfold.data_dir.glob("mysql/*/snapshot-*"):
+        shutil.rmtree(directory)
+
+
+@pytest.mark.integrity
+def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold: Sixfold, shop: Database) -> None:
+    def moment() -> str:
+        at_ms = clock.now_ms(clock.SystemClock())
+        eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > at_ms, "the clock goes on")
+        return times.format_time(at_ms)
+
+    states = [(insert_order(shop), moment())]  # before the first snapshot
+    insert_order(shop, "REPEAT('confidential', 500000)")
+    take_snapshot(shop)
+    states.append((insert_order(shop), moment()))
+    insert_order(shop)
+    forget_local_snapshots(sixfold)
+    for rows, at in states:
+        with derived_database(sixfold, "restore", "past", "shop", "--to", at) as past:
+            assert past.run(ROWS) == rows
+            assert len(insert_order(past)) == len(rows) + 1
+    assert not set(databases.files_with(b"confidential", sixfold.data_dir / "backups"))
+
+
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [
+        ("restore new --from shop --to 2020-01-01T00:00:00Z", "expected a time from"),
+        ("restore new --from shop --to 2999-01-01T00:00:00Z", "expected a time from"),
+        ("restore new --from shop --to yesterday", "is not a time"),
+        ("restore shop --from shop", "expected another name"),
+        ("clone new --from shpo", "shop"),
+        ("clone ../new --from shop", "lower-case letter"),
+    ],
+)
+def test_an_invalid_request_creates_nothing(sixfold: Sixfold, shop: Database, args: str, message: str) -> None:
+    assert message in " ".join(sixfold.run_failing("mysql", *args.split(), code=2).split())
+    assert not list(sixfold.data_dir.glob("*/*-new"))
+
+
+@pytest.mark.integrity
+def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_files(
+    sixfold: Sixfold, shop: Database
+) -> None:
+    take_snapshot(shop)
+    sixfold.run_ok("stop", "mysql.backup.shop")  # the command must not depend on the pace of the service
+    rows = insert_order(shop)
+    with derived_database(sixfold, "clone", "twin", "shop") as twin:
+        sixfold.run_ok("start", "mysql.backup.shop")
+        assert twin.run(ROWS) == rows
+        twin.run("DELETE FROM orders")
+        assert insert_order(shop)[:-1] == rows
+        assert len(rows := insert_order(twin)) == 1
+        at_ms = clock.now_ms(clock.SystemClock())
+        eventually_sync(
+            lambda: sixfold.json("mysql", "list-backups", "twin")["latest_ms"] > at_ms, "the backup has the row"
+        )
+        names = [process["name"] for process in sixfold.json("status")["processes"] if ".twin" in process["name"]]
+        sixfold.run_ok("stop", *names)
+        for directory in ("mysql/twin", "volume/mysql-twin"):
+            shutil.rmtree(sixfold.data_dir / directory)
+        forget_local_snapshots(sixfold)
+        with derived_database(sixfold, "restore", "found", "twin") as recovered:
+            assert recovered.run(ROWS) == rows
+            rows = insert_order(recovered)
+    assert "is deleted" in sixfold.run_failing("mysql", "clone", "again", "--from", "found", code=2)
+    with derived_database(sixfold, "restore", "again", "found") as again:
+        assert again.run(ROWS) == rows
+        # Its copies have no log before the snapshot, as after a trim. A new replica must start with the store.
+        assert sixfold.run("volume", "read", "--volume", "mysql-again", "--from", "1", "--count", "1").returncode
+        sixfold.run_ok("mysql", "create", "again", "--replicas", "1")
+        assert again.run(ROWS, port=again.wait_until_synced()["b"]["port"]) == rows
+
+
+@pytest.mark.long
+@pytest.mark.integrity
+def test_a_check_replaces_a_damaged_snapshot_and_reports_a_damaged_log(sixfold: Sixfold, shop: Database) -> None:
+    insert_order(shop)
+    damaged = take_snapshot(shop)
+    part = max(sixfold.data_dir.glob("backups/mysql-shop/parts/*/000001"))
+    part.write_bytes(part.read_bytes()[:-1])
+    assert take_snapshot(shop)["lsn"] == damaged["lsn"]
+    assert not part.exists()
+    sixfold.run_ok("stop", *(helpers := ("mysql.backup.shop", "mysql.storage.shop")))  # they would repair the log
+    log = {path: path.read_bytes() for path in sixfold.data_dir.glob("backups/mysql-shop/redo/*/*")}
+    try:
+        for path, content in log.items():
+            path.write_bytes(bytes(len(content)))
+        assert "the check of shop failed" in sixfold.run_failing("mysql", "snapshot", "shop", code=1)
+        assert "failed" in sixfold.run_ok("mysql", "status", "shop")
+    finally:
+        for path, content in log.items():
+            path.write_bytes(content)
+        sixfold.run_ok("start", *helpers)
+
+
+def test_the_service_takes_snapshots_and_thins_them(sixfold: Sixfold, shop: Database) -> None:
+    def wait_for_check() -> str:
+        insert_order(shop)
+        shop.wait_until_synced()
+        last: str = shop.run("SELECT @@gtid_binlog_pos")[0][0]
+        eventually_sync(
+            lambda: (sixfold.json("mysql", "list-backups", "shop")["check"] or {}).get("gtid") == last, "a check"
+        )
+        return last
+
+    assert sixfold.json("mysql", "retain", "shop", "--snapshot-every-s", "1", "--days", "3")["retention_days"] == 3
+    gtids = [wait_for_check(), wait_for_check()]
+    for _ in range(3):  # the first one of an hour stays
+        gtids.append(wait_for_check())
+        retained = {
+            stored_snapshot["gtid"] for stored_snapshot in sixfold.json("mysql", "list-backups", "shop")["snapshots"]
+        }
+        if set(gtids) - retained:
+            break
+    assert set(gtids[-2:]) <= retained
+    assert set(gtids) - retained
+    sixfold.run_ok("mysql", "retain", "shop", "--snapshot-every-s", "3600")
+
+
+def test_the_commands_of_the_documentation_work(sixfold: Sixfold, shop: Database) -> None:
+    blocks = Page(ROOT / "docs/services/mysql-backup.md").blocks
+    script = "".join(block.text for block in blocks if block.kind == "bash")
+    script = re.sub("--from shop", lambda match: f"{match[0]} --port {databases.free_port()}", script)
+    assert "before has what shop had at" in databases.shell(sixfold, script)
+
+
+@pytest.mark.long
+@pytest.mark.integrity
+def test_a_clean_stop_backs_up_the_last_commit(mariadb: debian.Programs, tmp_path: Path) -> None:
+    with databases.system(tmp_path) as stopped:
+        shop = databases.up(stopped, "shop")
+        [(last,)] = shop.run("CREATE TABLE orders (id INT)", "INSERT INTO orders VALUES (1)", "SELECT @@last_gtid")
+
+    async def read_end() -> snapshots.LogPosition | None:
+        async with open_bus("embedded:", data_dir=stopped.data_dir) as bus:
+            process = Process(name="test", data_dir=stopped.data_dir, registry=load_catalog().registry, bus=bus)
+            return await snapshots.read_end_position(volumes.Backup(process, "mysql-shop"))
+
+    end = asyncio.run(read_end())
+    assert end is not None
+    assert end.gtid.sequence >= binlog.parse_gtid(last).sequence
+
+
+@pytest.mark.long
+@pytest.mark.integrity
+def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debian.Programs, tmp_path: Path) -> None:
+    store = str(tmp_path / "store")
+    passphrase = tmp_path / "passphrase"
+    private_files.write_new(passphrase, b"correct horse battery staple")
+    with databases.system(tmp_path, "--only", "mysql,backup") as lost:
+        shop = databases.up(lost, "shop", "--replicas", "0")
+        shop.run("CREATE TABLE orders (id SERIAL PRIMARY KEY, body LONGBLOB)")
+        insert_order(shop)
+        take_snapshot(shop)
+        lost.run_ok("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", str(passphrase))
+        lost.run_ok("backup", "start", store)
+        expected = insert_order(shop)
+        at_ms = clock.now_ms(clock.SystemClock())
+
+        def has_all() -> bool:
+            stdout = lost.run("backup", "status", "--json").stdout
+            return bool(stdout and json.loads(stdout)["latest_ms"] > at_ms)
+
+        eventually_sync(has_all, "the backup has the last commit")
+    shutil.rmtree(lost.data_dir)
+    lost.run_ok("backup", "restore", store, "--passphrase-file", str(passphrase))
+    try:
+        start_detached(lost, *databases.UP_OPTIONS, "--only", "mysql,backup")
+        shop = Database(lost, lost.json("mysql", "create", "shop"))
+        assert shop.run(ROWS) == expected
+        assert len(insert_order(shop)) == len(expected) + 1
+    finally:
+        lost.spawn("down")
+        unseal_secrets.drop(lost.data_dir)

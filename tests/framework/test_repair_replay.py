@@ -1,0 +1,370 @@
+"""How `tables repair` replays: after imports, from a preview, and with code that needs more than its events."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import datetime
+import email.utils
+import os
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from tests.framework.test_repair import Fee, Incident, Pay, open_incident
+from tests.framework.test_table_files import import_lines
+from tests.support.waiting import deliver
+
+from sixfold import Context, Event, errors, function
+from sixfold.devtools.repair import outputs, session, unstable_calls
+from sixfold.operations.tables import imported_keys, kept_exports, writer
+from sixfold.testing import Harness, ManualClock
+from sixfold.worker import pause
+
+pytestmark = pytest.mark.integrity
+
+
+async def change_row(incident: Incident, directory: Path, key: str, **fields: Any) -> list[str]:
+    """Returns the warnings of the import."""
+    await incident.harness.stop()
+    row = {"table": "totals", "key": key, **fields}
+    plan = await import_lines(incident.harness.bus, incident.function, directory, [row], incident.clock)
+    incident.clock.advance(1)
+    incident.harness.start()
+    return plan.warnings
+
+
+async def test_imported_keys_keep_their_rows_timers_and_outputs_and_the_others_are_corrected(tmp_path: Path) -> None:
+    async def copy_total(pay: Pay, ctx: Context, factor: int) -> None:
+        fee = Fee(account=pay.account, cents=await ctx.table("totals").get(pay.account, 0))
+        ctx.table("other").put(f"{pay.account}/copy", fee.cents)
+        ctx.emit(fee)
+        ctx.schedule(datetime.timedelta(days=1), fee, name=pay.account)
+        ctx.schedule(datetime.timedelta(days=2), fee)
+
+    async with open_incident(copy_total) as incident:
+        await deliver(incident.harness, Pay(account="bob"), Pay(account="eve"), Pay(account="joe"))
+        await change_row(incident, tmp_path, "bob", value=50)
+        await change_row(incident, tmp_path, "eve", delete=True)
+        await deliver(incident.harness, Pay(account="bob"))
+        for _ in range(2):
+            report = await incident.repair()
+            assert await incident.read() == {"ada": 2, "bob": 52, "joe": 1}
+        assert await incident.read("other") == {"ada/copy": 2, "bob/copy": 52, "eve/copy": 2, "joe/copy": 1}
+        assert {output.sent["data"]["account"] for output in report.outputs if output.sent} == {"ada", "joe"}
+        assert [warning for warning in report.warnings if "left alone: 9 differ" in warning] == report.warnings
+
+        sent_count = len(await incident.harness.emitted(Fee))
+        incident.harness.start()
+        await incident.harness.advance(datetime.timedelta(days=3))
+        fired = {(fee.account, fee.cents) for fee in (await incident.harness.emitted(Fee))[sent_count:]}
+        assert fired == {("ada", 1), ("ada", 2), ("bob", 2), ("bob", 52), ("eve", 2), ("joe", 1)}
+
+
+async def test_an_export_from_after_an_import_repairs_its_keys(tmp_path: Path) -> None:
+    async with open_incident() as incident:
+        await change_row(incident, tmp_path, "ada", value=50)
+        await incident.export("later")
+        await deliver(incident.harness, Pay())
+        await change_row(incident, tmp_path, "bob", value=7)
+        await incident.repair("later")
+        assert await incident.read() == {"ada": 51, "bob": 7}
+
+
+@pytest.mark.parametrize("case", ["shared", "many"])
+async def test_an_import_that_a_repair_cannot_leave_alone_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    async with open_incident() as incident:
+        assert not await change_row(incident, tmp_path, "bob", value=1)
+        if case == "shared":
+            incident.function = dataclasses.replace(incident.function, shared_tables=("totals",))
+        else:
+            monkeypatch.setattr(imported_keys, "KEYS_MAX", 1)
+        (warning,) = await change_row(incident, tmp_path, "ada", value=50)
+        assert "cannot use an export from before this import" in warning
+        await change_row(incident, tmp_path, "eve", value=1)
+        with pytest.raises(errors.UsageError, match="would undo `sixfold tables import"):
+            await incident.repair()
+
+
+async def test_an_event_without_a_key_may_have_read_an_imported_row(tmp_path: Path) -> None:
+    class Counted(Event, partitions=1):
+        pass
+
+    @function(on=Counted, tables="totals", ordering="partition")
+    async def total(event: Counted, ctx: Context) -> None:
+        ctx.table("totals").put("copy", await ctx.table("totals").get("ada", 0))
+
+    clock = ManualClock()
+    async with Harness(total, clock=clock) as harness:
+        incident = Incident(harness, total, clock)
+        await deliver(harness, Counted())
+        await incident.export("export")
+        await change_row(incident, tmp_path, "ada", value=50)
+        await deliver(harness, Counted())
+        with pytest.raises(errors.UsageError, match="has no key"):
+            await incident.repair()
+
+
+async def test_apply_replays_only_the_events_since_the_preview() -> None:
+    accounts = []
+
+    async def charge(pay: Pay, ctx: Context, factor: int) -> None:
+        accounts.append(pay.account)
+        ctx.emit(Fee(account=pay.account, cents=factor))
+
+    async with open_incident(charge) as incident:
+        await incident.repair(apply=False)
+        path = kept_exports.get_replay_path(incident.harness.data_dir, "total")
+        assert path.stat().st_mode & 0o077 == 0
+        incident.factor = 2
+        incident.harness.start()
+        await deliver(incident.harness, Pay(account="bob"))
+        accounts.clear()
+        report = await incident.repair()
+        assert accounts == ["bob", "bob"]
+        assert (report.events, len(report.outputs)) == (2, 2)
+        assert await incident.read() == {"ada": 2, "bob": 1}
+        assert not path.exists()
+
+
+@pytest.mark.parametrize("case", ["export", "import", "damage"])
+async def test_apply_does_not_continue_from_a_preview_of_something_else(tmp_path: Path, case: str) -> None:
+    async def charge(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.emit(Fee(cents=factor))
+
+    async with open_incident(charge) as incident:
+        await incident.export("later")
+        await incident.repair("later" if case == "export" else "export", apply=False)
+        if case == "import":
+            await change_row(incident, tmp_path, "ada", value=2)
+        if case == "damage":
+            kept_exports.get_replay_path(incident.harness.data_dir, "total").write_text("no database" * 100)
+        assert len((await incident.repair()).outputs) == (case != "import")
+        assert await incident.read() == {"ada": 2}
+
+
+async def test_right_outputs_are_not_decoded() -> None:
+    async def charge(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.emit(Fee(account=pay.account, cents=factor if pay.account == "ada" else 1))
+
+    async with open_incident(charge) as incident:
+        await deliver(incident.harness, *(Pay(account=str(number)) for number in range(200)))
+        with mock.patch.object(outputs.Outputs, "describe", autospec=True, side_effect=outputs.Outputs.describe) as spy:
+            assert len((await incident.repair()).outputs) == 1
+        assert spy.call_count < 30
+
+
+async def test_a_long_pause_needs_the_users_own_pause() -> None:
+    event_ids: set[str] = set()
+
+    async def add_traffic(pay: Pay, ctx: Context, factor: int) -> None:
+        """The worker handles another event while each replay needs a minute for this one."""
+        if isinstance(ctx.clock, ManualClock):
+            return
+        incident.clock.advance(session.PAUSE_S_MAX)
+        if ctx.event_id not in event_ids and not await pause.read(bus, "total"):
+            event_ids.add(ctx.event_id)
+            await deliver(incident.harness, Pay())
+
+    async with open_incident(add_traffic) as incident:
+        bus = incident.harness.bus
+        incident.factor = 1
+        path = incident.harness.data_dir / "export"
+        with pytest.raises(errors.UsageError, match="would be paused for about 120 s"):
+            await session.repair(
+                incident.harness.process, incident.function, path, apply=True, on_report=print, force=True
+            )
+        assert await pause.read(bus, "total") is None
+        await incident.harness.stop()
+        await pause.pause(bus, "total", incident.clock)
+        assert (await incident.repair(force=True)).corrected_rows == 1
+
+
+@pytest.mark.parametrize("is_paused_by_user", [False, True])
+async def test_the_repetition_of_a_killed_repair_ends_only_its_own_pause(*, is_paused_by_user: bool) -> None:
+    async with open_incident() as incident:
+        bus = incident.harness.bus
+        with (
+            mock.patch.object(session._Session, "write", side_effect=OSError("killed")),
+            mock.patch.object(writer.Interruption, "__aexit__", return_value=None),
+            pytest.raises(OSError, match="killed"),
+        ):
+            await incident.repair()
+        assert await pause.read(bus, "total") is not None
+        if is_paused_by_user:
+            await pause.pause(bus, "total", incident.clock)
+        await incident.repair()
+        assert (await pause.read(bus, "total") is not None) == is_paused_by_user
+
+
+async def test_a_handler_that_reads_the_environment_needs_force() -> None:
+    async def read_fee(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.table("other").put(pay.account, await asyncio.to_thread(lambda: os.getenv("FEE", "0")))
+
+    async with open_incident(read_fee) as incident:
+        with pytest.raises(errors.UsageError, match=f"reads FEE from this shell's environment at {__file__}"):
+            await incident.repair()
+        assert await incident.read() == {"ada": 3}
+        assert (await incident.repair(force=True)).corrected_rows == 1
+
+
+async def test_resources_are_opened_only_with_force() -> None:
+    calls: list[str] = []
+
+    def open_metrics() -> list[str]:
+        return calls
+
+    async with open_incident() as incident:
+        handler = incident.function.handler
+
+        async def count_and_handle(pay: Pay, ctx: Context) -> None:
+            (await ctx.resource(open_metrics)).append(pay.account)
+            await handler(pay, ctx)
+
+        incident.function = dataclasses.replace(incident.function, handler=count_and_handle, resources=(open_metrics,))
+        with pytest.raises(errors.UsageError, match=r"has resources.* add --force"):
+            await incident.repair()
+        assert not calls
+        await incident.repair(force=True)
+        assert await incident.read() == {"ada": 2}
+
+
+async def test_a_handler_that_hangs_ends_the_repair() -> None:
+    async def hang(pay: Pay, ctx: Context) -> None:
+        await asyncio.Event().wait()
+
+    async with open_incident() as incident:
+        incident.function = dataclasses.replace(incident.function, handler=hang, timeout_s=0.01)
+        with pytest.raises(errors.UsageError, match=r"fails for pay:0:1: .*timeout_s=0.01"):
+            await incident.repair()
+
+
+async def test_partitions_are_replayed_side_by_side() -> None:
+    class Visited(Event, key="account", partitions=2):
+        account: str
+
+    partitions: set[int] = set()
+    has_both = asyncio.Event()
+
+    @function(on=Visited, tables="totals", ordering="partition", concurrency=2)
+    async def total(event: Visited, ctx: Context) -> None:
+        if incident.factor == 1:
+            partitions.add(ctx.record.partition)
+            if len(partitions) == 2:
+                has_both.set()
+            await has_both.wait()
+        ctx.table("totals").put(event.account, incident.factor)
+
+    clock = ManualClock()
+    async with Harness(total, clock=clock) as harness:
+        incident = Incident(harness, total, clock, factor=2)
+        visits = [Visited(account=str(number)) for number in range(10)]
+        await deliver(harness, *visits)
+        await incident.export("export")
+        await deliver(harness, *visits)
+        assert (await incident.repair()).corrected_rows == 10
+
+
+class Stamp(Event):
+    def format(self) -> float:
+        return time.time()  # noqa: TID251 (the mistake under test)
+
+
+FORMATTERS = {"date": email.utils.formatdate}
+
+
+async def use_nothing(pay: Pay, ctx: Context) -> None:
+    ctx.emit(Fee(cents=len(pay.account), account=str(datetime.timedelta(days=1))))
+
+
+async def use_library(pay: Pay, ctx: Context) -> None:
+    email.utils.formatdate()
+
+
+async def use_method(pay: Pay, ctx: Context) -> None:
+    Stamp().format()
+
+
+async def use_table_of_functions(pay: Pay, ctx: Context) -> None:
+    FORMATTERS[pay.account]()
+
+
+async def use_import(pay: Pay, ctx: Context) -> None:
+    import calendar
+
+    calendar.isleap(1)
+
+
+@pytest.mark.parametrize("handler", [use_nothing, use_library, use_method, use_table_of_functions, use_import])
+def test_each_call_is_profiled_if_the_code_cannot_be_read_completely(handler: Any) -> None:
+    calls = unstable_calls.UnstableCalls(function(on=Pay, emits=Fee, tables="rows")(handler))
+    is_sampled = not all(calls.is_due() for _ in range(2 * unstable_calls.WATCHED_CALLS))
+    assert is_sampled == (handler is use_nothing)
+
+
+@contextlib.contextmanager
+def use_time_zone(name: str) -> Iterator[None]:
+    try:
+        with mock.patch.dict(os.environ, TZ=name):
+            time.tzset()
+            yield
+    finally:
+        time.tzset()
+
+
+async def test_another_time_zone_than_that_of_the_workers_needs_force() -> None:
+    with use_time_zone("EST5EDT"):
+        async with open_incident() as incident:
+            with use_time_zone("UTC"), pytest.raises(errors.UsageError, match=r"time zone UTC, .* EST/EDT .*set TZ"):
+                await incident.repair()
+            assert await incident.read() == {"ada": 3}
+            assert (await incident.repair()).corrected_rows == 1
+
+
+async def test_a_handler_that_calls_hash_needs_force() -> None:
+    async def shard(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.table("other").put(pay.account, hash(pay.account) % 2)
+
+    async with open_incident(shard) as incident:
+        with pytest.raises(errors.UsageError, match=r"calls hash\(\)"):
+            await incident.repair()
+
+
+@pytest.mark.parametrize(("right", "wrong"), [(None, "nobody"), ("ada", None), ("ada", "bob")])
+async def test_a_change_of_the_filter_of_copied_events_is_not_repaired_silently(
+    tmp_path: Path, right: str | None, wrong: str | None
+) -> None:
+    """The replay reads the copies, which the filter of their time has selected."""
+    clock = ManualClock()
+
+    @contextlib.asynccontextmanager
+    async def deploy(account: str | None) -> AsyncIterator[Incident]:
+        patterns = [{"value": {"account": [account]}}] if account else []
+
+        @function(on="payments", tables="totals", key_by="account", filter=patterns)
+        async def total(pay: dict[str, Any], ctx: Context) -> None:
+            ctx.table("totals").put(ctx.key, await ctx.table("totals").get(ctx.key, 0) + 1)
+
+        async with Harness(total, clock=clock, data_dir=tmp_path) as harness:
+            await harness.publish({"account": "ada"}, {"account": "bob"}, topic="payments")
+            await harness.advance(datetime.timedelta(minutes=1))
+            yield Incident(harness, total, clock)
+
+    async with deploy(right) as incident:
+        await incident.export("before")
+    async with deploy(wrong):
+        pass
+    async with deploy(right) as incident:
+        await incident.export("after")
+        with pytest.raises(errors.UsageError, match=r"filter=.* since the export"):
+            await incident.repair("before")
+        (warning,) = (await incident.repair("before", force=True)).warnings
+        assert "filter=" in warning
+    async with deploy(right) as incident:
+        assert not (await incident.repair("after")).warnings
