@@ -19,7 +19,7 @@ from sixfold import tracebacks
 
 EXEMPT_PACKAGES = ("sixfold", "asyncio", "logging", "structlog", "importlib", "_frozen_importlib", "opentelemetry")
 """What these read does not reach a row."""
-_EXEMPT_READERS = (*EXEMPT_PACKAGES, "sixfold_events", "pydantic")
+EXEMPT_READERS = (*EXEMPT_PACKAGES, "sixfold_events", "pydantic")
 
 
 class Import(NamedTuple):
@@ -47,7 +47,7 @@ def record(module: str) -> Iterator[None]:
         yield
     loaded = {name: value for name, value in sys.modules.copy().items() if value is not earlier.get(name)}
     paths = {name: inspect.getattr_static(value, "__file__", None) for name, value in loaded.items()}  # it may be lazy
-    own_paths = {name: Path(path) for name, path in paths.items() if path and _is_own(module, name, path)}
+    own_paths = {name: Path(path) for name, path in paths.items() if path and is_own(module, name, path)}
     digests = sorted(hashlib.sha256(path.read_bytes()).digest() for path in own_paths.values() if path.is_file())
     _imports.update(dict.fromkeys(own_paths, Import(hashlib.sha256(b"".join(digests)).hexdigest()[:16], reads)))
 
@@ -59,9 +59,9 @@ def watch_environment(module: str, reads: MutableMapping[str, str]) -> Iterator[
     def note(variable: str) -> None:
         for frame, line in traceback.walk_stack(sys._getframe(2)):  # noqa: SLF001 (documented)
             name = str(frame.f_globals.get("__name__"))
-            if name.partition(".")[0] in _EXEMPT_READERS:
+            if name.partition(".")[0] in EXEMPT_READERS:
                 return
-            if _is_own(module, name, frame.f_code.co_filename):
+            if is_own(module, name, frame.f_code.co_filename):
                 reads.setdefault(f"{frame.f_code.co_filename}:{line}", variable)
                 return
 
@@ -92,7 +92,8 @@ class _WatchedEnvironment(_Environment):  # type: ignore[misc]
         return super().__iter__()
 
 
-def _is_own(application: str, module: str, path: str) -> bool:
+def is_own(application: str, module: str, path: str) -> bool:
+    """Whether `module`, whose file is `path`, is the user's code. The module `application` may be installed."""
     package = module.partition(".")[0]
     is_installed_application = package == application.partition(".")[0]
     return package != "sixfold_functions" and (is_installed_application or tracebacks.is_user_file(path))

@@ -7,20 +7,26 @@ import contextlib
 import dataclasses
 import datetime
 import email.utils
+import linecache
 import os
+import runpy
+import sqlite3
 import time
-from collections.abc import AsyncIterator, Iterator
+import zoneinfo
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import httpx
+import msgspec
 import pytest
 from tests.framework.test_repair import Fee, Incident, Pay, open_incident
 from tests.framework.test_table_files import import_lines
 from tests.support.waiting import deliver
 
 from sixfold import Context, Event, errors, function
-from sixfold.devtools.repair import outputs, session, unstable_calls
+from sixfold.devtools.repair import outputs, session, set_order, unstable_calls
 from sixfold.operations.tables import imported_keys, kept_exports, writer
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import pause
@@ -333,6 +339,129 @@ async def test_a_handler_that_calls_hash_needs_force() -> None:
 
     async with open_incident(shard) as incident:
         with pytest.raises(errors.UsageError, match=r"calls hash\(\)"):
+            await incident.repair()
+
+
+def read_in_thread(path: Path) -> Awaitable[object]:
+    return asyncio.to_thread(path.read_text)
+
+
+async def read_file(path: Path) -> None:
+    path.read_text()  # noqa: ASYNC240 (the case under test)
+
+
+async def list_directory(path: Path) -> None:
+    os.listdir(path.parent)
+
+
+async def query_database(path: Path) -> None:
+    sqlite3.connect(path.with_suffix(".db")).close()
+
+
+async def request_rate(path: Path) -> None:
+    with contextlib.suppress(httpx.ConnectError):
+        async with httpx.AsyncClient(verify=False, trust_env=False) as client:
+            await asyncio.gather(client.get("http://127.0.0.1:1"))
+
+
+async def write_log_and_read_code(path: Path) -> None:
+    with open(path.with_suffix(".log"), "a") as log:  # noqa: ASYNC230 (the case under test)
+        log.write(str(zoneinfo.ZoneInfo.no_cache("Europe/Oslo")) + linecache.updatecache(__file__)[0])
+
+
+@pytest.mark.parametrize(
+    ("read", "action"),
+    [
+        (read_file, f"reads a file at {__file__}"),
+        (read_in_thread, "reads a file in a task or a thread"),
+        (list_directory, "reads a directory"),
+        (query_database, "opens a database"),
+        (request_rate, "connects to a server"),
+        (write_log_and_read_code, None),
+    ],
+)
+async def test_a_handler_that_reads_todays_files_or_servers_needs_force(
+    tmp_path: Path, read: Callable[[Path], Awaitable[object]], action: str | None
+) -> None:
+    path = tmp_path / "rates"
+    path.write_text("1")
+
+    async def use_rate(pay: Pay, ctx: Context, factor: int) -> None:
+        await read(path)
+
+    async with open_incident(use_rate) as incident:
+        warnings = (await incident.repair(apply=False)).warnings
+        if action:
+            assert any(f"The code {action}" in warning for warning in warnings), warnings
+            with pytest.raises(errors.UsageError, match="add --force"):
+                await incident.repair()
+            assert await incident.read() == {"ada": 3}
+        assert (await incident.repair(force=bool(action))).corrected_rows == 1
+
+
+@pytest.mark.parametrize(
+    ("statement", "has_order"),
+    [
+        ("return list(set(names))", True),
+        ("return ','.join({name.lower() for name in names})", True),
+        ("return max(set(names), key=names.count)", True),
+        ("return sorted(set(names), key=len)", True),
+        ("return [tag for tag in row.tags]", True),
+        ("return next(iter(BLOCKED))", True),
+        ("seen = {*names}; return seen.pop()", True),
+        ("return sorted({*row.tags, 'new'} | set(names) - BLOCKED)", False),
+        ("return names[0] in BLOCKED or names[0] in {'a', 'b'} or row.tags <= BLOCKED", False),
+        ("row.tags.add(names[0]); return len(row.tags)", False),
+        ("return list(dict.fromkeys(row.names))", False),
+    ],
+)
+def test_code_that_can_see_the_order_of_a_set_is_found(tmp_path: Path, statement: str, *, has_order: bool) -> None:
+    path = tmp_path / "tagging.py"
+    path.write_text(
+        f"BLOCKED = {{'a', 'b'}}\ndef other(): return list(BLOCKED)\ndef handle(row, names):\n  {statement}\n"
+    )
+    names = runpy.run_path(str(path))
+    lines = set_order.list_ordered_uses(names["handle"].__code__, names, {"tags"})
+    assert set(lines) == ({4} if has_order else set())
+
+
+class Tagged(msgspec.Struct):
+    tags: set[str]
+
+    def format(self) -> str:
+        return ",".join(self.tags)
+
+
+async def test_a_method_that_uses_the_order_of_a_rows_set_needs_force() -> None:
+    async def describe(pay: Pay, ctx: Context, factor: int) -> None:
+        msgspec.convert({"tags": ["a", "b"]}, Tagged).format()
+
+    async with open_incident(describe) as incident:
+        incident.function = dataclasses.replace(incident.function, table_types={"other": Tagged})
+        (warning,) = (await incident.repair(apply=False)).warnings
+        assert f"order of a set at {__file__}:{Tagged.format.__code__.co_firstlineno + 1}." in warning
+
+
+async def test_a_list_in_another_order_needs_force_although_the_code_shows_no_set() -> None:
+    async def store_names(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.table("other").put(pay.account, {"names": ["ada", "bob"] if factor == 1 else ["bob", "ada"]})
+
+    async with open_incident(store_names) as incident:
+        with pytest.raises(errors.UsageError, match="another order than the workers did"):
+            await incident.repair()
+
+
+async def test_outputs_alone_are_not_listed_for_code_that_reads_a_file(tmp_path: Path) -> None:
+    path = tmp_path / "fee"
+    path.write_text("1")
+
+    async def charge(pay: Pay, ctx: Context, factor: int) -> None:
+        ctx.emit(Fee(cents=int(path.read_text())))
+
+    async with open_incident(charge) as incident:
+        await incident.repair(force=True)
+        path.write_text("2")
+        with pytest.raises(errors.UsageError, match=r"reads a file .* 0 rows and 1 outputs"):
             await incident.repair()
 
 

@@ -17,7 +17,7 @@ from sixfold.cli.command import Result, Verbatim, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools.repair import next_steps, session
+from sixfold.devtools.repair import next_steps, session, unstable_calls
 from sixfold.devtools.repair.corrections import LISTED_MAX
 from sixfold.operations.tables import exporting, importing, kept_exports, writer
 from sixfold.process import Process, tune_gc, tune_gc_for_backlog
@@ -214,7 +214,6 @@ async def import_state(
 @command(app, "repair")
 async def repair_state(
     ctx: typer.Context,
-    process: Process,
     function: FunctionArgument,
     file: Annotated[
         Path | None, typer.Argument(help="An export from before the bug. Omit it to list the kept ones.")
@@ -228,7 +227,7 @@ async def repair_state(
         bool,
         typer.Option(
             "--force",
-            help="Accept resources, reads of the clock or the environment, workers with other code, and old rows that "
+            help="Accept resources, code that depends on more than its events, workers with other code, and old rows that "
             "cannot be saved.",
         ),
     ] = False,
@@ -242,39 +241,45 @@ async def repair_state(
 
     Example:  sixfold --app app.py tables repair bill bill.jsonl --allow-side-effects --apply
     """
-    _check_not_service(ctx, function)
-    if file is None:
-        names = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
-        raise errors.UsageError(f"expected the last export from before the bug as FILE; the data directory has {names}")
-    catalog = base.get_catalog(ctx)
-    declared = base.get_function(ctx, function)
-    session.check_function(declared, force=force)
-    if not allow_side_effects:
-        raise errors.UsageError(
-            "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "
-            "its own requests and files are real. Check that they may happen again, and add --allow-side-effects"
-        )
-    neighbors: dict[str, AnyFunction] = {}
-    for application in await released.list_applications(process, catalog):
-        neighbors |= {neighbor.name: neighbor for neighbor in application.load_functions()}
-        if function in application.function_names and application.has_open_release:
+    import_reads = set().union(*map(unstable_calls.watch_import, base.get_settings(ctx).apps))
+    async with base.process(ctx) as process:
+        _check_not_service(ctx, function)
+        if file is None:
+            names = ", ".join(map(str, kept_exports.list_paths(process.data_dir, function))) or "none"
             raise errors.UsageError(
-                f"a release of {application.name} is open, so the bug may still run; wait for its end"
+                f"expected the last export from before the bug as FILE; the data directory has {names}"
             )
-    process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
-    tune_gc()
-    tune_gc_for_backlog()
-    reports = []
+        catalog = base.get_catalog(ctx)
+        declared = base.get_function(ctx, function)
+        session.check_function(declared, force=force)
+        if not allow_side_effects:
+            raise errors.UsageError(
+                "a repair calls the handler twice for each event, also without --apply. Its emits and timers are not sent, but "
+                "its own requests and files are real. Check that they may happen again, and add --allow-side-effects"
+            )
+        neighbors: dict[str, AnyFunction] = {}
+        for application in await released.list_applications(process, catalog):
+            neighbors |= {neighbor.name: neighbor for neighbor in application.load_functions()}
+            if function in application.function_names and application.has_open_release:
+                raise errors.UsageError(
+                    f"a release of {application.name} is open, so the bug may still run; wait for its end"
+                )
+        process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
+        tune_gc()
+        tune_gc_for_backlog()
+        reports = []
 
-    def on_report(report: session.Report) -> None:
-        reports.append(report)
-        if not as_json:
-            Result(report, _render_report(report)).print(as_json=False)
+        def on_report(report: session.Report) -> None:
+            reports.append(report)
+            if not as_json:
+                Result(report, _render_report(report)).print(as_json=False)
 
-    lock = writer.lock_function(process, function) if apply else contextlib.nullcontext()
-    async with lock, _mention_pause(process, function):
-        await session.repair(process, declared, file, apply=apply, on_report=on_report, force=force)
-        is_paused = await pause.read(process.require_bus(), function) is not None
+        lock = writer.lock_function(process, function) if apply else contextlib.nullcontext()
+        async with lock, _mention_pause(process, function):
+            await session.repair(
+                process, declared, file, apply=apply, on_report=on_report, force=force, import_reads=import_reads
+            )
+            is_paused = await pause.read(process.require_bus(), function) is not None
     report = reports[-1]
     neighbors |= process.topology.functions
     advice = next_steps.advise(declared, report, file, list(neighbors.values()), is_applied=apply, is_paused=is_paused)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import re
+
 import pytest
 from tests.framework.cli.commands import Sixfold
 from tests.support.waiting import eventually_sync
@@ -45,6 +48,12 @@ class Bank:
     def repair(self, *options: str) -> str:
         return self.call("tables", "repair", "total", self._export, "--allow-side-effects", *options)
 
+    def list_warned_lines(self) -> list[int]:
+        """Returns the lines of the tariff that the warnings of a preview name."""
+        command = "tables", "repair", "total", self._export, "--allow-side-effects", "--json"
+        warnings = json.loads(self._sixfold.spawn(f"--app={self._sixfold.app}", *command).stdout)["warnings"]
+        return sorted(int(line) for warning in warnings for line in re.findall(r"tariff\.py:(\d+)", warning))
+
     def read(self) -> int | None:
         result = self._sixfold.spawn(f"--app={self._sixfold.app}", "tables", "get", "total", "totals", "ada")
         return None if result.returncode else int(result.stdout)
@@ -64,6 +73,24 @@ def test_a_variable_that_the_import_reads_needs_force(sixfold: Sixfold, monkeypa
     monkeypatch.setenv("FEE", "10")
     assert bank.repair("--apply", "--force") == ""
     assert bank.read() == 180, "the preview with another value is not continued"
+
+
+def test_module_level_values_from_the_clock_a_file_or_a_set_need_force(sixfold: Sixfold) -> None:
+    tariff = """
+import datetime, json, pathlib, uuid
+TODAY = datetime.date.today()
+FEE = json.loads(pathlib.Path(__file__).with_name("fee.json").read_text())
+REGIONS = {"north", "south"}
+FIRST_REGION = next(iter(REGIONS))
+INSTANCE = uuid.uuid4()
+"""
+    fee = sixfold.app.with_name("fee.json")
+    fee.write_text("10")
+    bank = Bank(sixfold, tariff)
+    fee.write_text("20")
+    assert "add --force" in bank.repair("--apply")
+    assert bank.read() == 180
+    assert bank.list_warned_lines() == [3, 4, 6, 7]
 
 
 def test_a_repair_waits_for_the_workers_to_have_its_code(sixfold: Sixfold) -> None:

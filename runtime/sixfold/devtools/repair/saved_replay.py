@@ -40,6 +40,7 @@ class Progress(msgspec.Struct, kw_only=True):
     balances: bytearray = bytearray()
     """See `spool.py`."""
     unstable_calls: set[str] = set()
+    outside_reads: set[str] = set()
     environment_reads: dict[str, str] = {}
     modules: list[str] = []
     """The files of all modules that the process had loaded when it saved this."""

@@ -15,7 +15,7 @@ import contextlib
 import datetime
 import itertools
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -29,7 +29,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.devtools import recording
-from sixfold.devtools.repair import saved_replay, spool
+from sixfold.devtools.repair import saved_replay, set_order, spool
 from sixfold.devtools.repair.corrections import LISTED_MAX, Corrections, RowDifference
 from sixfold.devtools.repair.differences import Differences, OutputCount
 from sixfold.devtools.repair.inputs import Inputs
@@ -104,12 +104,13 @@ async def repair(
     apply: bool,
     on_report: Callable[[Report], None],
     force: bool = False,
+    import_reads: Collection[str] = (),
 ) -> None:
     """Calls `on_report`, and with `apply` then writes the rows and `output_files`. The handler is called twice for each event.
 
-    Code that reads the system's clock, the module `random` or the environment needs `force` to write rows. So do workers
-    with other code or another time zone, copies that another filter has selected, and a data directory in which the old
-    state cannot be saved.
+    Code that reads the system's clock, the module `random`, the environment or one of `outside_reads.py` needs `force` to
+    write anything. So do workers with other code or another time zone, copies that another filter has selected, and a data
+    directory in which the old state cannot be saved. `import_reads` is the result of `unstable_calls.watch_import`.
 
     Raises UsageError before any change. After another error or a kill, repeat the call.
     """
@@ -128,7 +129,7 @@ async def repair(
                 "or release this code first. If they have the fix, add --force"
             )
         partitioner = await Partitioners(bus, function).predict()
-        session = _Session(process, function, live, path, partitions, partitioner, continues=apply)
+        session = _Session(process, function, live, path, partitions, partitioner, import_reads, continues=apply)
         report = await session.advance()
         if not apply:
             if not session.save_replay():
@@ -165,6 +166,7 @@ class _Session:
         path: Path,
         partitions: int,
         partitioner: str,
+        import_reads: Collection[str],
         *,
         continues: bool,
     ) -> None:
@@ -215,6 +217,8 @@ class _Session:
         )
         self._unstable_calls.descriptions |= progress.unstable_calls
         progress.unstable_calls = self._unstable_calls.descriptions
+        self._unstable_calls.outside_reads.descriptions.update(progress.outside_reads, import_reads)
+        progress.outside_reads = self._unstable_calls.outside_reads.descriptions
         for neighbor in (function, *process.topology.functions.values()):  # it may have imported a shared module first
             progress.environment_reads |= app_imports.get_import(neighbor.module).environment_reads
         reached = _list_handled(dict(progress.offsets), file.rows)
@@ -286,7 +290,7 @@ class _Session:
                 self.differences.add(comparison)
             moved_count = self.differences.cancel_moved()
         self._comparison_s = self._process.clock.monotonic() - replayed_s
-        return Report(
+        report = Report(
             function=self._function.name,
             events=self._progress.events,
             dead_letters=self._progress.dead_letters,
@@ -296,8 +300,10 @@ class _Session:
             moved_outputs=moved_count,
             rows=sorted(corrections.differences, key=lambda row: (row.table, row.key, row.partition)),
             outputs=list(itertools.islice(self.differences.iterate(), LISTED_MAX)),
-            warnings=list(self._list_warnings(corrections)),
+            warnings=[],
         )
+        report.warnings.extend(self._list_warnings(report, corrections))
+        return report
 
     def check_stable(self, report: Report) -> None:
         """Raises UsageError if the replay may have had other events, times, random values or variables than the workers."""
@@ -306,10 +312,12 @@ class _Session:
                 f"{self._describe_other_filter()} If that change was the bug, correct the rows with `sixfold tables "
                 "import`, or give the function a new name=. Otherwise add --force"
             )
-        if report.corrected_rows and (reason := next(self._list_unstable_reads(), None)):
+        output_count = sum(count.missing + count.surplus + count.changed for count in report.output_counts)
+        if (report.corrected_rows or output_count) and (reason := next(self._list_unstable_reads(report), None)):
             raise errors.UsageError(
-                f"the code {reason}, so a right row may be among the {report.corrected_rows:,} that differ. Check them "
-                "without --apply. Then add --force, or correct them with `sixfold tables import`"
+                f"the code {reason}, so right ones may be among the {report.corrected_rows:,} rows and {output_count:,} "
+                "outputs that differ. Check them without --apply. Then add --force, or correct the rows with `sixfold "
+                "tables import`"
             )
 
     def _describe_other_filter(self) -> str:
@@ -318,7 +326,7 @@ class _Session:
             f"The replay reads {self._function.by_key_topic}, which has the events that were selected then."
         )
 
-    def _list_unstable_reads(self) -> Iterator[str]:
+    def _list_unstable_reads(self, report: Report) -> Iterator[str]:
         own_zone = declarations.describe_time_zone()
         for zone in sorted({stored.time_zone for stored in self._live.list_selections()} - {"", own_zone}):
             yield f"runs in this shell's time zone {own_zone}, not in the workers' {zone} (set TZ as they have it)"
@@ -326,6 +334,15 @@ class _Session:
             yield f"reads {variable} from this shell's environment at {place}, not from that of the workers"
         for call in sorted(self._unstable_calls.descriptions):
             yield f"calls {call}"
+        yield from sorted(self._progress.outside_reads)
+        pairs = [(row.stored, row.corrected) for row in report.rows]
+        pairs += [
+            (output.sent.get("data"), output.corrected.get("data"))
+            for output in report.outputs
+            if output.sent and output.corrected
+        ]
+        if any(itertools.starmap(set_order.is_reordered, pairs)):
+            yield "gives a list in another order than the workers did, as if it had come from a set"
 
     def save_state(self, *, force: bool) -> str | None:
         """Exports the last snapshot, because a row may differ for another reason than the bug. Raises UsageError."""
@@ -465,12 +482,12 @@ class _Session:
                 "replay would read the wrong one; correct the rows with `sixfold tables import`"
             )
 
-    def _list_warnings(self, corrections: Corrections) -> Iterator[str]:
+    def _list_warnings(self, report: Report, corrections: Corrections) -> Iterator[str]:
         function = self._function
         if count := corrections.early_timer_count:
             yield f"Timers that have fired too early: {count:,}. They are not set again, because they would fire twice."
-        for reason in self._list_unstable_reads():
-            yield f"The code {reason}. A row that depends on it can differ without a bug, so --apply needs --force."
+        for reason in self._list_unstable_reads(report):
+            yield f"The code {reason}. A row or an output that depends on it can differ without a bug, so --apply needs --force."
         if self._has_other_filter:
             yield f"{self._describe_other_filter()} So --apply needs --force."
         if _has_other_code(self._live, function):

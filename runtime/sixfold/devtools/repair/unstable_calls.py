@@ -25,10 +25,12 @@ import threading
 import time
 import traceback
 import types
-from collections.abc import Iterator
+import typing
+from collections.abc import Iterable, Iterator
 
-from sixfold import app_imports, tracebacks
+from sixfold import app_imports, tracebacks, user_code
 from sixfold.declaration.functions import AnyFunction
+from sixfold.devtools.repair.outside_reads import OBSERVER, OutsideReads
 from sixfold.state import declarations
 from sixfold.worker import handler_call
 from sixfold.workflows import determinism
@@ -42,6 +44,8 @@ _DEFAULT_CLOCKS = (time.strftime, time.localtime, time.gmtime, time.ctime)
 """They read the clock unless they get a time. Libraries usually pass one."""
 _SUSPECTED_CALLS = (*_DEFAULT_CLOCKS, hash)
 """They count only in the user's own code. The hash of a text differs in each process."""
+_PROCESS_CALLS = (os.urandom, os.getpid, os.uname)
+"""A module-level value from them is the same in both replays."""
 _SHARED_GENERATOR = random.random.__self__  # type: ignore[attr-defined]
 _STABLE_PACKAGES = (
     *app_imports.EXEMPT_PACKAGES,
@@ -63,12 +67,14 @@ class UnstableCalls:
         self._call_count = 0
         self._watched_calls: collections.Counter[int] = collections.Counter()
         """By thread: the calls that run."""
-        self._inspect(inspect.unwrap(function.handler))
         row_types = [declarations.get_row_type(function, table) for table in function.tables]
+        plain_types = [hint for cls in function.plain_inputs for hint in cls.hints]
+        input_types = (*function.on, *plain_types, *row_types)
+        self.outside_reads = OutsideReads(function.module, _list_set_fields(input_types))
+        self._inspect(inspect.unwrap(function.handler))
         for row_type in row_types:
             self._inspect_type(row_type)
-        plain_types = [hint for cls in function.plain_inputs for hint in cls.hints]
-        self._needs_profile |= any(map(_has_user_methods, (*function.on, *plain_types, *row_types)))
+        self._needs_profile |= any(map(_has_user_methods, input_types))
 
     def is_due(self) -> bool:
         """Counts a call of the handler. Returns whether it must have the hook `watch`."""
@@ -93,6 +99,7 @@ class UnstableCalls:
         self._visited.add(target)
         if not tracebacks.is_user_file(target.__code__.co_filename):
             return
+        self.outside_reads.find_sets(target.__code__, target.__globals__)
         self._needs_profile |= any(step.opname == "IMPORT_NAME" for step in dis.get_instructions(target))
         for reference, place in determinism.list_references(target):
             if inspect.isbuiltin(reference) and (_is_unstable(reference) or reference in _SUSPECTED_CALLS):
@@ -113,20 +120,60 @@ class UnstableCalls:
         """Profiles the handler's thread."""
         thread = threading.get_ident()
         self._watched_calls[thread] += 1
+        OBSERVER.set(self.outside_reads)
         sys.setprofile(self._on_profile_event)
         try:
             yield
         finally:
+            OBSERVER.set(None)
             self._watched_calls[thread] -= 1
             if not self._watched_calls[thread]:
                 sys.setprofile(None)
 
     def _on_profile_event(self, frame: types.FrameType, event: str, target: types.BuiltinFunctionType) -> None:
+        if event == "return":
+            self.outside_reads.on_return(frame)
         if event != "c_call":
             return
         is_secret = target is os.urandom and frame.f_globals is vars(random)  # `uuid4` differs in each replay
         if (is_secret or _is_unstable(target)) and _is_called_by_handler(frame):
             self.descriptions.add(f"{_format_call(target)} at {tracebacks.locate_calling_user_code()}")
+
+
+def watch_import(reference: str) -> set[str]:
+    """Imports the application `reference`. Returns what its module-level values may have read, as in `OutsideReads`.
+
+    Raises AppReferenceError.
+    """
+    reads = OutsideReads(reference.partition(":")[0])
+
+    def on_profile_event(frame: types.FrameType, event: str, target: types.BuiltinFunctionType) -> None:
+        if event == "return":
+            reads.on_return(frame)
+        elif event == "c_call" and (_is_unstable(target) or target in (*_PROCESS_CALLS, *_DEFAULT_CLOCKS)):
+            reads.note(f"calls {_format_call(target)} during its import", frame)
+
+    OBSERVER.set(reads)
+    sys.setprofile(on_profile_event)
+    try:
+        user_code.load_functions(reference)
+    finally:
+        sys.setprofile(None)
+        OBSERVER.set(None)
+    return reads.descriptions
+
+
+def _list_set_fields(hints: Iterable[object]) -> set[str]:
+    names: set[str] = set()
+    for hint in hints:
+        with contextlib.suppress(models.UnresolvedTypeError):
+            fields = (field for part in models.list_types(hint) for field in models.list_declared_fields(part))
+            names |= {field.name for field in fields if any(map(_is_set_type, models.list_types(field.type)))}
+    return names
+
+
+def _is_set_type(hint: object) -> bool:
+    return (typing.get_origin(hint) or hint) in (set, frozenset, collections.abc.Set, collections.abc.MutableSet)
 
 
 def _has_user_methods(hint: object) -> bool:
@@ -145,7 +192,8 @@ def _is_unstable(target: types.BuiltinFunctionType) -> bool:
 
 
 def _format_call(target: types.BuiltinFunctionType) -> str:
-    return f"{target.__name__}()" if target in (*_CLOCKS, *_SUSPECTED_CALLS) else "a random generator"
+    is_random = target is os.urandom or getattr(target, "__self__", None) is _SHARED_GENERATOR
+    return "a random generator" if is_random else f"{target.__name__}()"
 
 
 def _is_called_by_handler(innermost: types.FrameType) -> bool:
