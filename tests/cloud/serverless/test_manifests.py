@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec.structs import replace
+from tests.framework.cli.commands import ORDERS, Sixfold
 
 from sixfold import Context, Event, Retry, Run, Tumbling, function, released, workflow
 from sixfold.bus import TopicPartition, open_bus
@@ -26,7 +28,7 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless import changes, model
 from sixfold_functions.serverless.build.objects import build_owner
-from sixfold_functions.serverless.catalog import STORE
+from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.sandboxed import stored_functions
 from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 
@@ -83,8 +85,9 @@ def test_a_placeholder_is_rewound_like_its_function() -> None:
 
 @pytest.fixture
 async def process(tmp_path: Path) -> AsyncIterator[Process]:
-    async with open_bus("embedded:", data_dir=tmp_path) as bus:
-        process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([ServerlessCatalogChanged]), bus=bus)
+    data_dir = tmp_path / "data"
+    async with open_bus("embedded:", data_dir=data_dir) as bus:
+        process = Process(name="test", data_dir=data_dir, registry=TypeRegistry([ServerlessCatalogChanged]), bus=bus)
         yield process
         await process.resources.close()
 
@@ -131,3 +134,21 @@ async def test_a_manifest_cannot_take_what_belongs_to_others(process: Process) -
         await released.fetch_topic(process, released.load_type(applications, "billed"))
     assert (await released.load_functions(process, catalog, "bill"))["bill"].tables == ("totals",)
     assert list(await released.load_functions(process, catalog, "audit")) == ["audit"]
+
+
+@pytest.mark.slow
+async def test_an_open_release_prevents_growth_and_repair(process: Process) -> None:
+    await release(process, "shop", Manifest(), "accept")
+    canary = model.Release(id="1", application="shop", state=model.ReleaseState.CANARY, started_at_ms=0)
+    await STORE.write(process, RELEASES.put("1", canary))
+    sixfold = Sixfold(process.data_dir)
+    sixfold.rewrite(ORDERS.replace("on=OrderPlaced,", 'on=OrderPlaced, tables="totals",'))
+
+    async def read_errors() -> list[str]:
+        commands = ["grow accept --partitions 4", "tables repair accept before.jsonl --allow-side-effects"]
+        calls = [asyncio.to_thread(sixfold.spawn, f"--app={sixfold.app}", *command.split()) for command in commands]
+        return [(await call).stderr for call in calls]
+
+    assert ["a release of shop is open" in error for error in await read_errors()] == [True, True]
+    await STORE.write(process, RELEASES.put("1", replace(canary, state=model.ReleaseState.RELEASED, finished_at_ms=1)))
+    assert ["a release of shop is open" in error for error in await read_errors()] == [False, False]
