@@ -55,7 +55,7 @@ async def check(
         await installation.install(process, candidate)
         await results.add(stage, detail=detail)
         stage = "code"
-        positions: dict[str, str] = {}
+        code = Report()
         version = candidate
         if is_new:
             candidate, code = await _import(process, candidate, live)
@@ -63,9 +63,8 @@ async def check(
             if code.problems:
                 return results.finish(candidate)
             stage = "permissions"
-            positions = {function.name: function.position for function in code.functions}
             version = await _declare(process, candidate, code)
-        await results.add("names", await checking.check_names(process, version, positions))
+        await results.add("names", await checking.check_names(process, version, code))
         await results.add("permissions", await _check_permissions(call, version))
         if results.has_problems():  # the code must not read what it has declared
             return results.finish(candidate)

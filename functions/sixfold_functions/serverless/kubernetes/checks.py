@@ -83,8 +83,7 @@ async def check(
         return results.finish(candidate)
     if not version.declarations:
         version = replace(version, declarations=checking.list_declarations(code), acls=code.acls)
-    positions = {function.name: function.position for function in code.functions}
-    await results.add("names", await checking.check_names(process, version, positions))
+    await results.add("names", await checking.check_names(process, version, code))
     for check_name, other in zip(protocol.NAMES[1:], others, strict=False):
         await results.add(check_name, other.problems, other.detail)
     if results.has_problems():

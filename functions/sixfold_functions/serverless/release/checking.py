@@ -65,8 +65,8 @@ class Results:
 
 
 def list_declarations(code: Report) -> tuple[Declaration, ...]:
-    """Returns the functions in the report of the check `code`."""
-    return tuple(msgspec.convert(info, Declaration, from_attributes=True) for info in code.functions)
+    """Returns the functions in the report of the check `code`. Only the system sets their start offsets."""
+    return tuple(replace(info.declaration, start_offsets=None) for info in code.functions)
 
 
 async def add_manifest(process: Process, version: Version, code: Report) -> Version:
@@ -121,8 +121,11 @@ def _count_reports(request: Request) -> int:
     return 1 if request.is_import_only else len(protocol.NAMES)
 
 
-async def check_names(process: Process, version: Version, positions: Mapping[str, str]) -> list[str]:
-    """Returns a problem for each function that would share its consumer group with another one."""
+async def check_names(process: Process, version: Version, code: Report) -> list[str]:
+    """Returns a problem for each function that would share its consumer group with another one.
+
+    `code` is the report of the check `code`, which has their positions.
+    """
     functions = version.declarations
     if not 0 < len(functions) <= FUNCTIONS_MAX:
         return [f"expected 1 to {FUNCTIONS_MAX} functions, found {len(functions)}; split the application"]
@@ -137,6 +140,7 @@ async def check_names(process: Process, version: Version, positions: Mapping[str
     }
     owners |= dict.fromkeys(await asyncio.to_thread(_list_built_in_names), "Sixfold")
     owners |= {function.name: "Sixfold" for function in functions if function.name.startswith("serverless.")}
+    positions = {info.declaration.name: info.position for info in code.functions}
     problems = []
     for function in functions:
         position = f" ({positions[function.name]})" if positions.get(function.name) else ""

@@ -19,6 +19,7 @@ from sixfold.worker import settings, start_offsets, topic_monitor
 from sixfold.workflows import check as workflow_check
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_functions.serverless.model import Declaration
 from sixfold_functions.serverless.sandboxed import stored_functions
 from sixfold_functions.serverless.sandboxed.checks import continuity, events, tables
 from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate_function
@@ -146,9 +147,8 @@ class Checks:
 def _describe(function: AnyFunction) -> FunctionInfo:
     steps = function.workflow.steps.values() if isinstance(function, WorkflowFunction) and function.is_owner else ()
     timeout_s = max([function.timeout_s, *(step.timeout_s for step in steps)])
-    return FunctionInfo(
+    declaration = Declaration(
         name=function.name,
-        position=locate_function(function),
         topics=function.sources,
         workers_min=function.workers.min,
         workers_max=function.workers.max,
@@ -157,6 +157,7 @@ def _describe(function: AnyFunction) -> FunctionInfo:
         timeout_s=min(timeout_s, settings.HANDOVER_MAX_S),
         latest_topics=tuple(map(topic_patterns.to_glob, start_offsets.list_patterns(function))),
     )
+    return FunctionInfo(declaration=declaration, position=locate_function(function))
 
 
 def _count(number: int, noun: str) -> str:

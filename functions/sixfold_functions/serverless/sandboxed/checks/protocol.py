@@ -10,6 +10,7 @@ from sixfold.bus.acls import Acl
 from sixfold.state.declarations import Input
 from sixfold_events.field_rules import Rules
 from sixfold_events.stored_types import StoredType
+from sixfold_functions.serverless.model import Declaration
 from sixfold_functions.serverless.sandboxed.stored_functions import StoredFunction
 
 NAMES = ("code", "resources", "schemas", "topics", "functions", "workflows")
@@ -68,18 +69,9 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 class FunctionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A function that consumes topics."""
 
-    name: str
+    declaration: Declaration
     position: str
     """`FILE:LINE`, or empty."""
-    topics: tuple[str, ...]
-    workers_min: int
-    workers_max: int
-    dead_letter_topic: str
-    summary: str
-    timeout_s: float
-    """The longest time limit of its handler or its steps."""
-    latest_topics: tuple[str, ...]
-    """With `start="latest"`: its topics and patterns."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
