@@ -24,6 +24,7 @@ from sixfold.aws_lambda.handler import LambdaFunction
 from sixfold.bus import own_events, reader
 from sixfold.bus.base import EARLIEST, BusError, Record, Start, TopicPartition
 from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.tasks import race
 from sixfold.declaration import filters
 from sixfold.declaration.functions import AnyFunction, Batch, Retry
 from sixfold.files.lock import FileLock
@@ -135,21 +136,13 @@ class EventSourceMappingRunner:
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Reads the topic of mappings until `stopping` is set, then stops all workers in an orderly way."""
-        following = asyncio.create_task(self._follow_with_retries(), name="event source mappings")
-        stop_requested = asyncio.create_task(stopping.wait())
         try:
-            await asyncio.wait((following, stop_requested), return_when=asyncio.FIRST_COMPLETED)
+            await race(self._follow_with_retries(), stopping.wait())
         finally:
-            for task in (following, stop_requested):
-                task.cancel()
-            outcomes = await asyncio.gather(following, stop_requested, return_exceptions=True)
             workers = [*self._runs.values(), *self._stopped_runs]
             for worker in workers:
                 worker.stop()
             await asyncio.gather(*(worker.wait_closed() for worker in workers))
-        for error in outcomes:
-            if isinstance(error, Exception):
-                raise error
 
     async def _follow_with_retries(self) -> None:
         while True:

@@ -12,6 +12,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import offset_metadata, reader
 from sixfold.bus.base import Bus, BusError, Start, TopicPartition
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway.oldest_records import OldestRecordTimes
 from sixfold.process import Process
 from sixfold.worker.pause import PauseReader
@@ -245,9 +246,7 @@ async def _measuring_groups(process: Process, pairs: Sequence[_Pair]) -> AsyncIt
     try:
         yield
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
+        await cancel_and_wait(*tasks)
     for task in tasks:
         if not task.cancelled():
             task.result()
