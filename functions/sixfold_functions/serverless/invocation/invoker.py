@@ -7,7 +7,6 @@ packages in a handler's archive never meet those that Sixfold has imported.
 from __future__ import annotations
 
 import asyncio
-import collections
 import contextlib
 import functools
 import json
@@ -55,7 +54,7 @@ class _Sandbox:
         self.call_count = 0
         self.used_at_s = process.clock.monotonic()
         self._process = process
-        self._version = version
+        self.version = version
         self._lock = asyncio.Lock()
         self._stack = contextlib.AsyncExitStack()
         self._is_open = False
@@ -66,7 +65,7 @@ class _Sandbox:
     async def open(self) -> None:
         """Installs the version and sets `launch` and `environments`, unless that is done. Raises SixfoldError, OSError."""
         process = self._process
-        version = self._version
+        version = self.version
         async with self._lock:
             if self._is_open:
                 return
@@ -120,8 +119,6 @@ class Invoker:
         self._rng = rng
         self._sandboxes: dict[Hashable, _Sandbox] = {}
         """By `Version.launch_key`."""
-        self._call_counts = collections.Counter[str]()
-        """The running calls by the id of their application."""
         self.call_ended = asyncio.Event()
         """Wakes its waiters whenever a call ends."""
 
@@ -175,11 +172,12 @@ class Invoker:
 
     def _check_concurrency(self, application: Application, reservations: dict[str, int]) -> None:
         limit = application.reserved_concurrency
+        counts = [(sandbox.version.application_id, sandbox.call_count) for sandbox in self._sandboxes.values()]
         if limit is None:
-            call_count = sum(count for key, count in self._call_counts.items() if key not in reservations)
+            call_count = sum(count for key, count in counts if key not in reservations)
             if call_count >= routing.CONCURRENCY_MAX - sum(reservations.values()):
                 raise AwsError(THROTTLED, "Rate Exceeded.", Reason="ConcurrentInvocationLimitExceeded")
-        elif self._call_counts[application.id] >= limit:
+        elif sum(count for key, count in counts if key == application.id) >= limit:
             message = "Rate Exceeded." if limit else f"Rate Exceeded. {DISABLED}"
             raise AwsError(THROTTLED, message, Reason="ReservedFunctionConcurrentInvocationLimitExceeded")
 
@@ -188,9 +186,7 @@ class Invoker:
         if version.launch_key not in self._sandboxes:
             self._sandboxes[version.launch_key] = _Sandbox(self._process, version)
         sandbox = self._sandboxes[version.launch_key]
-        one_call = collections.Counter([version.application_id])
         sandbox.call_count += 1
-        self._call_counts += one_call
         try:
             with _translate_errors():
                 await sandbox.open()
@@ -202,7 +198,6 @@ class Invoker:
         finally:
             sandbox.call_count -= 1
             sandbox.used_at_s = self._process.clock.monotonic()
-            self._call_counts -= one_call
 
     async def _call_handler(
         self, sandbox: _Sandbox, version: Version, invocation: FunctionInvocationRequested, *, may_share_tmp: bool
