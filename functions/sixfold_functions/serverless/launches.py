@@ -61,7 +61,7 @@ class Launch:
     async def open_private(self) -> AsyncIterator[Launch]:
         """Yields the same launch with a temporary directory of its own, which is deleted after the block."""
         shared = self.temporary.path
-        async with _create_directory(shared.parent) as path:
+        async with create_directory(shared.parent) as path:
             yield dataclasses.replace(
                 self,
                 command=tuple(str(path) if part == str(shared) else part for part in self.command),
@@ -81,7 +81,7 @@ class Launch:
         finally:
             # Other workers could replace it by a link while it is deleted, so it leaves the sandbox first.
             with contextlib.suppress(OSError):  # the launch has ended, and has deleted it
-                async with _create_directory(self.temporary.path.parent) as trash:
+                async with create_directory(self.temporary.path.parent) as trash:
                     path.rename(trash / path.name)
             self.worker_directories.discard(str(path))
 
@@ -94,8 +94,9 @@ class Launch:
 
 
 @contextlib.asynccontextmanager
-async def _create_directory(parent: Path) -> AsyncIterator[Path]:
-    directory = Path(tempfile.mkdtemp(dir=parent))
+async def create_directory(parent: Path, prefix: str | None = None) -> AsyncIterator[Path]:
+    """Yields a new directory in `parent`, and deletes it after the block."""
+    directory = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
     try:
         yield directory
     finally:

@@ -17,8 +17,7 @@ import hashlib
 import os
 import sys
 import sysconfig
-import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,6 +32,7 @@ from sixfold_functions.serverless.build import requirements, system_packages
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.installer import Installer, Lock
 from sixfold_functions.serverless.build.objects import build_owner
+from sixfold_functions.serverless.launches import create_directory
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.shared import archive, sandbox
 
@@ -228,12 +228,7 @@ def _commit(source: Path, directory: Path) -> None:
             raise
 
 
-@contextlib.asynccontextmanager
-async def _open_scratch(process: Process) -> AsyncIterator[Path]:
+def _open_scratch(process: Process) -> contextlib.AbstractAsyncContextManager[Path]:
     root = process.data_dir.resolve() / DIRECTORY
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    scratch = Path(tempfile.mkdtemp(prefix=".partial-", dir=root))
-    try:
-        yield scratch
-    finally:
-        await asyncio.to_thread(sandbox.remove_directory, scratch)
+    return create_directory(root, ".partial-")
