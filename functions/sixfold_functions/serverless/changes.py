@@ -122,9 +122,7 @@ def delete_history(catalog: Catalog, application: str) -> list[Change]:
     versions = list_versions(catalog, application)
     needed = {version.number for version in versions[-PREVIOUS_VERSIONS_MAX:]}
     for alias in list_aliases(catalog, application):
-        needed.update((alias.number, *alias.previous_numbers))
-        if alias.canary is not None:
-            needed.add(alias.canary.number)
+        needed.update(alias.numbers, alias.previous_numbers)
     numbers = [version.number for version in versions if version.number not in needed]
     releases = list_releases(catalog, application)
     if application not in catalog[APPLICATIONS]:  # all names without an application share one limit

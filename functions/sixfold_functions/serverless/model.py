@@ -156,6 +156,17 @@ class Canary(msgspec.Struct, frozen=True, kw_only=True):
     def includes(self, function: str) -> bool:
         return self.function in ("", function) and function not in self.excluded
 
+    def select_partitions(self, partition_count: int) -> frozenset[int]:
+        """Returns its partition numbers: those that it names, or else the lowest ones, by its weight.
+
+        A weight above 0 gets at least one. A weight below 1 leaves one to the old version, unless there is only one.
+        """
+        if self.partitions or self.weight <= 0:
+            return frozenset(self.partitions)
+        limit = partition_count if self.weight >= 1 else partition_count - 1
+        count = max(1, min(limit, round(self.weight * partition_count)))
+        return frozenset(range(count))
+
 
 class Alias(msgspec.Struct, frozen=True, kw_only=True):
     """A name for the version that gets an application's traffic."""
@@ -171,6 +182,11 @@ class Alias(msgspec.Struct, frozen=True, kw_only=True):
     description: str = ""
     secrets: Secrets = Secrets()
     """In the alias `live`: those of the application. So a change is a new revision, which gets new workers."""
+
+    @property
+    def numbers(self) -> tuple[int, ...]:
+        """The versions to which it sends traffic."""
+        return (self.number, self.canary.number) if self.canary else (self.number,)
 
 
 class ReleaseState(enum.StrEnum):

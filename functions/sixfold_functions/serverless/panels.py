@@ -25,7 +25,6 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.problems import Problem
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes, client, health
-from sixfold_functions.serverless.canary.partitions import select_partitions
 from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, Catalog
 from sixfold_functions.serverless.health import Health
 from sixfold_functions.serverless.model import (
@@ -254,7 +253,7 @@ async def _render_canary(view: View, catalog: Catalog, release: Release) -> list
     topics = [topic for declaration in version.declarations for topic in declaration.topics]
     specs = await view.process.require_bus().topics(topics)
     count = max((spec.partitions for spec in specs.values()), default=0)
-    selected = select_partitions(alias.canary, count)
+    selected = alias.canary.select_partitions(count)
     stable = _format_version(alias.number)
     canary = _format_version(alias.canary.number)
     tiles = [

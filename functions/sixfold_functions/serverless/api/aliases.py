@@ -59,7 +59,7 @@ async def list_aliases(request: LambdaRequest) -> Result:
     aliases = {
         name: alias
         for name, alias in _map_aliases(request, function).items()
-        if version is None or routing.parse_number(version) in list_numbers(alias)
+        if version is None or routing.parse_number(version) in alias.numbers
     }
     page, marker = select_page(request, aliases)
     return {"Aliases": [_describe(request, function, alias) for alias in page], "NextMarker": marker}
@@ -72,11 +72,6 @@ async def delete_alias(request: LambdaRequest) -> Result:
     exists = name in _map_aliases(request, function)
     await request.commit(*([ALIASES.delete(format_key(function.name, name))] if exists else []))
     return {}
-
-
-def list_numbers(alias: Alias) -> list[int]:
-    """Returns the versions to which an alias sends calls."""
-    return [alias.number, alias.canary.number] if alias.canary else [alias.number]
 
 
 async def _commit(request: LambdaRequest, function: HostedFunction, before: Alias | None) -> Result:

@@ -18,7 +18,6 @@ from sixfold_functions.aws_lambda.reference import Reference, invalid_parameter_
 from sixfold_functions.aws_lambda.request import Result, function_not_found_error, get_reference, select_page
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes
-from sixfold_functions.serverless.api.aliases import list_numbers
 from sixfold_functions.serverless.api.hosted_function import ARCHITECTURE, HostedFunction, format_digest
 from sixfold_functions.serverless.api.request import LambdaRequest, require_changeable
 from sixfold_functions.serverless.build.objects import store_code
@@ -147,7 +146,7 @@ def _delete_version(request: LambdaRequest, reference: Reference) -> list[Change
     if number is None:
         raise invalid_parameter_error("Deletion of aliases is not currently supported.")
     aliases = changes.list_aliases(request.catalog, reference.name)
-    if names := [alias.name for alias in aliases if number in list_numbers(alias)]:
+    if names := [alias.name for alias in aliases if number in alias.numbers]:
         raise AwsError(
             "ResourceConflictException",
             f"Unable to delete version because the following aliases reference it: [{', '.join(names)}]",

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from sixfold.bus.base import ANY_PARTITION, Placement, TopicSpec
-from sixfold_functions.serverless.canary.partitions import select_partitions
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, Catalog
 from sixfold_functions.serverless.model import LIVE, Alias, Declaration, ReleaseState, Version
 
@@ -86,7 +85,7 @@ def _list_specs(
     stable = WorkerSpec(version, declaration, alias.revision, Placement(priority))
     if alias.canary is None or candidate is None:
         return (stable,)
-    partitions = select_partitions(alias.canary, _PARTITIONS)
+    partitions = alias.canary.select_partitions(_PARTITIONS)
     counterpart = next((other for other in candidate.declarations if other.name == declaration.name), None)
     if counterpart is not None and declaration.name in alias.canary.promoted:
         return (WorkerSpec(candidate, counterpart, alias.revision, Placement(priority), is_canary=True),)

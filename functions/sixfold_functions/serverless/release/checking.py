@@ -84,7 +84,7 @@ async def build_request(
     others = [
         entries.get_version(alias.application, number)
         for alias in aliases
-        for number in (alias.number, *([alias.canary.number] if alias.canary else []))
+        for number in alias.numbers
         if alias.application != application
     ]
     return Request(
