@@ -27,19 +27,12 @@ PAGE_SIZE = 50
 class FunctionResource(Protocol):
     """A function of Lambda's API. An empty qualifier stands for `$LATEST`."""
 
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def tags(self) -> Mapping[str, str]: ...
-
-    @property
-    def is_hosted(self) -> bool:
-        """Whether the host of released functions runs it."""
-
-    @property
-    def is_handler(self) -> bool:
-        """Whether it is a `handler(event, context)`, which an event source mapping can call."""
+    name: str
+    tags: Mapping[str, str]
+    is_hosted: bool
+    """Whether the host of released functions runs it."""
+    is_handler: bool
+    """Whether it is a `handler(event, context)`, which an event source mapping can call."""
 
     def list_versions(self) -> Sequence[str]:
         """Returns `$LATEST` and the numbers of its versions."""

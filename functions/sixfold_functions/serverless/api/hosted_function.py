@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import datetime
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sixfold import platform
@@ -36,7 +36,7 @@ class HostedFunction:
         self._request = request
         self.application = application
         self.name = name
-        self.tags = application.tags
+        self.tags: Mapping[str, str] = application.tags
         self.is_handler = application.kind == "lambda"
 
     def list_versions(self) -> Sequence[str]:

@@ -35,8 +35,6 @@ class Archive(NamedTuple):
     data: bytes
     entry_point: str
     """The path of the application's module in the archive, such as `shop/app.py`."""
-    directory: Path
-    file_count: int
     left_out: tuple[str, ...]
     """The first files and directories that are not in it, except for Git's own files and caches."""
 
@@ -70,7 +68,7 @@ def pack(entry_point: Path, *, root: Path | None = None, excluded: Collection[Pa
     left_out = walker.left_out
     if len(left_out) > _LEFT_OUT_MAX:
         left_out[_LEFT_OUT_MAX:] = [f"and {len(left_out) - _LEFT_OUT_MAX} more"]
-    return Archive(data, name, directory, len(sizes), tuple(left_out))
+    return Archive(data, name, tuple(left_out))
 
 
 def find_project(entry_point: Path, root: Path | None = None) -> Path:

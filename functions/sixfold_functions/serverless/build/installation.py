@@ -53,7 +53,6 @@ class Installation(NamedTuple):
 
     code_dir: Path
     python: tuple[str, ...]
-    variables: dict[str, str]
     readable: tuple[Path, ...]
     """What a sandbox must let it read besides the machine's tools."""
 
@@ -89,7 +88,7 @@ async def install(process: Process, version: Version) -> Installation:
     directories.append(await _create_once(process, f"{name}-{version.code.digest}", create))
     outside = {path.parent for path in links if not path.is_relative_to(sys.prefix) and path.suffix == ".dist-info"}
     python = (str(directories[-1] / "bin" / "python"), "-P")
-    return Installation(code_dir, python, {"PYTHONDONTWRITEBYTECODE": "1"}, (*directories, *sorted(outside)))
+    return Installation(code_dir, python, (*directories, *sorted(outside)))
 
 
 async def lock_dependencies(

@@ -24,7 +24,6 @@ class Package(NamedTuple):
     """An installed distribution."""
 
     name: str
-    version: str
     paths: tuple[Path, ...]
     """Its files and directories at the top of `site-packages`."""
 
@@ -63,7 +62,7 @@ def collect(sixfold_extras: tuple[str, ...] = (), others: tuple[str, ...] = ()) 
             continue
         visited.add((name, extra))
         distribution = _find_distribution(name, sixfold_extra)
-        packages[name] = Package(name, distribution.version, _list_paths(name, distribution))
+        packages[name] = Package(name, _list_paths(name, distribution))
         for requirement in _select_requirements(distribution.requires or (), extra):
             required = canonicalize_name(requirement.name)
             pending += [(required, required_extra, sixfold_extra) for required_extra in ("", *requirement.extras)]

@@ -106,7 +106,7 @@ class Worker:
         self._failures_max = CRASH_LOOP
         self._error = ""
         self._last_line = ""
-        self._child = Child(
+        self.child = Child(
             ProcessSpec(name=self.name, command=()),
             log=None,
             clock=process.clock,
@@ -116,15 +116,11 @@ class Worker:
             on_change=self._on_child_change,
             explain=lambda code: self._error or describe_exit(code, self._last_line),
         )
-        self._child.apply(ChildEvent.START)
-
-    @property
-    def child(self) -> Child:
-        return self._child
+        self.child.apply(ChildEvent.START)
 
     @property
     def is_running(self) -> bool:
-        return self._child.state is ChildState.RUNNING
+        return self.child.state is ChildState.RUNNING
 
     @property
     def is_retired(self) -> bool:
@@ -133,23 +129,23 @@ class Worker:
     @property
     def has_ended(self) -> bool:
         """Whether no process runs, and none will be started: it was retired, or has stopped for good."""
-        return self._child.state is ChildState.STOPPED
+        return self.child.state is ChildState.STOPPED
 
     def retire(self) -> None:
         """Asks the worker to finish its current work and to end. Unless the host stops, no call is cancelled."""
         was_retired = self.is_retired
         self._retired.set()
         if self._process.stopping.is_set() or not self._has_process:
-            self._child.apply(ChildEvent.STOP)
+            self.child.apply(ChildEvent.STOP)
         if not was_retired:
             self._on_change()
 
     async def close(self) -> None:
         """Waits for the worker's tasks. Call it when the worker has ended."""
-        await self._child.close()
+        await self.child.close()
 
     def get_status(self) -> WorkerStatus:
-        status = self._child.status()
+        status = self.child.status()
         reason = ((self._error if self.has_ended else "") or status.reason)[:_REASON_CHARS_MAX]
         return WorkerStatus(
             process=self.name,
@@ -157,7 +153,7 @@ class Worker:
             number=self.spec.version.number,
             revision=self.spec.revision,
             is_canary=self.spec.is_canary,
-            state="stopping" if self.is_retired else _STATES[self._child.state],
+            state="stopping" if self.is_retired else _STATES[self.child.state],
             pid=status.pid,
             crashes=self._crashes,
             reason=reason,
@@ -171,7 +167,7 @@ class Worker:
         number = self.spec.version.number
         if self.has_ended:
             return f"version {number} has stopped for good: {reason}"
-        if self._child.failures >= self._failures_max:
+        if self.child.failures >= self._failures_max:
             verb = "keeps crashing" if self.has_been_ready else "does not start"
             return f"version {number} {verb}: {reason.removeprefix('cannot start: ')}"
         return ""
@@ -254,7 +250,7 @@ class Worker:
             await end_reports(self._process, lambda name: name == self.name)
         self._has_process = False
         if self.is_retired:
-            self._child.apply(ChildEvent.STOP)
+            self.child.apply(ChildEvent.STOP)
         return code
 
     async def _send_retirement(self, forked: ForkedChild) -> None:
@@ -262,7 +258,7 @@ class Worker:
         with contextlib.suppress(OSError):
             await forked.channel.send(Retire())
         await self._process.clock.sleep(settings.DEFAULT.fit_to_calls(self._timeout_s).release_s)
-        self._child.apply(ChildEvent.STOP)
+        self.child.apply(ChildEvent.STOP)
 
     def _on_message(self, message: WorkerMessage) -> None:
         if isinstance(message, Failed):

@@ -101,7 +101,7 @@ async def open_launch(
         home = str(SANDBOX_TMP if wrapper else temporary)
         environment = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
         environment |= {"PATH": sandbox.search_path(), "HOME": home, "TMPDIR": home}
-        environment |= {"SIXFOLD_DATA_DIR": str(data_dir), "SIXFOLD_BUS": bus_url, **installation.variables}
+        environment |= {"SIXFOLD_DATA_DIR": str(data_dir), "SIXFOLD_BUS": bus_url, "PYTHONDONTWRITEBYTECODE": "1"}
         if owner_socket:
             access = access or AccessList(version.acls)
             environment[bus.TOKEN_VARIABLE] = bus.issue_token(process.data_dir, access, directory / "acls.json")

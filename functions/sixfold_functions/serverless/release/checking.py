@@ -38,10 +38,6 @@ class Checked(NamedTuple):
     results: tuple[CheckResult, ...]
     """Checks that could not run after a failure are missing."""
 
-    @property
-    def has_passed(self) -> bool:
-        return not any(result.problems for result in self.results)
-
 
 class Results:
     """Collects the results of checks, and passes each to `on_result`."""
