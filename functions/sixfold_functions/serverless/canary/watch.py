@@ -8,6 +8,8 @@ import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import offset_metadata, reader
@@ -213,16 +215,8 @@ def _judge(evidence_by_pair: Mapping[_Pair, Evidence], now_s: float, *, is_due: 
 
 
 def _observe(sample: Sample) -> Observation:
-    return Observation(
-        records=sample.records,
-        successes=sample.successes,
-        attempts=sample.attempts,
-        failures=sample.failures,
-        dead_letters=sample.dead_letters,
-        crashes=sample.crashes,
-        delay_s=round(sample.delay_s, 1),
-        halted=sample.halted,
-    )
+    observation = msgspec.convert(sample, Observation, from_attributes=True)
+    return msgspec.structs.replace(observation, delay_s=round(sample.delay_s, 1))
 
 
 @contextlib.asynccontextmanager
