@@ -94,18 +94,10 @@ def open_bus(
     if scheme == "kafka" and rest.startswith("//") and rest.strip("/"):
         from sixfold.bus.kafka.bus import KafkaBus
         from sixfold.bus.kafka.client import settings as kafka_settings
-        from sixfold.bus.kafka.client.settings import KafkaSettings
 
         _check_brokers(rest.strip("/"))
         read_settings = functools.partial(kafka_settings.read, dict(os.environ), data_dir)
-        client_settings = read_settings()
-        settings = KafkaSettings(
-            security=client_settings.security,
-            read_security=lambda: read_settings().security,
-            compression=client_settings.compression,
-            rack=client_settings.rack,
-            session_timeout_s=client_settings.session_timeout_s,
-        )
+        settings = dataclasses.replace(read_settings(), read_security=lambda: read_settings().security)
         if waits_for_restart:
             wait_s = settings.leader_timeout_s
             settings = dataclasses.replace(settings, connect_timeout_s=wait_s, request_timeout_s=wait_s)

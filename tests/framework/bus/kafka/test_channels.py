@@ -250,7 +250,7 @@ def write_settings_file(directory: Path, text: str, mode: int = 0o600) -> Path:
 
 
 def test_credentials_are_sent_over_tls_unless_it_is_disabled(tmp_path: Path) -> None:
-    assert settings.read({}, tmp_path) == settings.ClientSettings()
+    assert settings.read({}, tmp_path) == KafkaSettings()
     assert auth.build_options(KafkaSettings().security) == {"security_protocol": "PLAINTEXT"}
     environ = {"SIXFOLD_KAFKA_USER": "alice", "SIXFOLD_KAFKA_PASSWORD": "secret"}
     assert settings.read(environ, tmp_path).security.protocol == "SASL_SSL"

@@ -105,23 +105,13 @@ OPEN = Security()
 """Settings of a cluster without authentication and encryption."""
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class ClientSettings:
-    """The Kafka client settings that were read from environment variables and from the data directory."""
-
-    security: Security = OPEN
-    compression: str | None = None
-    rack: str | None = None
-    session_timeout_s: float = SESSION_TIMEOUT_S
-
-
-def read(environ: Mapping[str, str], data_dir: Path) -> ClientSettings:
+def read(environ: Mapping[str, str], data_dir: Path) -> KafkaSettings:
     """Reads the settings from `environ` and from the file in `data_dir`.
 
     Raises UsageError for an unknown or invalid setting, and for a file that cannot be read.
     """
     values = read_values(environ, data_dir)
-    return ClientSettings(
+    return KafkaSettings(
         security=_parse_security(values),
         compression=_parse_compression(values.get("COMPRESSION", "")),
         rack=environ.get(ZONE, "").strip() or values.get("ZONE") or None,
