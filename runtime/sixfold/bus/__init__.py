@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import importlib
 import os
 import socket
 from collections.abc import Callable, Generator, Sequence
@@ -131,13 +130,6 @@ def read_session_timeout_s(data_dir: Path) -> float:
     from sixfold.bus.kafka.client import settings as kafka_settings
 
     return kafka_settings.read(dict(os.environ), data_dir).session_timeout_s
-
-
-def import_back_end(url: str) -> None:
-    """Imports the code that `open_bus` needs for `url`, so that forked processes share it."""
-    modules = ("kafka.bus", "kafka.client_thread") if url.startswith("kafka:") else ("embedded.bus",)
-    for module in modules:
-        importlib.import_module(f"{_PACKAGE}.{module}")
 
 
 def format_client_url(url: str, data_dir: Path) -> str:

@@ -64,9 +64,8 @@ def main() -> None:
 
 def _preload(setup: Setup) -> None:
     gc.disable()  # until `freeze`
-    for module in _MODULES:
+    for module in (*_MODULES, *bus.get_backend_modules(setup.bus_url)):
         importlib.import_module(module)
-    bus.import_back_end(setup.bus_url)
     worker.preload()
     gc.freeze()  # from now on, the garbage collector lists only what the user's code creates
 
