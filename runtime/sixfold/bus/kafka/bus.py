@@ -44,7 +44,7 @@ from sixfold.bus.kafka import (
     rebalance,
     transactions,
 )
-from sixfold.bus.kafka.client import connection, pacing
+from sixfold.bus.kafka.client import connection
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import deletion_check, readers, restore, store
 from sixfold.bus.kafka.state.exporter import KafkaStateExporter
@@ -163,10 +163,8 @@ class KafkaBus:
 
     async def offset_at(self, partition: TopicPartition, timestamp_ms: int, *, is_exact: bool = True) -> int:
         await self._admin.check(partition)
-        client = await self._reader.get_client()
-        with connection.translate_errors(self._bootstrap, f"reading an offset of {partition}"):
-            async with pacing.timeout(client, self._settings.request_timeout_s):
-                starts = await offsets.offsets_for_times(client, {partition: timestamp_ms})
+        async with self._reader.use_client(f"reading an offset of {partition}") as client:
+            starts = await offsets.offsets_for_times(client, {partition: timestamp_ms})
         if is_exact:
             starts = await offsets.skip_to_time(self, starts, timestamp_ms)
         return starts[partition]
@@ -272,21 +270,17 @@ class KafkaBus:
     async def lag(self, group: str, topics: Sequence[str]) -> dict[TopicPartition, int]:
         partitions = await self._list_partitions(topics)
         committed = await self.committed(group)
-        client = await self._reader.get_client()
-        with connection.translate_errors(self._bootstrap, f"measuring the lag of {group!r}"):
-            async with pacing.timeout(client, self._settings.request_timeout_s):
-                starts = await offsets.fetch_start_offsets(client, partitions)
-                ends = await offsets.fetch_high_watermarks(client, partitions)
+        async with self._reader.use_client(f"measuring the lag of {group!r}") as client:
+            starts = await offsets.fetch_start_offsets(client, partitions)
+            ends = await offsets.fetch_high_watermarks(client, partitions)
         return {p: max(0, ends[p] - max(committed.get(p, 0), starts[p])) for p in partitions}
 
     async def in_transaction(self, topics: Sequence[str]) -> dict[TopicPartition, int]:
         partitions = await self._list_partitions(topics)
-        client = await self._reader.get_client()
-        with connection.translate_errors(self._bootstrap, "checking for open transactions"):
-            async with pacing.timeout(client, self._settings.request_timeout_s):
-                # In the other order, any record that arrives between the requests would count as blocked.
-                written = await offsets.fetch_high_watermarks(client, partitions)
-                readable = await offsets.fetch_end_offsets(client, partitions)
+        async with self._reader.use_client("checking for open transactions") as client:
+            # In the other order, any record that arrives between the requests would count as blocked.
+            written = await offsets.fetch_high_watermarks(client, partitions)
+            readable = await offsets.fetch_end_offsets(client, partitions)
         return {p: written[p] - readable[p] for p in partitions if written[p] > readable[p]}
 
     async def _list_partitions(self, topics: Sequence[str]) -> list[TopicPartition]:

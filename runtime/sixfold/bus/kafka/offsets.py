@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from aiokafka import AIOKafkaConsumer
@@ -14,7 +14,7 @@ from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Offsets, Start, TopicPartition
 from sixfold.bus.kafka import admin
-from sixfold.bus.kafka.client import aiokafka_internals, connection
+from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing
 from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency.single_flight import SingleFlightLock
@@ -163,23 +163,35 @@ class OffsetReader:
 
     async def fetch_ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:
         """Returns the range of readable offsets of each partition. Sends two requests to each broker."""
-        client = await self.get_client()
-        with connection.translate_errors(self._bootstrap, "reading the offsets of partitions"):
-            async with asyncio.timeout(self._settings.leader_timeout_s):
-                first = await _lookup_with_retry(fetch_start_offsets, client, partitions)
-                last = await _lookup_with_retry(fetch_end_offsets, client, partitions)
+        async with self.use_client_for_leaders() as client:
+            first = await _lookup_with_retry(fetch_start_offsets, client, partitions)
+            last = await _lookup_with_retry(fetch_end_offsets, client, partitions)
         return {partition: Offsets(first[partition], last[partition]) for partition in partitions}
 
     async def fetch_written_ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:
         """As `fetch_ranges`, but each range ends at the high watermark, so it includes open transactions."""
+        async with self.use_client_for_leaders() as client:
+            starts, ends = await asyncio.gather(
+                _lookup_with_retry(fetch_start_offsets, client, partitions),
+                _lookup_with_retry(fetch_high_watermarks, client, partitions),
+            )
+        return {partition: Offsets(starts[partition], ends[partition]) for partition in partitions}
+
+    @contextlib.asynccontextmanager
+    async def use_client(self, operation: str) -> AsyncIterator[Any]:
+        """Yields the client for requests with the usual time limit. Raises their errors as BusError about `operation`."""
+        client = await self.get_client()
+        with connection.translate_errors(self._bootstrap, operation):
+            async with pacing.timeout(client, self._settings.request_timeout_s):
+                yield client
+
+    @contextlib.asynccontextmanager
+    async def use_client_for_leaders(self) -> AsyncIterator[Any]:
+        """As `use_client`, but the time limit allows for the election of a leader."""
         client = await self.get_client()
         with connection.translate_errors(self._bootstrap, "reading the offsets of partitions"):
             async with asyncio.timeout(self._settings.leader_timeout_s):
-                starts, ends = await asyncio.gather(
-                    _lookup_with_retry(fetch_start_offsets, client, partitions),
-                    _lookup_with_retry(fetch_high_watermarks, client, partitions),
-                )
-        return {partition: Offsets(starts[partition], ends[partition]) for partition in partitions}
+                yield client
 
     async def get_client(self) -> Any:
         """The started aiokafka consumer used for the requests."""

@@ -30,7 +30,7 @@ from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, Topi
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin, offsets, topic_config
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import aiokafka_internals, connection, error_codes, pacing, topic_versions
+from sixfold.bus.kafka.client import aiokafka_internals, connection, error_codes, topic_versions
 
 SETTINGS_REFRESH_S = 30.0
 """Interval at which the settings and first offsets of topics are read. These are the most expensive requests."""
@@ -206,10 +206,8 @@ class KafkaExporter:
     ) -> dict[TopicPartition, int]:
         if not partitions:
             return {}
-        client = await self._context.reader.get_client()
-        with connection.translate_errors(self._context.bootstrap, "reading the offsets of partitions"):
-            async with pacing.timeout(client, self._context.settings.request_timeout_s):
-                return await lookup(client, partitions)
+        async with self._context.reader.use_client("reading the offsets of partitions") as client:
+            return await lookup(client, partitions)
 
     async def _read_commits(self, ids: Mapping[str, str]) -> list[changes.Commit]:
         """Each group has its own time limit, because a cluster can have thousands."""

@@ -285,10 +285,8 @@ async def _is_cleanup_fixed(bus: KafkaBus, spec: TopicSpec, cleanup: Cleanup, jo
 async def _fetch_ends(context: ClientContext, partitions: list[TopicPartition]) -> dict[TopicPartition, int]:
     if not partitions:
         return {}
-    client = await context.reader.get_client()
-    with connection.translate_errors(context.bootstrap, "reading the offsets of partitions"):
-        async with asyncio.timeout(context.settings.leader_timeout_s):
-            return await offsets.fetch_high_watermarks(client, partitions)
+    async with context.reader.use_client_for_leaders() as client:
+        return await offsets.fetch_high_watermarks(client, partitions)
 
 
 def _translate(text: str, sources: _Sources) -> str | None:
