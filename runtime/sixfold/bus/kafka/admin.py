@@ -222,7 +222,7 @@ class TopicAdmin:
         settings: dict[str, dict[str, str]] = {}
         deadline_s = self._clock.monotonic() + LISTED_TOPIC_WAIT_S
         while names:
-            results = await self._request_configs(names, keys)
+            results = await self.request_configs(names, keys)
             for code, _, _, name, entries in results:
                 if code == 0:
                     settings[name] = {key: value for key, value, *_ in entries}
@@ -232,7 +232,8 @@ class TopicAdmin:
             await self._clock.sleep(_LISTED_TOPIC_POLL_S)
         return settings
 
-    async def _request_configs(self, names: Sequence[str], keys: Sequence[str]) -> list[Any]:
+    async def request_configs(self, names: Iterable[str], keys: Iterable[str]) -> list[Any]:
+        """Requests the settings of topics once. Returns Kafka's result for each topic, with its error code."""
         resources = [ConfigResource(ConfigResourceType.TOPIC, name, dict.fromkeys(keys) or None) for name in names]
         responses = await self.call("reading topic settings", lambda client: client.describe_configs(resources))
         return [result for response in responses for result in response.resources]

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from aiokafka import errors as kafka
-from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 
 from sixfold.bus.base import BusError, PartitionDescription, TopicDescription, TopicSpec
 from sixfold.bus.kafka import topic_config
@@ -161,12 +160,9 @@ class TopicLister:
         """
         if not names:
             return {}
-        resources = [ConfigResource(ConfigResourceType.TOPIC, name, dict.fromkeys(keys) or None) for name in names]
-        responses = await self._admin.call("reading topic settings", lambda client: client.describe_configs(resources))
         return {
             name: {key: value or "" for key, value, *_ in entries}
-            for response in responses
-            for code, _, _, name, entries in response.resources
+            for code, _, _, name, entries in await self._admin.request_configs(names, keys)
             if code in (0, kafka.TopicAuthorizationFailedError.errno)
         }
 
