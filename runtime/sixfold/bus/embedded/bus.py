@@ -241,14 +241,9 @@ class EmbeddedBus:
 
     async def committed_metadata(self, group: str) -> dict[TopicPartition, str]:
         async def fetch_text(partition: TopicPartition) -> str:
-            request = protocol.GetState(
-                group=group,
-                table=protocol.OFFSET_METADATA_TABLE,
-                partition=partition.partition,
-                key=partition.topic.encode(),
-            )
-            rows = (await self._connection.call(request, protocol.Rows)).rows
-            return "".join(text.decode() for _, text in rows)
+            topic, number = partition
+            text = await self._get_state(group, protocol.OFFSET_METADATA_TABLE, number, topic.encode())
+            return (text or b"").decode()
 
         partitions = list(await self._topic_cache.committed(group))
         texts = await asyncio.gather(*map(fetch_text, partitions))
