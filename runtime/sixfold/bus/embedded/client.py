@@ -155,43 +155,30 @@ class TopicCache:
                 await self.get_topic(name)
             used_topics = {name: self._topics.get(name) for name in names}
             try:
-                return await self._write(records, consumer, group, state, offsets, sources, keep_after_timeout, durable)
+                builder = record_batch.BatchBuilder(
+                    records,
+                    self._topics,
+                    now_ms=clocks.now_ms(self._clock),
+                    batch_bytes_max=self._settings.batch_bytes_max,
+                    select_partition=self._select_partition,
+                )
+                bases = await self._connection.write(
+                    builder.to_batches(),
+                    consumer=consumer,
+                    group=group,
+                    state=state,
+                    offsets=list(offsets.items()) if offsets else None,
+                    sources=sources,
+                    keep_after_timeout=keep_after_timeout,
+                    durable=durable,
+                )
+                return builder.compute_positions(bases)
             except (UnknownTopicError, RecordTooLargeError, errors.UsageError):
                 # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or
                 # a higher limit.
                 await self.refresh()
                 if all(self._topics.get(name) == topic for name, topic in used_topics.items()):
                     raise
-
-    async def _write(
-        self,
-        records: Sequence[NewRecord],
-        consumer: int,
-        group: str,
-        state: list[protocol.StateRow] | None,
-        offsets: Mapping[int, int] | None,
-        sources: Sequence[int],
-        keep_after_timeout: bool,
-        durable: bool,
-    ) -> list[Position]:
-        builder = record_batch.BatchBuilder(
-            records,
-            self._topics,
-            now_ms=clocks.now_ms(self._clock),
-            batch_bytes_max=self._settings.batch_bytes_max,
-            select_partition=self._select_partition,
-        )
-        bases = await self._connection.write(
-            builder.to_batches(),
-            consumer=consumer,
-            group=group,
-            state=state,
-            offsets=list(offsets.items()) if offsets else None,
-            sources=sources,
-            keep_after_timeout=keep_after_timeout,
-            durable=durable,
-        )
-        return builder.compute_positions(bases)
 
     def _select_partition(self, record: NewRecord, count: int) -> int:
         """Selects the partition of a record. Its topic has `count` partitions."""
