@@ -36,3 +36,9 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any], reraise: bool = False) ->
         for outcome in outcomes:
             if isinstance(outcome, BaseException) and not isinstance(outcome, asyncio.CancelledError):
                 raise outcome
+
+
+def discard_error(task: asyncio.Future[Any]) -> None:
+    """Retrieves the exception of a finished task, so that asyncio does not warn if no caller awaits the task."""
+    if not task.cancelled():
+        task.exception()

@@ -34,7 +34,7 @@ from sixfold.bus.base import (
     UnknownTopicError,
 )
 from sixfold.concurrency.backoff import Backoff
-from sixfold.concurrency.tasks import cancel_and_wait, race
+from sixfold.concurrency.tasks import cancel_and_wait, discard_error, race
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
@@ -89,7 +89,7 @@ async def run_with_watchdog(
                     action="stuck.abandoned",
                     function=worker.function.name,
                 )
-                worker_task.add_done_callback(_discard_result)
+                worker_task.add_done_callback(discard_error)
             elif not worker_task.cancelled() and (error := worker_task.exception()) is not None:
                 _log_stuck_error(worker, error)
             await watchdog_task
@@ -97,12 +97,12 @@ async def run_with_watchdog(
             await worker_task
     except asyncio.CancelledError:
         worker_task.cancel()
-        worker_task.add_done_callback(_discard_result)
+        worker_task.add_done_callback(discard_error)
         await asyncio.wait([worker_task])
         raise
     finally:
         watchdog_task.cancel()
-        watchdog_task.add_done_callback(_discard_result)
+        watchdog_task.add_done_callback(discard_error)
         await asyncio.wait([watchdog_task])  # unlike `await watchdog_task`, this raises only the caller's cancellation
 
 
@@ -134,11 +134,6 @@ def _log_stuck_error(worker: Worker, error: BaseException) -> None:
         function=worker.function.name,
         reason=f"{type(error).__name__}: {error}",
     )
-
-
-def _discard_result(task: asyncio.Task[None]) -> None:
-    if not task.cancelled():
-        task.exception()
 
 
 # Event loop monitor: a thread that detects handlers that block the event loop.

@@ -20,6 +20,7 @@ from sixfold.bus.base import (
 )
 from sixfold.bus.embedded import Settings, protocol, record_batch
 from sixfold.bus.embedded.connection import BrokerConnection
+from sixfold.concurrency.tasks import discard_error
 
 T = TypeVar("T")
 
@@ -87,7 +88,7 @@ class TopicCache:
         """
         if self._refresh_task is None:
             self._refresh_task = asyncio.create_task(self._refresh(), name="refresh topics")
-            self._refresh_task.add_done_callback(_ignore_error)
+            self._refresh_task.add_done_callback(discard_error)
         await asyncio.shield(self._refresh_task)
 
     async def _refresh(self) -> None:
@@ -193,9 +194,3 @@ class TopicCache:
         )  # processes start with different partitions
         self._round_robin[record.topic] = counter + 1
         return counter % count
-
-
-def _ignore_error(task: asyncio.Task[None]) -> None:
-    """Retrieves the exception of a finished task, so that asyncio does not warn if no caller awaits the task."""
-    if not task.cancelled():
-        task.exception()
