@@ -129,6 +129,18 @@ async def read_to_end(
             yield records
 
 
+async def read_range(bus: Bus, partition: TopicPartition, start: int, end: int) -> AsyncGenerator[Record, None]:
+    """Yields the records of `partition` from the offset `start` to `end`. As in `read_to_end`, later ones may follow."""
+    if start >= end:
+        return
+    async with bus.assign([partition]) as consumer:
+        await consumer.seek(partition, start)
+        async with contextlib.aclosing(read_to_end(consumer, {partition: end})) as pages:
+            async for page in pages:
+                for record in page:
+                    yield record
+
+
 async def read_last_records(bus: Bus, ends: Mapping[TopicPartition, int], count: int) -> list[Record]:
     """Reads the `count` offsets before each of `ends`."""
     if not ends:
@@ -155,15 +167,9 @@ async def record_at(bus: Bus, partition: TopicPartition, offset: int) -> Record 
     offsets = await bus.offsets(partition)
     if not offsets.start <= offset < offsets.end:
         return None
-    async with bus.assign([partition]) as consumer:
-        await consumer.seek(partition, offset)
-        batches = read_to_end(consumer, {partition: offset + 1})
-        async with contextlib.aclosing(batches):
-            async for records in batches:
-                for record in records:
-                    if record.offset == offset:
-                        return record
-    return None
+    async with contextlib.aclosing(read_range(bus, partition, offset, offset + 1)) as records:
+        record = await anext(records, None)
+    return record if record is not None and record.offset == offset else None
 
 
 async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:

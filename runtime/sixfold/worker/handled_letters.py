@@ -69,11 +69,8 @@ class HandledLetters:
         start, end = (await self._bus.written_offsets([self._partition]))[self._partition]
         if max(start, self._read_offset) >= end:
             return
-        async with self._bus.assign([self._partition]) as consumer:
-            await consumer.seek(self._partition, max(start, self._read_offset))
-            async for records in reader.read_to_end(consumer, {self._partition: end}):
-                for record in records:
-                    self._apply(record.key or b"", record.value)
+        async for record in reader.read_range(self._bus, self._partition, max(start, self._read_offset), end):
+            self._apply(record.key or b"", record.value)
         self._read_offset = end
 
     def _apply(self, key: bytes, value: bytes | None) -> None:
