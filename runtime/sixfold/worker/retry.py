@@ -191,12 +191,11 @@ class CircuitBreaker:
         self._failures = 0
 
 
-# The decision after each attempt. Free of I/O; `processor.py` carries it out.
+# The decision after each failed attempt. Free of I/O; `processor.py` carries it out.
 # The first row of `RULES` whose error class matches decides:
 # ==========================  ================================================================================
 # attempt                     decision
 # ==========================  ================================================================================
-# returned                    `Commit`: the record is done
 # was abandoned               `Drop`: a rebalance or a shutdown ended it; not counted, redelivered
 # `DeclarationError`          `StopFunction`: the code contradicts its declaration; the function stops
 # `PermanentError`            `SendToDeadLetters` at once
@@ -243,11 +242,6 @@ class AbandonedError(errors.SixfoldError):
 
 
 @dataclass(frozen=True)
-class Commit:
-    """The record is complete: commit its offset together with emitted events and table writes."""
-
-
-@dataclass(frozen=True)
 class RetryAt:
     """The decision to retry a record as attempt number `attempt`, no earlier than `at_s` on the monotonic clock."""
 
@@ -281,8 +275,7 @@ class Drop:
     """The decision to ignore an attempt that was cancelled. The next owner of the partition gets the record."""
 
 
-Decision = Commit | RetryAt | SplitBatch | SendToDeadLetters | StopFunction | Drop
-ACK = Commit()
+Decision = RetryAt | SplitBatch | SendToDeadLetters | StopFunction | Drop
 ABANDON = Drop()
 
 
@@ -320,22 +313,20 @@ def get_rule(error: BaseException) -> Rule:
 def decide_after_attempt(
     retry: Retry,
     attempt: int,
-    error: BaseException | None,
+    error: BaseException,
     now_s: float,
     rng: random.Random,
     *,
     age_s: float = 0.0,
     bisect: bool = False,
 ) -> Decision:
-    """Decides what happens after a handler's attempt, for example a retry or a dead letter.
+    """Decides what happens after a handler's failed attempt, for example a retry or a dead letter.
 
-    The attempt ended at `now_s`. `attempt` is its number, from 1. `error` is None if it succeeded.
+    The attempt ended at `now_s`. `attempt` is its number, from 1.
 
     `age_s` is the current age of the record. With `bisect`, the attempt was for a batch that may be split to find the
     failing records.
     """
-    if error is None:
-        return ACK
     rule = get_rule(error)
     if rule is Rule.ABANDON:
         return ABANDON

@@ -32,7 +32,6 @@ RETRIED = (TemporaryError("later"), retry.AttemptTimeoutError("slow"), ValueErro
 @pytest.mark.parametrize(
     ("error", "attempt", "expected"),
     [
-        (None, 1, retry.ACK),
         (PermanentError("no"), 1, "no"),
         (DecodeError("rubbish"), 1, "rubbish"),
         *((error, 1, retry.RetryAt(1001.0, 2)) for error in RETRIED),
@@ -47,9 +46,7 @@ RETRIED = (TemporaryError("later"), retry.AttemptTimeoutError("slow"), ValueErro
     ],
     ids=repr,
 )
-def test_the_outcome_of_an_attempt_decides_what_follows(
-    error: BaseException | None, attempt: int, expected: Any
-) -> None:
+def test_the_outcome_of_an_attempt_decides_what_follows(error: BaseException, attempt: int, expected: Any) -> None:
     decision = retry.decide_after_attempt(EVEN, attempt, error, 1000.0, random.Random(0))
     if isinstance(expected, str):
         assert isinstance(decision, retry.SendToDeadLetters)
