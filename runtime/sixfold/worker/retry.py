@@ -288,26 +288,19 @@ class Rule(enum.Enum):
     RETRY = "retry"
 
 
-class ErrorRule(NamedTuple):
-    """One row of the table of retry rules: an exception class, and how its exceptions are treated."""
-
-    error: type[BaseException]
-    rule: Rule
-
-
-RULES: tuple[ErrorRule, ...] = (
-    ErrorRule(AbandonedError, Rule.ABANDON),
-    ErrorRule(errors.DeclarationError, Rule.HALT),
-    ErrorRule(errors.PermanentError, Rule.DEAD_LETTER),
-    ErrorRule(DecodeError, Rule.DEAD_LETTER),
-    ErrorRule(errors.TemporaryError, Rule.RETRY),
-    ErrorRule(BaseException, Rule.RETRY),
-)
+RULES: dict[type[BaseException], Rule] = {
+    AbandonedError: Rule.ABANDON,
+    errors.DeclarationError: Rule.HALT,
+    errors.PermanentError: Rule.DEAD_LETTER,
+    DecodeError: Rule.DEAD_LETTER,
+    errors.TemporaryError: Rule.RETRY,
+    BaseException: Rule.RETRY,
+}
 
 
 def get_rule(error: BaseException) -> Rule:
     """Returns how `error` is treated: the rule of the first entry of `RULES` whose exception class matches."""
-    return next(row.rule for row in RULES if isinstance(error, row.error))
+    return next(rule for cls, rule in RULES.items() if isinstance(error, cls))
 
 
 def decide_after_attempt(
