@@ -143,8 +143,8 @@ class _Spec:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Tumbling(_Spec):
-    """Consecutive windows of fixed size. Each event belongs to one window."""
+class _FixedSizeSpec(_Spec):
+    """The options of windows that all have the same size."""
 
     size_s: Duration
 
@@ -156,24 +156,27 @@ class Tumbling(_Spec):
     def size_ms(self) -> int:
         return _to_ms(self.size_s)
 
+
+@dataclass(frozen=True, kw_only=True)
+class Tumbling(_FixedSizeSpec):
+    """Consecutive windows of fixed size. Each event belongs to one window."""
+
     @functools.cached_property
     def step_ms(self) -> int:
         return self.size_ms
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hopping(_Spec):
+class Hopping(_FixedSizeSpec):
     """Overlapping windows of fixed size that start every `step_s`.
 
     Each event belongs to size / step windows, and counts in all or none of them: it is late when the first has closed.
     """
 
-    size_s: Duration
     step_s: Duration
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._check_duration("size_s", self.size_s)
         self._check_duration("step_s", self.step_s)
         size_s = _to_seconds(self.size_s)
         step_s = _to_seconds(self.step_s)
@@ -188,39 +191,29 @@ class Hopping(_Spec):
             )
 
     @functools.cached_property
-    def size_ms(self) -> int:
-        return _to_ms(self.size_s)
-
-    @functools.cached_property
     def step_ms(self) -> int:
         return _to_ms(self.step_s)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sliding(_Spec):
+class Sliding(_FixedSizeSpec):
     """Sliding windows: each event at time t has its own window, from t - `size_s` (exclusive) to t.
 
     `Window.add` returns the aggregate of this window, over the events that have arrived. There is no `result`. An event
     is late if it is `size_s` plus `grace_s` older than its key's latest: its last window has then closed.
     """
 
-    size_s: Duration
     input_type: Any = None
     """Type of the values, which are stored in place of the aggregate. By default, the type of the aggregate."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._check_duration("size_s", self.size_s)
         if self.has_result:
             raise WindowError(f"{self.name}: sliding windows have no result=; emit what `add` returns in the handler")
 
     def _check_initial(self) -> None:
         if self.input_type is None:  # otherwise nothing of the aggregate's type is stored
             super()._check_initial()
-
-    @functools.cached_property
-    def size_ms(self) -> int:
-        return _to_ms(self.size_s)
 
 
 @dataclass(frozen=True, kw_only=True)
