@@ -432,6 +432,9 @@ def find_violations(
 # Lists the differences between two schemas by field, whether they are compatible or not.
 
 
+_NAME_ATTRIBUTES = ("name", "doc", "aliases")
+
+
 class Change(NamedTuple):
     """A difference between two schemas."""
 
@@ -445,76 +448,65 @@ class Change(NamedTuple):
 
 def diff(old: Any, new: Any) -> list[Change]:
     """All differences from `old` to `new`, in the order of the fields."""
-    return list(_Differences().diff_types(expand_names(old), expand_names(new), ""))
+    return list(_diff_types(expand_names(old), expand_names(new), ""))
 
 
-class _Differences:
-    """Lists the changes between an old and a new Avro schema, field by field."""
-
-    def diff_types(self, old: Any, new: Any, path: str) -> Iterator[Change]:
-        kinds = get_kind(old), get_kind(new)
-        optional = _unwrap_optional(old), _unwrap_optional(new)
-        if optional[0] is not None and optional[1] is not None:
-            yield from self.diff_types(*optional, path)
-        elif isinstance(old, list) or isinstance(new, list) or kinds[0] != kinds[1]:
-            if old != new:
-                yield Change(path, "type", describe(old), describe(new))
-        elif kinds[0] in ("record", "error"):
-            yield from self._diff_named(old, new, path)
-            yield from self._diff_fields(old, new, path)
-        elif kinds[0] == "array":
-            yield from self.diff_types(old["items"], new["items"], f"{path}[]")
-        elif kinds[0] == "map":
-            yield from self.diff_types(old["values"], new["values"], f"{path}{{}}")
-        elif kinds[0] == "enum":
-            yield from self._diff_named(old, new, path)
-            yield from _diff_attribute(old, new, "symbols", path)
-            yield from _diff_attribute(old, new, "default", path)
-        elif kinds[0] == "string" and get_symbols(old) != get_symbols(new):
-            yield Change(path, "symbols", *(json.dumps(get_symbols(side) or "any") for side in (old, new)))
-        elif kinds[0] == "fixed":
-            yield from self._diff_named(old, new, path)
-            yield from _diff_attribute(old, new, "size", path)
-        if (
-            not isinstance(old, list)
-            and kinds[0] == kinds[1]
-            and _get_logical_attributes(old) != _get_logical_attributes(new)
-        ):
+def _diff_types(old: Any, new: Any, path: str) -> Iterator[Change]:
+    kinds = get_kind(old), get_kind(new)
+    optional = _unwrap_optional(old), _unwrap_optional(new)
+    if optional[0] is not None and optional[1] is not None:
+        yield from _diff_types(*optional, path)
+    elif isinstance(old, list) or isinstance(new, list) or kinds[0] != kinds[1]:
+        if old != new:
             yield Change(path, "type", describe(old), describe(new))
-
-    def _diff_named(self, old: Any, new: Any, path: str) -> Iterator[Change]:
-        for name in ("name", "doc", "aliases"):
-            yield from _diff_attribute(old, new, name, path)
-
-    def _diff_fields(self, old: Any, new: Any, path: str) -> Iterator[Change]:
-        before = {field["name"]: field for field in old["fields"]}
-        after = {field["name"]: field for field in new["fields"]}
-        for name, field in after.items():
-            field_path = f"{path}.{name}" if path else name
-            if name not in before:
-                default = f", default {json.dumps(field['default'])}" if "default" in field else ", no default"
-                yield Change(field_path, "added", "", describe(field["type"]) + default)
-                continue
-            yield from self.diff_types(before[name]["type"], field["type"], field_path)
-            for attribute in ("default", "doc", "aliases"):
-                yield from _diff_attribute(before[name], field, attribute, field_path)
-        for name, field in before.items():
-            if name not in after:
-                yield Change(f"{path}.{name}" if path else name, "removed", describe(field["type"]), "")
-        common = [name for name in before if name in after]
-        moved = [name for name in after if name in before]
-        if common != moved:
-            yield Change(path, "order", ", ".join(common), ", ".join(moved))
+    elif kinds[0] in ("record", "error"):
+        yield from _diff_attributes(old, new, _NAME_ATTRIBUTES, path)
+        yield from _diff_fields(old, new, path)
+    elif kinds[0] == "array":
+        yield from _diff_types(old["items"], new["items"], f"{path}[]")
+    elif kinds[0] == "map":
+        yield from _diff_types(old["values"], new["values"], f"{path}{{}}")
+    elif kinds[0] == "enum":
+        yield from _diff_attributes(old, new, (*_NAME_ATTRIBUTES, "symbols", "default"), path)
+    elif kinds[0] == "string" and get_symbols(old) != get_symbols(new):
+        yield Change(path, "symbols", *(json.dumps(get_symbols(side) or "any") for side in (old, new)))
+    elif kinds[0] == "fixed":
+        yield from _diff_attributes(old, new, (*_NAME_ATTRIBUTES, "size"), path)
+    if (
+        not isinstance(old, list)
+        and kinds[0] == kinds[1]
+        and _get_logical_attributes(old) != _get_logical_attributes(new)
+    ):
+        yield Change(path, "type", describe(old), describe(new))
 
 
-def _diff_attribute(old: Any, new: Any, name: str, path: str) -> Iterator[Change]:
-    texts = [
-        json.dumps(side[name]) if name in side and side[name] != [] else ""
-        for side in (old, new)
-        if isinstance(side, dict)
-    ]
-    if len(texts) == 2 and texts[0] != texts[1]:
-        yield Change(path, name, *texts)
+def _diff_fields(old: Any, new: Any, path: str) -> Iterator[Change]:
+    before = {field["name"]: field for field in old["fields"]}
+    after = {field["name"]: field for field in new["fields"]}
+    for name, field in after.items():
+        field_path = f"{path}.{name}" if path else name
+        if name not in before:
+            default = f", default {json.dumps(field['default'])}" if "default" in field else ", no default"
+            yield Change(field_path, "added", "", describe(field["type"]) + default)
+            continue
+        yield from _diff_types(before[name]["type"], field["type"], field_path)
+        yield from _diff_attributes(before[name], field, ("default", "doc", "aliases"), field_path)
+    for name, field in before.items():
+        if name not in after:
+            yield Change(f"{path}.{name}" if path else name, "removed", describe(field["type"]), "")
+    common = [name for name in before if name in after]
+    moved = [name for name in after if name in before]
+    if common != moved:
+        yield Change(path, "order", ", ".join(common), ", ".join(moved))
+
+
+def _diff_attributes(old: Any, new: Any, names: Iterable[str], path: str) -> Iterator[Change]:
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return
+    for name in names:
+        before, after = (json.dumps(side[name]) if name in side and side[name] != [] else "" for side in (old, new))
+        if before != after:
+            yield Change(path, name, before, after)
 
 
 def _unwrap_optional(schema: Any) -> Any:
