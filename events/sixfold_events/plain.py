@@ -125,7 +125,7 @@ class Reader:
             value, headers = cloudevents.unwrap(self.cls.hints[0], value, headers)
         if headers or not value.startswith(b"{"):
             if _is_avro(value, headers):
-                return self._convert(*_parse_avro(self.cls, value, headers, registry))
+                return self._convert(*registry.parse_avro(self.cls, value, headers))
             value = value[avro.count_schema_id_bytes(value) :]
         if self._unwraps_envelopes and value.startswith(json_format.ENVELOPE_PREFIX):
             datum, converter = connect_json.parse(value)
@@ -136,7 +136,7 @@ class Reader:
     def read_untyped(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> Any:
         """Returns the value as a filter sees it: as data, or else as text. Raises UnknownSchemaError."""
         if has_schemas(self.cls) and _is_avro(value, headers):
-            datum, converter = _parse_avro(self.cls, value, headers, registry)
+            datum, converter = registry.parse_avro(self.cls, value, headers)
             return converter.read(datum, Any)
         try:
             text = cloudevents.unwrap(self.cls.hints[0], value, headers)[0] if self._reads_data else value
@@ -270,14 +270,6 @@ def _is_avro(value: bytes, headers: Iterable[cloudevents.Header]) -> bool:
     if cloudevents.get_content_type(headers).endswith(b"avro") or not value.startswith((b"{", b"["), start):
         return True
     return not is_json(value[start:])
-
-
-def _parse_avro(
-    cls: Any, value: bytes, headers: Iterable[cloudevents.Header], registry: TypeRegistry
-) -> tuple[Any, Converter]:
-    identifier, start = avro.read_schema_id(value, headers)
-    converter = registry.get_converter(cls, identifier)
-    return converter.parse_avro(value[start:]), converter
 
 
 def _explain(error: EventDataError, hint: Any, text: bytes) -> EventDataError:

@@ -176,9 +176,13 @@ class TypeRegistry:
         )
 
     def find_schema(self, identifier: avro.Identifier) -> Schema | None:
-        """The schema for `identifier`; None if this process does not know it."""
-        source = self._resolve_id(identifier)
-        return None if source is None else self._schemas[source]
+        """The schema for `identifier`; None if this process does not know it.
+
+        `identifier` can also be the GUID of a schema that was added under another id.
+        """
+        if isinstance(identifier, uuid.UUID) and identifier not in self._schemas:
+            identifier = self._index_by_guid().get(identifier, identifier)
+        return self._schemas.get(identifier)
 
     def set_schema_prefix(self, cls: type[Event], schema_prefix: avro.SchemaIdPrefix) -> None:
         """Sets the schema id that is written with events of `cls`. `schema_prefix` holds the id that a schema registry gave."""
@@ -309,6 +313,12 @@ class TypeRegistry:
         text = value if value == b"null" else _extract_json(cls, value, headers)
         if text is not None:
             return connect_json.parse(text)
+        return self.parse_avro(cls, value, headers)
+
+    def parse_avro(
+        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]
+    ) -> tuple[Any, conversion.Converter]:
+        """Like `parse`, for a value that is known to be Avro."""
         identifier, start = avro.read_schema_id(value, headers)
         converter = self.get_converter(cls, identifier)
         return converter.parse_avro(value[start:]), converter
@@ -369,14 +379,14 @@ class TypeRegistry:
             value = event.data_base64
         if value[:1] in (b"\0", b"\1") or any(name == avro.HEADER for name, _ in headers):
             identifier, start = avro.read_schema_id(value, headers)
-            source = self._resolve_id(identifier)
-            if source is None:
+            schema = self.find_schema(identifier)
+            if schema is None:
                 if value.startswith(b"{", start):  # Confluent's JSON Schema format
                     with contextlib.suppress(json_format.JsonError):
                         return json_format.parse(value[start:], is_exact=is_exact)
                 reason = self.schema_errors.get(identifier, f"unknown schema id {identifier}")
                 raise UnknownSchemaError(reason, identifier)
-            converter = self._get_converter(identifier, self._schemas[source])
+            converter = self._get_converter(identifier, schema)
             return converter.read(converter.parse_avro(value[start:]), Any)
         try:
             return json_format.parse(value, is_exact=is_exact)
@@ -411,12 +421,12 @@ class TypeRegistry:
         return avro.get_record_name(schema)
 
     def _require_schema(self, cls: type[Event], identifier: avro.Identifier) -> Schema:
-        source = self._resolve_id(identifier)
+        schema = self.find_schema(identifier)
         unreadable = ""
-        if source is None and not cls.__event__.is_plain:
+        if schema is None and not cls.__event__.is_plain:
             unreadable = self._add_frozen(cls)
-            source = self._resolve_id(identifier)
-        if source is None:
+            schema = self.find_schema(identifier)
+        if schema is None:
             advice = (
                 f"copy the writer's frozen .avsc file to a directory schemas beside the code of {cls.__name__} "
                 f"(`sixfold schemas freeze` writes it){unreadable}"
@@ -428,16 +438,7 @@ class TypeRegistry:
                 f"configure its schema registry (SIXFOLD_REGISTRY_URL). Otherwise {advice}",
                 identifier,
             )
-        return self._schemas[source]
-
-    def _resolve_id(self, identifier: avro.Identifier) -> avro.Identifier | None:
-        """Returns the id under which this registry stores the schema `identifier`; None if the schema is unknown.
-
-        The result differs from `identifier` if the caller passes the GUID of a schema that was added under another id.
-        """
-        if isinstance(identifier, uuid.UUID) and identifier not in self._schemas:
-            return self._index_by_guid().get(identifier)
-        return identifier if identifier in self._schemas else None
+        return schema
 
     def _add_frozen(self, cls: type[Event]) -> str:
         """Adds the schema versions of `cls` that `sixfold schemas freeze` has stored in files.
