@@ -411,20 +411,20 @@ class Violation(NamedTuple):
 
 
 def find_violations(
-    level: Level, new: Any, older: Sequence[tuple[int, Any]], *, logical: bool = True, as_json: bool = False
+    level: Level, new: Any, older: Sequence[tuple[int, Any]], *, logical: bool = True
 ) -> tuple[Violation, ...]:
     """Compares the schema `new` with older versions, and returns the differences that `level` does not allow.
 
     `older` has the number and schema of each version, oldest first. With `logical`, logical types and Enum symbols must
-    match too. With `as_json`, the data is JSON, not Avro.
+    match too.
     """
     violations: list[Violation] = []
     for version, old in older if level.transitive else older[-1:]:
         if level.backward:
-            reasons = find_incompatibilities(new, old, logical=logical, as_json=as_json)
+            reasons = find_incompatibilities(new, old, logical=logical)
             violations += (Violation(version, "BACKWARD", reason.path, reason.text) for reason in reasons)
         if level.forward:
-            reasons = find_incompatibilities(old, new, logical=logical, as_json=as_json)
+            reasons = find_incompatibilities(old, new, logical=logical)
             violations += (Violation(version, "FORWARD", reason.path, reason.text) for reason in reasons)
     return tuple(violations)
 

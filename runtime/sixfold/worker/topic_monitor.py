@@ -7,7 +7,7 @@ needs the names of all topics, because Kafka cannot filter them.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 
 import structlog
 
@@ -32,10 +32,10 @@ async def list_source_candidates(bus: Bus, function: AnyFunction) -> Collection[
     return (await bus.topics([*function.topics, *function.topic_patterns, function.retry_topic])).keys()
 
 
-async def fetch_used_topics(bus: Bus, function: AnyFunction, more: Iterable[str] = ()) -> dict[str, TopicSpec]:
-    """Returns the settings of the existing topics that `function` uses or that are named in `more`. Raises BusError."""
+async def fetch_used_topics(bus: Bus, function: AnyFunction) -> dict[str, TopicSpec]:
+    """Returns the settings of the existing topics that `function` uses. Raises BusError."""
     sources = function.resolve_sources(await list_source_candidates(bus, function)) if function.topic_patterns else ()
-    return await bus.topics([*topics.list_topic_names(topics.list_uses(function)), *sources, *more])
+    return await bus.topics([*topics.list_topic_names(topics.list_uses(function)), *sources])
 
 
 def compute_interval_s(topics_s: float, topic_count: int) -> float:

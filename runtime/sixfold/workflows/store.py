@@ -514,9 +514,9 @@ class RunReader:
         backlog = await _read_backlog(rows, head, BACKLOG_SIGNALS_MAX)
         return backlog + [decode_pending(data).entry for key in keys if (data := await rows.get(key))]
 
-    async def list_stuck_ids(self, *, after: str | None = None, limit: int | None = None) -> list[str]:
+    async def list_stuck_ids(self, *, after: str | None = None) -> list[str]:
         """Returns the ids of the stuck runs, sorted. It does not read the other runs."""
-        rows = await self._open(None).list_rows(STUCK, after=None if after is None else STUCK + after, limit=limit)
+        rows = await self._open(None).list_rows(STUCK, after=None if after is None else STUCK + after)
         return [row.key.removeprefix(STUCK) for row in rows]
 
     async def _open_partition(self, run_id: str) -> queries.ReadOnlyTable[bytes]:
