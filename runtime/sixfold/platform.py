@@ -596,15 +596,19 @@ def read_pid_namespace() -> str:
     return f"{boot_id}/{namespace}"
 
 
-def has_process_ended(pid: int, pid_namespace: str) -> bool:
-    """Whether the process has certainly ended. False if `pid_namespace` is not the result of `read_pid_namespace`."""
-    if not pid_namespace or pid_namespace != read_pid_namespace():
-        return False
+def is_process_running(pid: int) -> bool:
+    """Whether a process with this id exists, also if it runs as another user. The id may have been reused."""
     try:
         os.kill(pid, 0)
     except OSError as error:
-        return isinstance(error, ProcessLookupError)
-    return False
+        return not isinstance(error, ProcessLookupError)
+    return True
+
+
+def has_process_ended(pid: int, pid_namespace: str) -> bool:
+    """Whether the process has certainly ended. False if `pid_namespace` is not the result of `read_pid_namespace`."""
+    is_same_namespace = bool(pid_namespace) and pid_namespace == read_pid_namespace()
+    return is_same_namespace and not is_process_running(pid)
 
 
 def find_file_system_type(path: Path) -> str | None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import errors, kubernetes
+from sixfold import errors, kubernetes, platform
 
 DATA_DIR = Path(".sixfold")
 BUS_URL = "embedded:"
@@ -80,14 +80,7 @@ def read(data_dir: Path) -> System | None:
 def read_if_running(data_dir: Path) -> System | None:
     """Reads `system.json`; None if it is missing or unreadable, or if the supervisor that wrote it has ended."""
     recorded = read(data_dir)
-    if recorded is not None:
-        try:
-            os.kill(recorded.pid, 0)
-        except ProcessLookupError:
-            return None
-        except PermissionError:  # it runs as another user
-            pass
-    return recorded
+    return recorded if recorded is not None and platform.is_process_running(recorded.pid) else None
 
 
 def locate(data_dir: Path | None, bus_url: str | None) -> tuple[Path, str]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 import apsw
 import msgspec
 
+from sixfold import platform
 from sixfold.bus import validation
 from sixfold.bus.base import TopicConflictError, TopicSpec
 from sixfold.bus.embedded import protocol
@@ -156,7 +157,8 @@ class ShutdownMarkers:
         self.owner_left = _OWNER in markers
         """Whether the last owner was killed or left other clients. Retried writes may arrive then."""
         members = {name for name in markers if name.startswith(_MEMBER)}
-        stale_markers = {name for name in members if not _is_running(int(name.removeprefix(_MEMBER)))}
+        # If an id was reused, a consumer group only waits a little longer for its members.
+        stale_markers = {name for name in members if not platform.is_process_running(int(name.removeprefix(_MEMBER)))}
         self._members = members - stale_markers
         self.members_left = bool(self._members)
         """Whether a process with group members still runs. They will reconnect."""
@@ -191,20 +193,6 @@ class ShutdownMarkers:
                 self._store.execute("DELETE FROM marks WHERE name = ?", (name,))
             return True
         return False
-
-
-def _is_running(process: int) -> bool:
-    """Whether a process with this id exists.
-
-    The result can be wrong if the id was reused. That only makes a consumer group wait a little longer for its members.
-    """
-    try:
-        os.kill(process, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        pass
-    return True
 
 
 class GroupOffsets:
