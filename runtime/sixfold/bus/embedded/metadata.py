@@ -59,22 +59,16 @@ class TopicCatalog:
                     f"topic {spec.name!r} exists with {existing.partitions} partitions, but {spec.partitions} "
                     "were declared; declare the existing number, or delete the topic first"
                 )
-        new_topics: list[tuple[protocol.Topic, list[PartitionLog]]] = []
         if not new_specs:
             return False
+        logs = {}
         with self._store.transaction():
             for spec in new_specs.values():
                 self._store.execute("INSERT INTO topics(name, spec) VALUES(?,?)", (spec.name, _encoder.encode(spec)))
-                topic_id = self._store.connection.last_insert_rowid()
-                logs = []
-                for index in range(spec.partitions):
-                    self._store.execute("INSERT INTO partitions(topic, number) VALUES(?,?)", (topic_id, index))
-                    partition_id = self._store.connection.last_insert_rowid()
-                    logs.append(PartitionLog(partition_id, spec.name, index, 0, 0, 0, 0, 0))
-                new_topics.append((protocol.Topic(spec, tuple(log.id for log in logs)), logs))
-        for topic, logs in new_topics:
-            self.topics[topic.spec.name] = topic
-            self._store.logs.update((log.id, log) for log in logs)
+                logs[spec.name] = self._insert_partitions(spec, 0)
+        for name, new_logs in logs.items():
+            self.topics[name] = protocol.Topic(new_specs[name], tuple(log.id for log in new_logs))
+            self._store.logs.update((log.id, log) for log in new_logs)
         return True
 
     def alter(self, spec: TopicSpec) -> bool:
@@ -87,24 +81,24 @@ class TopicCatalog:
         if topic is None:
             raise validation.unknown_topic_error(spec.name)
         count = len(topic.partitions)
-        if spec.partitions < count:
-            raise TopicConflictError(
-                f"topic {spec.name!r} has {count} partitions, but {spec.partitions} were declared; partitions "
-                "cannot be removed: declare the existing number, or use another name"
-            )
+        validation.check_keeps_partitions(spec, count)
         replica_settings = {"replication": topic.spec.replication, "replica_zones": topic.spec.replica_zones}
         spec = msgspec.structs.replace(spec, **replica_settings)
-        logs = []
         with self._store.transaction():
             self._store.execute("UPDATE topics SET spec = ? WHERE name = ?", (_encoder.encode(spec), spec.name))
-            for index in range(count, spec.partitions):
-                self._store.execute(
-                    "INSERT INTO partitions(topic, number) SELECT id, ? FROM topics WHERE name = ?", (index, spec.name)
-                )
-                logs.append(PartitionLog(self._store.connection.last_insert_rowid(), spec.name, index, 0, 0, 0, 0, 0))
+            logs = self._insert_partitions(spec, count)
         self.topics[spec.name] = protocol.Topic(spec, (*topic.partitions, *(log.id for log in logs)))
         self._store.logs.update((log.id, log) for log in logs)
         return bool(logs)
+
+    def _insert_partitions(self, spec: TopicSpec, first: int) -> list[PartitionLog]:
+        logs = []
+        for index in range(first, spec.partitions):
+            self._store.execute(
+                "INSERT INTO partitions(topic, number) SELECT id, ? FROM topics WHERE name = ?", (index, spec.name)
+            )
+            logs.append(PartitionLog(self._store.connection.last_insert_rowid(), spec.name, index, 0, 0, 0, 0, 0))
+        return logs
 
     def delete(self, name: str) -> tuple[int, ...]:
         """Deletes a topic and returns its partition ids. Its records are deleted later. Raises UnknownTopicError."""

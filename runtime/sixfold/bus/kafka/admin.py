@@ -24,7 +24,6 @@ from sixfold.bus import validation
 from sixfold.bus.base import (
     BusRejectedError,
     BusUnavailableError,
-    TopicConflictError,
     TopicPartition,
     TopicSpec,
 )
@@ -570,11 +569,7 @@ async def alter(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings) -> 
     if description is None:
         raise connection.unknown_topic_error(spec.name)
     count = len(description["partitions"])
-    if spec.partitions < count:
-        raise TopicConflictError(
-            f"topic {spec.name!r} has {count} partitions, but {spec.partitions} were declared; partitions "
-            "cannot be removed: declare the existing number, or use another name"
-        )
+    validation.check_keeps_partitions(spec, count)
     change = await _negotiate_change(admin, spec, settings)
     await _replace_settings(admin, spec.name, change.overrides)
     admin.log_rejected_preferences([change.request])
