@@ -168,7 +168,7 @@ class EmbeddedBus:
         partition_counts: dict[str, int] = {}
         for table in tables:
             validation.check_table_name(table)
-            created = await self._get_state(group, protocol.TABLES_TABLE, 0, table.encode())
+            created = await consumer.read_row(self._connection, group, protocol.TABLES_TABLE, 0, table.encode())
             partition_counts[table] = partitions if created is None else int(created)
             if created is None:
                 row = protocol.StateRow(protocol.TABLES_TABLE, 0, table.encode(), b"%d" % partitions)
@@ -177,7 +177,7 @@ class EmbeddedBus:
 
     async def add_table_partitions(self, group: str, tables: Sequence[str], partitions: int) -> None:
         for table in tables:
-            created = await self._get_state(group, protocol.TABLES_TABLE, 0, table.encode())
+            created = await consumer.read_row(self._connection, group, protocol.TABLES_TABLE, 0, table.encode())
             if created is not None and int(created) < partitions:
                 row = protocol.StateRow(protocol.TABLES_TABLE, 0, table.encode(), b"%d" % partitions)
                 await self._topic_cache.write([], group=group, state=[row])
@@ -190,7 +190,7 @@ class EmbeddedBus:
 
     async def count_table_partitions(self, group: str, table: str) -> int:
         validation.check_table_name(table)
-        created = await self._get_state(group, protocol.TABLES_TABLE, 0, table.encode())
+        created = await consumer.read_row(self._connection, group, protocol.TABLES_TABLE, 0, table.encode())
         # Rows are stored together with an offset of their partition, also in a table that `create_tables` never saw.
         used = [partition.partition + 1 for partition in await self.committed(group)]
         return max([int(created or 0), *used])
@@ -202,7 +202,7 @@ class EmbeddedBus:
         self, group: str, table: str, partition: int, key: bytes, *, as_of_s: float | None = None
     ) -> bytes | None:
         validation.check_table_name(table)
-        return await self._get_state(group, table, partition, key)
+        return await consumer.read_row(self._connection, group, table, partition, key)
 
     async def read_rows(
         self,
@@ -218,11 +218,6 @@ class EmbeddedBus:
         validation.check_table_name(table)
         request = protocol.ScanState(group=group, table=table, partition=partition, start=start, end=end, limit=limit)
         return await consumer.scan_state(self._connection, request)
-
-    async def _get_state(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
-        request = protocol.GetState(group=group, table=table, partition=partition, key=key)
-        rows = (await self._connection.call(request, protocol.Rows)).rows
-        return rows[0][1] if rows else None
 
     def open_exporter(self, without: Sequence[str]) -> changes.Exporter:
         """Starts an export of this bus, for a backup.
@@ -242,7 +237,9 @@ class EmbeddedBus:
     async def committed_metadata(self, group: str) -> dict[TopicPartition, str]:
         async def fetch_text(partition: TopicPartition) -> str:
             topic, number = partition
-            text = await self._get_state(group, protocol.OFFSET_METADATA_TABLE, number, topic.encode())
+            text = await consumer.read_row(
+                self._connection, group, protocol.OFFSET_METADATA_TABLE, number, topic.encode()
+            )
             return (text or b"").decode()
 
         partitions = list(await self._topic_cache.committed(group))

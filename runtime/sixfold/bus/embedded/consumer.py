@@ -196,6 +196,15 @@ class _InDoubtCommit(NamedTuple):
     call: connection.PendingCall
 
 
+async def read_row(
+    broker: connection.BrokerConnection, group: str, table: str, partition: int, key: bytes
+) -> bytes | None:
+    """Returns the committed row with `key`, or None."""
+    request = protocol.GetState(group=group, table=table, partition=partition, key=key)
+    rows = (await broker.call(request, protocol.Rows)).rows
+    return rows[0][1] if rows else None
+
+
 async def scan_state(broker: connection.BrokerConnection, request: protocol.ScanState) -> list[tuple[bytes, bytes]]:
     """Returns all rows that `request` selects. The broker sends them in pages."""
     rows = list[tuple[bytes, bytes]]()
@@ -462,8 +471,8 @@ class BaseConsumer:
     async def metadata(self, partition: TopicPartition) -> str:
         if self._group is None:
             return ""
-        encoded_metadata = await self._read_row(
-            protocol.OFFSET_METADATA_TABLE, partition.partition, partition.topic.encode()
+        encoded_metadata = await read_row(
+            self._connection, self._group, protocol.OFFSET_METADATA_TABLE, partition.partition, partition.topic.encode()
         )
         # The row outlives its offset if the topic is deleted.
         return (
@@ -495,12 +504,7 @@ class BaseConsumer:
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
         self._check_state(table, partition)
-        return await self._read_row(table, partition, key)
-
-    async def _read_row(self, table: str, partition: int, key: bytes) -> bytes | None:
-        request = protocol.GetState(group=self._group or "", table=table, partition=partition, key=key)
-        rows = (await self._connection.call(request, protocol.Rows)).rows
-        return rows[0][1] if rows else None
+        return await read_row(self._connection, self._group or "", table, partition, key)
 
     async def scan_rows(
         self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
