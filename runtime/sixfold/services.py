@@ -142,11 +142,10 @@ def _check_run(name: str, run: Callable[..., object]) -> None:
     """Raises ServiceDefinitionError unless `run` is a coroutine function that can be called with a process."""
     if not inspect.iscoroutinefunction(run):
         raise ServiceDefinitionError(f"{name}: the service is not async, expected `async def`")
-    signature = handler_types.get_signature(run)
-    try:
-        signature.bind(None)
-    except TypeError:
-        raise ServiceDefinitionError(f"{name}: the service takes {signature}, expected (process)") from None
+    if not handler_types.accepts_arguments(run, 1):
+        raise ServiceDefinitionError(
+            f"{name}: the service takes {handler_types.get_signature(run)}, expected (process)"
+        )
 
 
 def _check_instances(name: str, instances: Sequence[Options], declared_options: Sequence[str]) -> None:

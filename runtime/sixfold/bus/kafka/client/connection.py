@@ -67,9 +67,7 @@ async def find_reachable_brokers(bootstrap: str, timeout_s: float, dns_timeout_s
             finished_tasks, _ = await asyncio.wait(pending, timeout=GRACE_S)
             reachable += [probes[task] for task in finished_tasks if task.exception() is None]
     finally:
-        for task in probes:
-            task.cancel()
-        await asyncio.gather(*probes, return_exceptions=True)
+        await tasks.cancel_and_wait(*probes)
     return ",".join(reachable) or bootstrap
 
 
@@ -368,7 +366,7 @@ async def _interrupt(task: asyncio.Task[Any]) -> None:
 def _abandon(task: asyncio.Task[Any]) -> None:
     """Abandons a task: cancels it, and retrieves its exception to prevent a warning."""
     task.cancel()
-    task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
+    task.add_done_callback(tasks.discard_error)
 
 
 # Limits the requests of all consumers on one bus.
