@@ -12,8 +12,8 @@ import msgspec
 
 from sixfold.bus.acls import Acl
 from sixfold.bus.base import Placement
-from sixfold.worker.load import Idle
 from sixfold.worker.start_offsets import StartOffsets
+from sixfold_functions.serverless.load import Idle
 
 LIVE = "live"
 """The alias that `sixfold release` moves. The functions of its version consume their topics."""

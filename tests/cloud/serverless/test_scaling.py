@@ -19,11 +19,11 @@ from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.testing import simulation
 from sixfold.worker import runner
-from sixfold.worker.load import Load
-from sixfold.worker.load_monitor import report_load
 from sixfold.workflows.functions import build_functions
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.serverless.host.scaling import Scaler, is_behind
+from sixfold_functions.serverless.load import Load
+from sixfold_functions.serverless.sandboxed.load_monitor import report_load
 
 CAPACITY = 20
 """Events that a simulated worker handles in a second."""

@@ -32,8 +32,6 @@ from sixfold.publisher import Publisher
 from sixfold.state import rows, timer_store
 from sixfold.testing import simulation
 from sixfold.worker import pause, runner, settings
-from sixfold.worker.load import Load
-from sixfold.worker.load_monitor import report_load
 from sixfold.workflows.functions import list_functions
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ScheduleFired
@@ -41,6 +39,7 @@ from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, FUNCTION
 from sixfold_functions.serverless.host import autoscaler, processes
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.service import run_host
+from sixfold_functions.serverless.load import Load
 from sixfold_functions.serverless.model import (
     LIVE,
     Alias,
@@ -54,6 +53,7 @@ from sixfold_functions.serverless.model import (
     Version,
     WorkerStatus,
 )
+from sixfold_functions.serverless.sandboxed.load_monitor import report_load
 
 pytestmark = pytest.mark.slow
 

@@ -13,11 +13,11 @@ from sixfold.declaration.functions import Workers
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.topics import TICKS
-from sixfold.worker.load import Idle, Load
 from sixfold_functions.serverless.host import waker as wakers
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import read_timeout_s
 from sixfold_functions.serverless.host.scaling import Room, Scaler, Shortage
+from sixfold_functions.serverless.load import Idle, Load
 from sixfold_functions.serverless.model import Sleep
 
 IDLE_VARIABLE = "SIXFOLD_IDLE_TIMEOUT_S"

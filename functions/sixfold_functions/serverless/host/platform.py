@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from sixfold.worker.load import Load
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload
+from sixfold_functions.serverless.load import Load
 from sixfold_functions.serverless.model import TableExport, Version, WorkerStatus
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from sixfold.declaration.functions import Workers
-from sixfold.worker.load import Load
+from sixfold_functions.serverless.load import Load
 
 BUSY_SHARE = 0.9
 DELAY_S = 1.0

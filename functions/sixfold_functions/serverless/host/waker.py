@@ -29,7 +29,7 @@ from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
 from sixfold.topics import TICKS
 from sixfold.worker import topic_monitor
-from sixfold.worker.load import Idle, Load
+from sixfold_functions.serverless.load import Idle, Load
 from sixfold_functions.serverless.model import Sleep
 
 WAKE_AHEAD_MS = 5_000

@@ -12,7 +12,7 @@ from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, NewRecord, TopicPartition, TopicSpec
 from sixfold.concurrency.tasks import race
 from sixfold.process import Process
-from sixfold.worker.load import Load
+from sixfold_functions.serverless.load import Load
 from sixfold_functions.serverless.model import AssignedWorker, WorkerStatus
 
 TOPIC = TopicSpec(name="serverless.pods", partitions=1, retention_ms=3600_000, retention_bytes=100_000_000)

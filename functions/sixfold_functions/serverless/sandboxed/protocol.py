@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from sixfold.bus.base import Placement
-from sixfold.worker.load import Load
 from sixfold.worker.start_offsets import StartOffsets
+from sixfold_functions.serverless.load import Load
 
 FORKED = b"+"
 """What the fork server sends first about a child, with a descriptor of the process. The exit code follows as text."""

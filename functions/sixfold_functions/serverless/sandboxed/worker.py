@@ -27,8 +27,9 @@ from sixfold.process import Process
 from sixfold.supervisor import entrypoint, forkserver, startup
 from sixfold.supervisor.fork_channel import Channel
 from sixfold.telemetry import logs
-from sixfold.worker import load_monitor, runner
+from sixfold.worker import runner
 from sixfold.worker.settings import DEFAULT
+from sixfold_functions.serverless.sandboxed import load_monitor
 from sixfold_functions.serverless.sandboxed.protocol import Failed, Retire, WorkerArguments
 
 _START_POLL_INTERVAL_S = 0.02

@@ -9,9 +9,9 @@ from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import TopicPartition
 from sixfold.process import Process
-from sixfold.worker.load import Idle, Load
 from sixfold.worker.pause import PauseReader
 from sixfold.worker.runner import FunctionRunner, RunningFunctions
+from sixfold_functions.serverless.load import Idle, Load
 
 INTERVAL_S = 1.0
 SAMPLES = 5
