@@ -21,9 +21,9 @@ from typing import Any
 from bench.deploy.system import Connection, System, memory_mb, running
 from bench.runtime.sides import SideError
 from sixfold.auth import credentials
-from sixfold.files import content_store
 from sixfold_functions.deploy import model, owners, registration, signed_command
 from sixfold_functions.deploy.revision import bundle
+from sixfold_functions.shared import content_store
 
 CALLERS = 32
 """Clients of the API, each with one deployment at a time."""
@@ -110,7 +110,7 @@ async def store_revision(system: System, directory: Path) -> str:
     application = (await api.call("GetApplication", applicationName="web"))["application"]
     api.connection.close()
     owner = content_store.Owner(owners.APPLICATION, application["applicationId"])
-    return await content_store.DirectoryObjects(system.data_dir / content_store.DIRECTORY).put(owner, packed)
+    return await content_store.get_store(system.data_dir).put(owner, packed)
 
 
 async def _per_minute(

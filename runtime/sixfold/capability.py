@@ -147,8 +147,12 @@ class Capability:
     stores: tuple[Store, ...] = ()
     """Its directories, its tables, and its topics that have no retention, each with its bound."""
     garbage: str | None = None
-    """`module:attribute` of `async def find_garbage(collection: sixfold.operations.garbage_collection.Collection) -> Garbage`,
-    which says what the capability no longer needs. It changes nothing, and raises an error if it is not sure."""
+    """`module:attribute` of `async def find_garbage(collection: Collection) -> Garbage`, which says what the capability
+    no longer needs. It changes nothing, and raises an error if it is not sure. The types are those of
+    `sixfold_functions.shared.garbage_collection`."""
+    garbage_collector: str | None = None
+    """`module:attribute` of `async def run(process: Process, capabilities: Sequence[Capability]) -> None`, which deletes
+    the `garbage` of all capabilities until it is cancelled. A gateway runs it if one of its capabilities has garbage."""
     formats: tuple[Format, ...] = ()
     """Formats of the data that it stores."""
     in_every_zone: bool = False
@@ -207,6 +211,14 @@ def resolve(reference: str) -> Any:
         return getattr(module, attribute) if attribute else module
     except (ImportError, AttributeError) as error:
         raise CapabilityError(f"{reference} cannot be imported: {error}") from error
+
+
+def resolve_shared(field_name: str) -> Any:
+    """Imports a hook that one capability provides for all, such as `garbage_collector`, even if `--only` omits it."""
+    for provider in discover():
+        if reference := getattr(provider, field_name):
+            return resolve(reference)
+    raise CapabilityError(f"expected a capability with `{field_name}`, found none; reinstall Sixfold")
 
 
 def load_services(capability: Capability) -> tuple[Service, ...]:

@@ -28,7 +28,6 @@ from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.tasks import race
 from sixfold.declaration.topology import Topology
 from sixfold.errors import SixfoldError
-from sixfold.files import content_store
 from sixfold.telemetry import tracing
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
@@ -154,11 +153,6 @@ class Process:
     def bus_url(self) -> str:
         """URL of the bus; empty if the process has none."""
         return self.parent_bus_url if self.bus is None else self.bus.url
-
-    @property
-    def objects(self) -> content_store.DirectoryObjects:
-        """The system's object store, shared by all its processes."""
-        return content_store.DirectoryObjects(self.data_dir / content_store.DIRECTORY)
 
     async def view(self, topic: str, state_type: Callable[[], S], *, age_s_max: float = 0.0) -> S:
         """Returns a `state_type()` to which all events of `topic` were applied, in order for each key.

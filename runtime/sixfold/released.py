@@ -12,7 +12,7 @@ from sixfold import bus, capability, errors, extras
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
-from sixfold.files import content_store
+from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold_events import Event, EventDefinitionError, avro, stored_types
 from sixfold_events.stored_types import StoredType
@@ -37,7 +37,7 @@ class StoredTypeError(errors.UsageError):
 
 def may_exist(data_dir: Path, bus_url: str) -> bool:
     """Whether anything can have been released, here or on Kubernetes. If not, a command need not open the bus."""
-    return bus.has_changelogs(bus_url) or (data_dir / content_store.DIRECTORY).exists()
+    return bus.has_changelogs(bus_url) or (data_dir / system_file.ARTIFACTS_DIRECTORY).exists()
 
 
 async def list_applications(process: Process, catalog: Catalog) -> list[Application]:

@@ -25,11 +25,12 @@ from sixfold.bus import changes, embedded
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.catalog import load_catalog
 from sixfold.cli import doctor
-from sixfold.files import content_store, system_file
+from sixfold.files import system_file
 from sixfold.supervisor import formats
 from sixfold_functions.deploy.agent.state_directory import StateDirectory
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.iam import development_issuer
+from sixfold_functions.shared import content_store
 from sixfold_functions.shared.root_key import checks as root_key_checks
 from sixfold_functions.shared.root_key import root_key
 

@@ -22,6 +22,7 @@ from sixfold_functions.backup import archive, journal, volumes
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk
 from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.backup.scanner import Scanner, Stamp
+from sixfold_functions.shared import content_store
 from sixfold_functions.shared.root_key import file_format, root_key
 from sixfold_functions.shared.root_key.seals.key_file import KeyFileSeal
 from sixfold_functions.shared.root_key.vault import Vault
@@ -117,7 +118,8 @@ class Recorder:
 
     async def collect(self) -> Cut:
         """Collects all changes of the bus and the files for the next restore point. Raises SixfoldError and OSError."""
-        async with self._process.objects.pause_deletion():  # what the bus names must still be there for the scan
+        objects = content_store.get_store(self._process.data_dir)
+        async with objects.pause_deletion():  # what the bus names must still be there for the scan
             return await self._collect()
 
     async def _collect(self) -> Cut:

@@ -44,5 +44,8 @@ capability = Capability(
         "sixfold_functions.deploy.revision.sources:TOKEN_FILE",
     ),
     bus_checks={"revisions": "sixfold_functions.deploy.checks:check_revisions"},
-    deep_checks={"signing-key": "sixfold_functions.deploy.signed_command:problems"},
+    deep_checks={
+        "artifacts": "sixfold_functions.shared.artifact_check:check_artifacts",
+        "signing-key": "sixfold_functions.deploy.signed_command:problems",
+    },
 )

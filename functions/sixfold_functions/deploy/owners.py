@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 
-from sixfold.files.content_store import ObjectNotFoundError, Owner
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentSpec
+from sixfold_functions.shared import content_store
+from sixfold_functions.shared.content_store import ObjectNotFoundError, Owner
 
 APPLICATION = "application"
 DEPLOYMENT = "deployment"
@@ -26,4 +27,5 @@ def build_deployment_owner(deployment_id: str) -> Owner:
 async def take_over(process: Process, spec: DeploymentSpec, application: Owner) -> None:
     """Makes the application an owner of the artifact that was stored for this deployment, if there is one."""
     with contextlib.suppress(ObjectNotFoundError):
-        await process.objects.share(build_deployment_owner(spec.deployment_id), spec.artifact, application)
+        objects = content_store.get_store(process.data_dir)
+        await objects.share(build_deployment_owner(spec.deployment_id), spec.artifact, application)

@@ -24,7 +24,6 @@ from sixfold import publisher, zones
 from sixfold.bus import Record, Start
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import SixfoldError
-from sixfold.files import content_store
 from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
@@ -36,6 +35,7 @@ from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.api import s3
 from sixfold_functions.deploy.api import service as api
 from sixfold_functions.iam.client import has_profile, replicate_agent_credentials
+from sixfold_functions.shared import content_store
 
 AGENT_SEEN_INTERVAL_S = 60.0
 """Minimum interval between two AgentSeen events of an agent."""
@@ -171,7 +171,7 @@ class _Agents:
         principal = _get_principal(request)
         if principal.kind == "agent" and not await self.command_queue.may_download(principal.name, digest):
             raise Problem(403, f"instance {principal.name!r} has no command to install artifact {digest[:80]!r}")
-        store = self._process.objects
+        store = content_store.get_store(self._process.data_dir)
         try:
             owner = await store.find_owner(digest, (owners.APPLICATION, owners.DEPLOYMENT))
             size = await store.size(owner, digest)

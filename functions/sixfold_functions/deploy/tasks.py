@@ -7,7 +7,6 @@ import functools
 import msgspec
 
 from sixfold import Context
-from sixfold.files.content_store import Owner
 from sixfold_events.types.deploy import (
     AlarmCheckRequested,
     DeploymentSignalled,
@@ -20,6 +19,7 @@ from sixfold_functions.deploy import alarms, catalog, fleet, owners, plan
 from sixfold_functions.deploy.entries import Reference, Selection, matches_any
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import sources
+from sixfold_functions.shared.content_store import Owner
 
 
 async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[str, Plan, list[str]]:

@@ -34,5 +34,8 @@ capability = Capability(
         "sixfold_functions.git.storage.repositories:REPOSITORY_ID",
         "sixfold_functions.git.transport.ssh_access:ANNOUNCEMENT",
     ),
-    deep_checks={"repositories": "sixfold_functions.git.checks:problems"},
+    deep_checks={
+        "artifacts": "sixfold_functions.shared.artifact_check:check_artifacts",
+        "repositories": "sixfold_functions.git.checks:problems",
+    },
 )

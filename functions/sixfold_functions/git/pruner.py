@@ -29,6 +29,7 @@ from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.review import pull_requests
 from sixfold_functions.git.storage import directory_lock, packing, pruning
 from sixfold_functions.git.storage.object_reader import OID
+from sixfold_functions.shared import content_store
 
 GRACE_MS = 14 * 24 * 3600 * 1000
 """How long an unreachable object stays; the same as git's default for `gc.pruneExpire`."""
@@ -159,7 +160,8 @@ class Pruner:
     @contextlib.asynccontextmanager
     async def _exclude_backup(self, name: str) -> AsyncIterator[None]:
         """Takes the lock of `DirectoryObjects.pause_deletion`, which the backup holds while it reads a restore point."""
-        directory = self._process.objects.directory
+        objects = content_store.get_store(self._process.data_dir)
+        directory = objects.directory
         directory.mkdir(mode=0o700, exist_ok=True)
         timeout_s = min(self._settings.wait_timeout_s, _BACKUP_WAIT_S_MAX)
         async with directory_lock.try_lock(directory, exclusive=True, timeout_s=timeout_s) as is_locked:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from sixfold.files.content_store import Owner
-from sixfold.operations.garbage_collection import Collection, Garbage
 from sixfold_functions.git.storage import lfs
 from sixfold_functions.git.storage.repositories import GitRepositories
+from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared.garbage_collection import Collection, Garbage
 
 
 async def find_garbage(collection: Collection) -> Garbage:

@@ -31,6 +31,7 @@ from sixfold_functions.pipeline.build import artifacts
 from sixfold_functions.pipeline.execution import SUMMARY_CHARS_MAX
 from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
 from sixfold_functions.pipeline.work import build_source_outputs, get_subject
+from sixfold_functions.shared import content_store
 
 
 class Poll(NamedTuple):
@@ -158,7 +159,8 @@ async def _deploy(process: Process, work: Work) -> Outcome:
         return None
     deployment_id = derive_deployment_id(work.run)
     recipient = deploy.build_deployment_owner(deployment_id)
-    await process.objects.share(artifacts.build_owner(archive.execution), archive.digest, recipient)
+    objects = content_store.get_store(process.data_dir)
+    await objects.share(artifacts.build_owner(archive.execution), archive.digest, recipient)
     configuration = work.action.configuration
     return DeploymentRequested(
         deployment_id=deployment_id,

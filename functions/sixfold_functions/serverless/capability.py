@@ -25,6 +25,7 @@ capability = Capability(
         Store("topic", "serverless.status", "one record for each released function"),
         Store("topic", "serverless.objects", "on Kubernetes, one record for each version in the catalog"),
     ),
+    deep_checks={"artifacts": "sixfold_functions.shared.artifact_check:check_artifacts"},
     state_files=("sixfold_functions.serverless.api.downloads:KEY",),
     applications="sixfold_functions.serverless.manifests:list_applications",
     garbage="sixfold_functions.serverless.build.retention:find_garbage",

@@ -121,7 +121,6 @@ def list_deep_checks(data_dir: Path, bus_url: str, catalog: Catalog) -> dict[str
     checks: dict[str, Check] = {
         "state-files": functools.partial(deep_checks.check_state_files, data_dir, catalog),
         "tokens": functools.partial(deep_checks.check_tokens, data_dir),
-        "artifacts": functools.partial(deep_checks.check_artifacts, data_dir),
     }
     if bus_url.startswith("embedded:"):
         checks["log"] = functools.partial(deep_checks.check_log, data_dir)

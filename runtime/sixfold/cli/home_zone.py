@@ -11,8 +11,6 @@ from sixfold import capability, errors, home_files, zones
 from sixfold import clock as clocks
 from sixfold.cli import base
 
-HOME_COMMANDS = ("gc",)
-"""Those of the framework. All its other commands act on the bus, or on the processes of this machine."""
 _UNCONFIRMED = "sixfold.unconfirmed"
 
 
@@ -24,7 +22,7 @@ def needs_home(command: str) -> bool:
             return True
         if not installed.in_every_zone and group in (installed.name, *installed.command_groups):
             return not _is_among(command, installed.zone_commands)
-    return command in HOME_COMMANDS
+    return False  # the commands of the framework act on the bus, or on the processes of this machine
 
 
 def _is_among(command: str, prefixes: Iterable[str]) -> bool:

@@ -271,9 +271,6 @@ COMMANDS = {
     "doctor": CommandEntry(
         "sixfold.cli.doctor:doctor", "Check the set-up, or the data before an upgrade.", _MAINTENANCE
     ),
-    "gc": CommandEntry(
-        "sixfold.cli.gc:gc", "Delete stored objects that nothing needs.", _MAINTENANCE, may_need_home=True
-    ),
     "tls": CommandEntry("sixfold.cli.tls:app", "Print the certificate authority of the gateway.", _MAINTENANCE),
     "clock": CommandEntry("sixfold.cli.clock:app", "Confirm that time has passed.", _MAINTENANCE),
     "completion": CommandEntry(

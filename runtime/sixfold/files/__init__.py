@@ -1,1 +1,1 @@
-"""Tools for files on this machine: locks, private files, state files and stored objects."""
+"""Tools for files on this machine: locks, private files and state files."""

@@ -20,6 +20,8 @@ FILE = "system.json"
 GATEWAY_FILE = "gateway.json"
 RESTORING_FILE = "restoring"
 """Exists until `sixfold backup restore` has finished. No system starts on such a directory."""
+ARTIFACTS_DIRECTORY = "artifacts"
+"""Where the services store artifacts, LFS objects and released code."""
 MOVED_FILE = "moved.txt"
 """Says where the system of this directory has moved. Nothing opens its embedded log."""
 

@@ -32,7 +32,6 @@ from sixfold.gateway.guard import Guard
 from sixfold.gateway.host_names import HostNames
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.gateway.signed_requests import SignatureAuthenticator
-from sixfold.operations import garbage_collection
 from sixfold.process import Process
 from sixfold_events.errors import EventDataError
 
@@ -136,7 +135,8 @@ def _schedule_garbage_collection(gateway: Gateway, capabilities: Sequence[Capabi
     tasks: list[asyncio.Task[None]] = []
 
     async def start() -> None:
-        tasks.append(asyncio.create_task(garbage_collection.run_periodically(gateway.process, capabilities), name="gc"))
+        collect_garbage = capability.resolve_shared("garbage_collector")
+        tasks.append(asyncio.create_task(collect_garbage(gateway.process, capabilities), name="gc"))
 
     async def stop() -> None:
         await cancel_and_wait(*tasks)

@@ -1,1 +1,1 @@
-"""What an operator does to functions and stored data: rewind, grow, measure and collect garbage."""
+"""What an operator does to functions and stored data: rewind, grow and measure."""

@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 
 from sixfold.auth import credentials
 from sixfold.capability import Capability
-from sixfold.files import content_store, system_file
+from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.telemetry import logs
@@ -34,6 +34,7 @@ from sixfold_functions.deploy.capability import capability
 from sixfold_functions.deploy.entries import ADDRESS_TAG
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.iam.capability import capability as identity
+from sixfold_functions.shared import content_store
 
 E = TypeVar("E", bound=Event)
 READY = re.compile(r"^ready$|action=ready\b", re.MULTILINE)
@@ -109,7 +110,7 @@ class System:
         packed = self.data_dir / "packed.tar.gz"
         shutil.rmtree(directory, ignore_errors=True)
         bundle.pack(write_files(directory, files), packed)
-        return await self.process.objects.put(owner, packed)
+        return await content_store.get_store(self.process.data_dir).put(owner, packed)
 
     async def request(self, name: str, files: Mapping[str, str], **changes: Any) -> None:
         request = build_request(name, await self.store(files, client.build_deployment_owner(name)), **changes)

@@ -27,6 +27,7 @@ from sixfold.auth import credentials
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.deploy import catalog, checks, owners, registration
 from sixfold_functions.deploy.api import revisions, service
+from sixfold_functions.shared import content_store
 from sixfold_functions.shared.aws import models
 
 pytestmark = pytest.mark.slow
@@ -434,7 +435,9 @@ def test_a_deployment_whose_revision_is_lost_fails_and_doctor_names_that_of_a_gr
     cloud.loop.call(system.kill_agent, f"{group}-0")
     running = cloud.wait_for_status(cloud.create(names, files | {"new": group}), "InProgress")
     for deployment in (good, running):
-        (system.process.objects.directory / deployment["revision"]["s3Location"]["key"]).unlink()
+        (
+            content_store.get_store(system.process.data_dir).directory / deployment["revision"]["s3Location"]["key"]
+        ).unlink()
     cloud.loop.call(system.start_agent, f"{group}-0", group)
     cloud.wait_for_status(running["deploymentId"], "Failed")
     [problem] = cloud.loop.call(find_problems)

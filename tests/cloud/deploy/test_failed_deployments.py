@@ -26,6 +26,7 @@ from sixfold_functions.deploy import catalog, handlers, settings
 from sixfold_functions.deploy.owners import build_deployment_owner
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.deploy.topics import TOPICS
+from sixfold_functions.shared import content_store
 
 FUNCTIONS = (handlers.start, handlers.step, handlers.task)
 
@@ -45,7 +46,7 @@ async def running_group(data_dir: Path, *instances: str) -> AsyncIterator[Harnes
 
 async def request(harness: Harness, name: str, directory: Path, **changes: str) -> None:
     bundle.pack(write_files(directory, hooks(ApplicationStart="true")), packed := directory.with_suffix(".tar.gz"))
-    artifact = await harness.process.objects.put(build_deployment_owner(name), packed)
+    artifact = await content_store.get_store(harness.process.data_dir).put(build_deployment_owner(name), packed)
     await harness.publish(build_request(name, artifact, **changes))
 
 

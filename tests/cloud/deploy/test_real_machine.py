@@ -29,6 +29,7 @@ from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import DeploymentFinished
 from sixfold_functions.deploy import client, registration, signed_command
 from sixfold_functions.deploy.revision import bundle
+from sixfold_functions.shared import content_store
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 MOUNTS = """set -e
@@ -155,7 +156,7 @@ async def install_service(system: System, machine: Machine) -> list[str]:
 
 async def deploy(system: System, name: str, directory: Path) -> DeploymentFinished:
     bundle.pack(directory, archive := directory.with_name(f"{name}.tar.gz"))
-    artifact = await system.process.objects.put(client.build_deployment_owner(name), archive)
+    artifact = await content_store.get_store(system.process.data_dir).put(client.build_deployment_owner(name), archive)
     await Publisher(system.process.require_bus(), source="/test").publish(build_request(name, artifact))
     return await system.wait_for_finish(name)
 

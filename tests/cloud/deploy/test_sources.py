@@ -20,12 +20,13 @@ import pytest
 
 from sixfold.catalog import Catalog
 from sixfold.errors import TemporaryError, UsageError
-from sixfold.files.content_store import Owner
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle, sources
+from sixfold_functions.shared import content_store
 from sixfold_functions.shared.archive import unpack
+from sixfold_functions.shared.content_store import Owner
 
 FILES = {
     "web-1/": (stat.S_IFDIR | 0o700, b""),
@@ -189,11 +190,12 @@ async def test_the_keys_for_backups_are_never_used_for_revisions(
 
 async def test_zip_tar_and_tgz_become_the_same_artifact(process: Process, tmp_path: Path) -> None:
     keys = [
-        await process.objects.put(OWNER, archive) for archive in (build_zip(), build_tar(), gzip.compress(build_tar()))
+        await content_store.get_store(process.data_dir).put(OWNER, archive)
+        for archive in (build_zip(), build_tar(), gzip.compress(build_tar()))
     ]
     (artifact,) = {await fetch(process, s3(key, "sixfold")) for key in keys}
     assert await fetch(process, s3(artifact, "sixfold", bundleType="tgz")) == artifact
-    unpack(process.objects.directory / artifact, tmp_path / "out", "web-1/")
+    unpack(content_store.get_store(process.data_dir).directory / artifact, tmp_path / "out", "web-1/")
     assert (tmp_path / "out/link").readlink() == Path("run.sh")
     modes = [stat.S_IMODE((tmp_path / "out" / name).stat().st_mode) for name in ("run.sh", "appspec.yml")]
     assert modes == [0o700, 0o600]
@@ -212,7 +214,9 @@ async def test_zip_tar_and_tgz_become_the_same_artifact(process: Process, tmp_pa
     ids=lambda value: value if isinstance(value, str) else "",
 )
 async def test_a_bad_archive_is_rejected_with_the_reason(process: Process, content: bytes, message: str) -> None:
-    rejected = await rejection(process, s3(await process.objects.put(OWNER, content), "sixfold"))
+    rejected = await rejection(
+        process, s3(await content_store.get_store(process.data_dir).put(OWNER, content), "sixfold")
+    )
     assert rejected.startswith("INVALID_REVISION")
     assert message in rejected
 
@@ -230,12 +234,12 @@ async def test_a_location_that_could_name_another_address_is_rejected(
 
 
 async def test_an_artifact_is_read_once_but_must_exist_and_have_its_digest(process: Process) -> None:
-    artifact = await process.objects.put(OWNER, gzip.compress(build_tar()))
+    artifact = await content_store.get_store(process.data_dir).put(OWNER, gzip.compress(build_tar()))
     assert await fetch(process, None, artifact=artifact, sha256=artifact) == artifact
     assert "has the SHA-256" in await rejection(process, None, artifact=artifact, sha256="0" * 64)
-    (process.objects.directory / artifact).write_bytes(b"not read again")
+    (content_store.get_store(process.data_dir).directory / artifact).write_bytes(b"not read again")
     assert await fetch(process, None, artifact=artifact) == artifact
-    (process.objects.directory / artifact).unlink()
+    (content_store.get_store(process.data_dir).directory / artifact).unlink()
     assert (await rejection(process, None, artifact=artifact)).startswith("REVISION_MISSING")
 
 
@@ -247,7 +251,10 @@ async def test_a_repository_gets_its_own_token_or_its_owners_and_no_other_host_g
     sources.store_token(process.data_dir, "Acme", "of-the-owner\n")
     sources.store_token(process.data_dir, "acme/secret.web", "of-the-repository")
     assert sources.list_token_names(process.data_dir) == ["acme", "acme/secret.web"]
-    assert {stat.S_IMODE(path.stat().st_mode) for path in process.objects.directory.parent.rglob("*.token")} == {0o600}
+    assert {
+        stat.S_IMODE(path.stat().st_mode)
+        for path in content_store.get_store(process.data_dir).directory.parent.rglob("*.token")
+    } == {0o600}
     for repository in ("acme/web", "ACME/secret.web", "other/web"):
         await fetch(process, github(repository))
     sources.delete_token(process.data_dir, "acme")

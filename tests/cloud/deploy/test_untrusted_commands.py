@@ -24,6 +24,7 @@ from sixfold_functions.deploy import registration, routes, signed_command
 from sixfold_functions.deploy.agent.gateway_client import Connection, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
 from sixfold_functions.deploy.owners import build_deployment_owner
+from sixfold_functions.shared import content_store
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 HOOK = hooks(AfterInstall='echo ran >> "$INSTANCE_ROOT/count"')
@@ -161,7 +162,9 @@ async def test_downloads_take_turns(
         run_deploy(tmp_path) as own,
         httpx.AsyncClient(base_url=own.url, trust_env=False, headers=operator, timeout=HANG_TIMEOUT_S) as client,
     ):
-        artifact = await own.process.objects.put(build_deployment_owner("d1"), random.Random(1).randbytes(32 << 20))
+        artifact = await content_store.get_store(own.process.data_dir).put(
+            build_deployment_owner("d1"), random.Random(1).randbytes(32 << 20)
+        )
 
         async def start_download() -> httpx.Response:
             return await client.send(client.build_request("GET", f"/deploy/artifacts/{artifact}"), stream=True)

@@ -23,11 +23,11 @@ from tests.cloud.deploy.local_system import hooks, write_files
 from tests.support.pages import ROOT, Page
 
 from sixfold.gateway.problems import Problem
-from sixfold.operations import garbage_collection
 from sixfold_functions.deploy import catalog, model, retention
 from sixfold_functions.deploy.api import s3 as api
 from sixfold_functions.deploy.capability import capability
 from sixfold_functions.deploy.revision import sources, uploads
+from sixfold_functions.shared import content_store, garbage_collection
 from sixfold_functions.shared.aws import s3 as wire
 
 pytestmark = pytest.mark.slow
@@ -165,7 +165,7 @@ def test_uploads_stay_while_they_are_needed_and_no_longer(
         now_ms = round(process.clock.now() * 1000) + days * DAY_MS
         monkeypatch.setattr(process.clock_guard, "compute_cutoff_ms", lambda age_ms: now_ms - age_ms)
         cloud.loop.call(garbage_collection.collect, process, [capability])
-        owner_ids = {claim.owner.id for claim in process.objects.list_claims()}
+        owner_ids = {claim.owner.id for claim in content_store.get_store(process.data_dir).list_claims()}
         assert owner_ids & {*ids.values()} == cloud.loop.call(catalog.read, process).uploads.keys() & {*ids.values()}
         return {name for name, upload_id in ids.items() if upload_id in owner_ids}
 
@@ -184,7 +184,11 @@ def test_uploads_stay_while_they_are_needed_and_no_longer(
     needed = {"previous", "current", "newer", "registered"}
     assert collect(0) == needed | {"replaced", "unused", "finished", "unfinished"}
     assert collect(29) == needed | {"replaced", "unused", "finished"}
-    assert not [claim for claim in process.objects.list_claims() if claim.owner.kind == uploads.PARTS_OWNER_KIND]
+    assert not [
+        claim
+        for claim in content_store.get_store(process.data_dir).list_claims()
+        if claim.owner.kind == uploads.PARTS_OWNER_KIND
+    ]
     assert collect(31) == needed
     cloud.api.delete_application(applicationName=names["applicationName"])
     assert collect(31) == set()

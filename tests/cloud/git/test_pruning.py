@@ -31,6 +31,7 @@ from sixfold_functions.git.client import GitCommandError, GitRepositories, Repos
 from sixfold_functions.git.review import entries, pull_requests
 from sixfold_functions.git.settings import GitSettings
 from sixfold_functions.git.storage import packing, pruning
+from sixfold_functions.shared import content_store
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]
 
@@ -192,7 +193,7 @@ async def test_nothing_is_pruned_while_others_rely_on_it(
         elif user == "writer":
             await stack.enter_async_context(GitRepositories(site.process.data_dir).lock_for_writing("web"))
         else:
-            await stack.enter_async_context(site.process.objects.pause_deletion())
+            await stack.enter_async_context(content_store.get_store(site.process.data_dir).pause_deletion())
 
     await site.prune()
     site.repositories = GitRepositories(site.process.data_dir, GitSettings(wait_timeout_s=0))

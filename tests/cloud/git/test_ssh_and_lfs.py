@@ -36,7 +36,6 @@ from sixfold import home_files, zones
 from sixfold.bus.base import BusUnavailableError
 from sixfold.clock import SystemClock
 from sixfold.files import system_file
-from sixfold.files.content_store import Owner
 from sixfold.gateway import login_limit
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_functions.git import catalog, settings
@@ -44,7 +43,9 @@ from sixfold_functions.git.capability import capability
 from sixfold_functions.git.client import GitRepositories, LfsObjectError
 from sixfold_functions.git.review.entries import PROTECTIONS, Protection, RepositoryProtections
 from sixfold_functions.git.transport import ssh_access
+from sixfold_functions.shared import content_store
 from sixfold_functions.shared.catalog import Kind
+from sixfold_functions.shared.content_store import Owner
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.needs("git-lfs", "ssh")]
 both_ways = pytest.mark.parametrize("way", ["http", "ssh"])
@@ -246,7 +247,7 @@ async def test_lfs_files_are_pushed_cloned_and_checked_out(team: Team, way: str)
 
 async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team) -> None:
     await team.repositories.create("team-lfs")
-    await team.system.process.objects.put(Owner("execution", "1"), CONTENT)
+    await content_store.get_store(team.system.process.data_dir).put(Owner("execution", "1"), CONTENT)
     pointer = {"oid": OID, "size": len(CONTENT)}
     wrong = hashlib.sha256(b"wrong").hexdigest()
     async with team.system.http(operator=True) as http:
@@ -273,10 +274,10 @@ async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team
         ]
         for method, path, body, status in requests:
             assert (await http.request(method, path, **body)).status_code == status, (method, path)
-        assert not (team.system.process.objects.directory / wrong).exists()
+        assert not (content_store.get_store(team.system.process.data_dir).directory / wrong).exists()
         assert "actions" not in await call_batch("upload")
         for damaged in (CONTENT[:-1] + bytes([CONTENT[-1] ^ 1]), b""):
-            (team.system.process.objects.directory / OID).write_bytes(damaged)
+            (content_store.get_store(team.system.process.data_dir).directory / OID).write_bytes(damaged)
             assert "upload" in (await call_batch("upload"))["actions"]
             assert (await http.put(OID, content=CONTENT)).status_code == 200
         await team.run_command("archive", "team-lfs")

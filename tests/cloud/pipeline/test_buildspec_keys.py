@@ -16,6 +16,7 @@ from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.deploy.client import build_deployment_owner
 from sixfold_functions.pipeline import client, definition
 from sixfold_functions.pipeline.build import logs
+from sixfold_functions.shared import content_store
 
 BUILD = """\
 version: 0.2
@@ -86,7 +87,9 @@ async def describe_outcome(world: World, pipeline: str) -> tuple[str, str]:
     names = []
     for request in await world.harness.emitted(DeploymentRequested):
         if execution.find_deployment_run(request.deployment_id):
-            content = await process.objects.get(build_deployment_owner(request.deployment_id), request.artifact)
+            content = await content_store.get_store(process.data_dir).get(
+                build_deployment_owner(request.deployment_id), request.artifact
+            )
             with tarfile.open(fileobj=io.BytesIO(content)) as archive:
                 names += [member.name for member in archive if not member.isdir()]
     return " ".join(sorted(names)), "".join(texts)

@@ -22,9 +22,7 @@ from tests.support.waiting import eventually
 
 from sixfold.bus import NewRecord
 from sixfold.catalog import load_catalog
-from sixfold.files.content_store import Owner
 from sixfold.gateway.app import create_app
-from sixfold.operations import garbage_collection
 from sixfold.process import IncompleteViewError
 from sixfold.testing import ManualClock
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentChanged, DeploymentStepReported, Step
@@ -37,6 +35,8 @@ from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.build.artifacts import build_owner
+from sixfold_functions.shared import content_store, garbage_collection
+from sixfold_functions.shared.content_store import Owner
 
 PIPELINE = """\
 version: 1
@@ -89,7 +89,9 @@ class Scenario:
             write_files(directory, hooks(AfterInstall=f"echo {self.rng.randrange(8)}")), directory.parent / "tgz"
         )
         self.contents.append((directory.parent / "tgz").read_bytes())
-        digest = await self.process.objects.put(deploy.build_deployment_owner(deployment_id), self.contents[-1])
+        digest = await content_store.get_store(self.process.data_dir).put(
+            deploy.build_deployment_owner(deployment_id), self.contents[-1]
+        )
         await garbage_collection.collect(self.process, CAPABILITIES)  # before anything refers to it
         await self.note_deleted_statuses()
         await self.harness.publish(build_request(deployment_id, digest, application=self.rng.choice(APPLICATIONS)))
@@ -131,8 +133,10 @@ class Scenario:
         latest = {state.deployment_id: state async for state in deploy.read(self.process, DeploymentChanged)}
         # It can end, and its status can be deleted, before this agent reads its command.
         if command.deployment_id not in self.deleted_ids and latest[command.deployment_id].status not in model.ENDED:
-            owner = await self.process.objects.find_owner(command.artifact, [owners.APPLICATION])
-            assert await self.process.objects.is_intact(owner, command.artifact)
+            owner = await content_store.get_store(self.process.data_dir).find_owner(
+                command.artifact, [owners.APPLICATION]
+            )
+            assert await content_store.get_store(self.process.data_dir).is_intact(owner, command.artifact)
         status = model.FAILED if self.rng.random() < self.failure_rate else model.SUCCEEDED
         reports = [
             DeploymentStepReported(
@@ -233,7 +237,7 @@ class Scenario:
 
     async def check(self) -> set[tuple[Owner, str]]:
         """Collects garbage, and compares the store with the references. Returns these."""
-        objects = self.process.objects
+        objects = content_store.get_store(self.process.data_dir)
         before = {(claim.owner, claim.digest) for claim in objects.list_claims()}
         planned = await garbage_collection.collect(self.process, CAPABILITIES, dry_run=True)
         assert {(claim.owner, claim.digest) for claim in objects.list_claims()} == before
@@ -309,7 +313,7 @@ async def test_repeated_deployments_of_a_revision_leave_the_previous_one_for_a_r
     monkeypatch.setattr(retention, "REVISIONS_MAX", REVISIONS_MAX)
     async with open_scenario(tmp_path, 0) as scenario:
         scenario.failure_rate = 0
-        objects = scenario.process.objects
+        objects = content_store.get_store(scenario.process.data_dir)
         archive = tmp_path / "tgz"
         digests = []
         for version in (1, 2, 3, 3, 3):
@@ -327,7 +331,7 @@ async def test_nothing_is_deleted_while_it_may_be_needed(tmp_path: Path, monkeyp
     monkeypatch.setattr(garbage_collection, "LOCK_TIMEOUT_S", 0.0)
     async with open_scenario(tmp_path, 0) as scenario:
         process = scenario.process
-        objects = scenario.process.objects
+        objects = content_store.get_store(scenario.process.data_dir)
         await scenario.push()
         await scenario.upload()
         [name] = scenario.lfs
@@ -369,7 +373,7 @@ async def test_the_gateway_collects_garbage_periodically(tmp_path: Path) -> None
 
         async def is_collected() -> bool:
             clock.advance(garbage_collection.INTERVAL_S)
-            claims = await asyncio.to_thread(process.objects.list_claims)
+            claims = await asyncio.to_thread(content_store.get_store(process.data_dir).list_claims)
             return digest not in {claim.digest for claim in claims}
 
         assert not await is_collected()

@@ -26,6 +26,7 @@ from sixfold_functions.deploy.entries import Alarm
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import client, handlers, tasks, triggers
+from sixfold_functions.shared import content_store
 
 GATE = "stages: [{name: gate, actions: [{name: gate, category: Approval}]}]\nversion: 1\n"
 SHIP = (
@@ -124,7 +125,9 @@ async def test_the_default_branch_is_deployed_as_it_is_and_only_once(harness: Ha
     [request] = await harness.emitted(DeploymentRequested)
     with tarfile.open(
         fileobj=io.BytesIO(
-            await harness.process.objects.get(build_deployment_owner(request.deployment_id), request.artifact)
+            await content_store.get_store(harness.process.data_dir).get(
+                build_deployment_owner(request.deployment_id), request.artifact
+            )
         )
     ) as packed:
         assert (request.revision, sorted(packed.getnames())) == (commit, ["README.md", "page", "pipeline.yaml"])

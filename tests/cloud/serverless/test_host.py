@@ -26,6 +26,7 @@ from sixfold_functions.serverless.catalog import STORE
 from sixfold_functions.serverless.host import checks, fork_server, local
 from sixfold_functions.serverless.isolation import launch
 from sixfold_functions.serverless.model import Canary, Declaration, Version
+from sixfold_functions.shared import content_store
 
 pytestmark = pytest.mark.slow
 
@@ -241,7 +242,7 @@ async def test_the_old_workers_continue_while_the_new_ones_do_not_start(
     await wait_until_equal(shop.summarize, ("ok", ""))
     assert not [problem async for problem in checks.check_functions(host.process)]
 
-    code = host.process.objects.directory / first.code.digest
+    code = content_store.get_store(host.process.data_dir).directory / first.code.digest
     moved = code.rename(code.with_suffix(".lost"))
     [problem] = [problem async for problem in checks.check_functions(host.process)]
     moved.rename(code)

@@ -31,6 +31,7 @@ from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.sandboxed import stored_functions
 from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
+from sixfold_functions.shared import content_store
 
 
 class Placed(Event, key="id"):
@@ -93,7 +94,7 @@ async def process(tmp_path: Path) -> AsyncIterator[Process]:
 
 
 async def release(process: Process, name: str, manifest: Manifest, function_name: str) -> None:
-    digest = await process.objects.put(build_owner(name), msgspec.json.encode(manifest))
+    digest = await content_store.get_store(process.data_dir).put(build_owner(name), msgspec.json.encode(manifest))
     draft = model.Version(
         id=digest,
         application=name,

@@ -22,7 +22,6 @@ from tests.support.records import read_all
 from sixfold import errors
 from sixfold.bus import changes, open_importer
 from sixfold.files import private_files
-from sixfold.files.content_store import Owner
 from sixfold.testing import simulation
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeploymentFinished
@@ -43,6 +42,8 @@ from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline import client as pipeline_client
 from sixfold_functions.pipeline import model as pipeline_model
 from sixfold_functions.pipeline.capability import capability as pipeline
+from sixfold_functions.shared import content_store
+from sixfold_functions.shared.content_store import Owner
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 from sixfold_functions.shared.root_key.vault import Vault
@@ -204,7 +205,7 @@ async def prepare_deployment(directory: Path, injector: Injector) -> None:
         bundle.pack(write_files(directory / "revision", REVISION), directory / "revision.tar.gz")
         application = (await system.call("codedeploy", "GetApplication", applicationName="web"))["application"]
         owner = Owner(owners.APPLICATION, application["applicationId"])
-        digest = await system.process.objects.put(owner, directory / "revision.tar.gz")
+        digest = await content_store.get_store(system.process.data_dir).put(owner, directory / "revision.tar.gz")
         (directory / "digest").write_text(digest)
 
 

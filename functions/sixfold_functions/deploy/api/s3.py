@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold.files.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.permissions import Permission
@@ -27,7 +26,9 @@ from sixfold_functions.deploy.api.request import SOURCE
 from sixfold_functions.deploy.entries import Upload
 from sixfold_functions.deploy.revision import uploads
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared import content_store
 from sixfold_functions.shared.aws import s3
+from sixfold_functions.shared.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 
 ACTION = "s3:PutObject"
 OBJECT_BYTES_MAX = 1 << 30
@@ -183,7 +184,8 @@ class _UploadCall(iam.ApiCall):
     async def _put_part(self, request: Request, upload_id: str) -> Response:
         owner = uploads.build_parts_owner(self._get_open(await catalog.read(self.process), upload_id))
         number = request.query_params["partNumber"]
-        sizes = await self.process.objects.list_sizes(owner)
+        objects = content_store.get_store(self.process.data_dir)
+        sizes = await objects.list_sizes(owner)
         if not re.fullmatch(r"[1-9][0-9]{0,4}", number) or max(int(number), len(sizes) + 1) > s3.PARTS_MAX:
             raise s3.build_error(400, "InvalidArgument", f"expected at most {s3.PARTS_MAX} parts, numbered from 1")
         digest = await self._put(owner, request.stream(), OBJECT_BYTES_MAX - sum(sizes))
@@ -242,9 +244,10 @@ class _UploadCall(iam.ApiCall):
         return not upload.digest and self.now_s < upload.create_time + UNFINISHED_S_MAX
 
     async def _read_parts(self, upload: Upload, digests: Sequence[str]) -> AsyncIterator[bytes]:
+        objects = content_store.get_store(self.process.data_dir)
         for digest in digests:
             try:
-                async for chunk in self.process.objects.open(uploads.build_parts_owner(upload), digest):
+                async for chunk in objects.open(uploads.build_parts_owner(upload), digest):
                     yield chunk
             except ObjectNotFoundError:
                 raise _invalid_part_error() from None
@@ -253,11 +256,13 @@ class _UploadCall(iam.ApiCall):
         """Stores the content of an upload, and returns the upload as finished."""
         owner = uploads.build_owner(upload)
         digest = await self._put(owner, chunks, OBJECT_BYTES_MAX)
-        return replace(upload, digest=digest, size_bytes=await self.process.objects.size(owner, digest))
+        objects = content_store.get_store(self.process.data_dir)
+        return replace(upload, digest=digest, size_bytes=await objects.size(owner, digest))
 
     async def _put(self, owner: Owner, chunks: AsyncIterator[bytes], bytes_max: int) -> str:
+        objects = content_store.get_store(self.process.data_dir)
         try:
-            return await self.process.objects.put(owner, chunks, bytes_max=bytes_max)
+            return await objects.put(owner, chunks, bytes_max=bytes_max)
         except ObjectTooLargeError:
             raise Problem(413, f"a revision has at most {OBJECT_BYTES_MAX:,} bytes; make it smaller") from None
 

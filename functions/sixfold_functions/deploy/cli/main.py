@@ -31,6 +31,7 @@ from sixfold_functions.deploy.cli.progress import (
     format_warnings,
 )
 from sixfold_functions.deploy.cli.shared import DeploymentArgument
+from sixfold_functions.shared import content_store
 
 app = typer.Typer(
     no_args_is_help=True, help="Deployments to the instances of a group.", epilog="Example:  sixfold deploy list"
@@ -151,7 +152,8 @@ async def _store_directory(process: Process, deployment_id: str, directory: Path
 
     with tempfile.NamedTemporaryFile(prefix="sixfold-deploy-") as file:
         bundle.pack(directory, Path(file.name))
-        return await process.objects.put(client.build_deployment_owner(deployment_id), Path(file.name))
+        objects = content_store.get_store(process.data_dir)
+        return await objects.put(client.build_deployment_owner(deployment_id), Path(file.name))
 
 
 async def _store_commit(process: Process, deployment_id: str, repository: str, revision: str) -> tuple[str, str]:

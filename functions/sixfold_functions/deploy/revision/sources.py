@@ -22,15 +22,15 @@ import msgspec
 
 from sixfold import errors
 from sixfold.errors import TemporaryError, UsageError
-from sixfold.files import content_store, private_files
-from sixfold.files.content_store import Owner
+from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
 from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy import catalog, owners
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle, uploads
-from sixfold_functions.shared import yaml_document
+from sixfold_functions.shared import content_store, yaml_document
 from sixfold_functions.shared.archive import ArchiveError, convert
+from sixfold_functions.shared.content_store import Owner
 
 if TYPE_CHECKING:
     from obstore import GetOptions
@@ -110,11 +110,12 @@ async def resolve_artifact(
         location = msgspec.json.decode("{}" if spec.artifact else spec.location or "{}", type=_Location)
     except msgspec.DecodeError as error:
         raise PlanError(_INVALID, f"the revision's location or SHA-256 is not valid: {error}") from error
+    objects = content_store.get_store(process.data_dir)
     try:
         if not spec.location:  # with a location, `expected` is the digest of the download, and `_fetch` checks it
             _check_digest(spec.artifact, expected)
         artifact = spec.artifact or await _fetch(process, owner, location, expected)
-        await process.objects.share(owner, artifact, owner)  # a collection that has not seen this deployment keeps it
+        await objects.share(owner, artifact, owner)  # a collection that has not seen this deployment keeps it
         warnings = await _validate(process, owner, artifact, spec.appspec, has_balancer)
     except (content_store.ObjectNotFoundError, content_store.CorruptObjectError) as error:
         raise PlanError(_MISSING, str(error)) from error
@@ -144,7 +145,8 @@ def _open_validation_cache(_process: Process) -> dict[tuple[str, str, bool], tup
 
 
 async def _validate(process: Process, owner: Owner, artifact: str, appspec: str, has_balancer: bool) -> tuple[str, ...]:
-    if await process.objects.size(owner, artifact) > bundle.DOWNLOAD_BYTES_MAX:
+    objects = content_store.get_store(process.data_dir)
+    if await objects.size(owner, artifact) > bundle.DOWNLOAD_BYTES_MAX:
         raise _too_large_error()
     validated = await process.resources.get(_open_validation_cache)
     key = (artifact, appspec, has_balancer)
@@ -152,7 +154,7 @@ async def _validate(process: Process, owner: Owner, artifact: str, appspec: str,
         return validated[key]
     with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as directory:
         path = Path(directory) / "bundle.tar.gz"
-        await process.objects.save(owner, artifact, path)
+        await objects.save(owner, artifact, path)
         contents = await asyncio.to_thread(bundle.inspect, path, appspec, has_balancer=has_balancer)
     validated[key] = contents.warnings
     if len(validated) > VALIDATED_MAX:
@@ -186,7 +188,8 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
         converted = Path(directory) / "bundle.tar.gz"
         _check_digest(await _save(chunks, fetched), expected)
         await asyncio.to_thread(convert, fetched, converted)
-        return await process.objects.put(owner, converted, bytes_max=bundle.DOWNLOAD_BYTES_MAX)
+        objects = content_store.get_store(process.data_dir)
+        return await objects.put(owner, converted, bytes_max=bundle.DOWNLOAD_BYTES_MAX)
 
 
 async def _save(chunks: AsyncGenerator[bytes], target: Path) -> str:
@@ -222,7 +225,8 @@ def _too_large_error() -> PlanError:
 
 
 async def _from_own_store(process: Process, owner: Owner, digest: str) -> AsyncGenerator[bytes]:
-    async for chunk in process.objects.open(owner, digest):
+    objects = content_store.get_store(process.data_dir)
+    async for chunk in objects.open(owner, digest):
         yield chunk
 
 
@@ -238,7 +242,8 @@ async def _from_upload(process: Process, location: _S3Location) -> AsyncGenerato
             f"needs {S3_ENDPOINT}, and a bucket whose name does not start with {uploads.BUCKET_PREFIX}",
         )
     _check_object(location, e_tag=uploads.format_etag(upload.digest), version=location.version)
-    async for chunk in process.objects.open(uploads.build_owner(upload), upload.digest):
+    objects = content_store.get_store(process.data_dir)
+    async for chunk in objects.open(uploads.build_owner(upload), upload.digest):
         yield chunk
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping
 
-from sixfold.files.content_store import Owner
 from sixfold_functions.deploy import owners
 from sixfold_functions.deploy.entries import RevisionLocation, Upload
+from sixfold_functions.shared.content_store import Owner
 
 BUCKET_PREFIX = "sixfold-"
 """Buckets with this prefix are Sixfold's own, also if another store is configured."""

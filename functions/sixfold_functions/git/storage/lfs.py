@@ -13,8 +13,8 @@ import re
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from pathlib import Path
 
-from sixfold.files import content_store
 from sixfold_functions.git.storage.errors import LfsObjectError
+from sixfold_functions.shared import content_store
 
 OWNER_KIND = "repository"
 OID = re.compile(r"[0-9a-f]{64}")

@@ -25,7 +25,7 @@ from dulwich.refs import DiskRefsContainer, Ref, check_ref_format
 from sixfold import clock as clocks
 from sixfold import errors, platform
 from sixfold.clock_guard import ClockGuard
-from sixfold.files import content_store, private_files, system_file
+from sixfold.files import private_files, system_file
 from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold.tls import settings as tls_settings
 from sixfold_events.unique_ids import RepositoryId
@@ -46,6 +46,7 @@ from sixfold_functions.git.storage.errors import (
 from sixfold_functions.git.storage.lfs import LfsStore
 from sixfold_functions.git.storage.object_reader import OID, ObjectReader
 from sixfold_functions.git.storage.working_copy import Checkout, MayRead
+from sixfold_functions.shared import content_store
 
 CHANGED_PATHS_BYTES_MAX = 1 << 20
 """Maximum size of the list of changed paths; enough for about 20,000."""
@@ -83,9 +84,7 @@ class GitRepositories:
         self.settings = settings or GitSettings()
         self.clock_guard = ClockGuard(data_dir, clocks.SystemClock(), is_read_only=True)
         """Tells the age of files. It has the system's clock, which dates them."""
-        self.lfs = LfsStore(
-            content_store.DirectoryObjects(data_dir / content_store.DIRECTORY), lambda path: self.get_id(path.stem)
-        )
+        self.lfs = LfsStore(content_store.get_store(data_dir), lambda path: self.get_id(path.stem))
 
     def path(self, name: str) -> Path:
         """Returns the directory of a repository. Raises RepositoryNameError or RepositoryNotFoundError."""

@@ -22,7 +22,6 @@ from starlette.responses import FileResponse, Response
 
 from sixfold import errors
 from sixfold.files import private_files
-from sixfold.files.content_store import Owner
 from sixfold.files.state_file import StateFile
 from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.aws.errors import AwsError
@@ -33,7 +32,9 @@ from sixfold_functions.pipeline.api import secret_files
 from sixfold_functions.pipeline.build import artifacts
 from sixfold_functions.pipeline.model import IN_PROGRESS, Execution, Run
 from sixfold_functions.pipeline.names import with_current_name
+from sixfold_functions.shared import content_store
 from sixfold_functions.shared.aws import s3
+from sixfold_functions.shared.content_store import Owner
 
 BUCKET = "sixfold-artifacts"
 ARTIFACT_BYTES_MAX = 1 << 30
@@ -163,7 +164,8 @@ class _ArtifactStore:
         if query_names:
             return await self._handle_multipart(request, owner, target)
         body = await request.body()
-        await self._store_digest(target, await self._process.objects.put(owner, body))
+        objects = content_store.get_store(self._process.data_dir)
+        await self._store_digest(target, await objects.put(owner, body))
         return Response(headers={"ETag": _compute_etag(body)})
 
     async def _get(self, execution: Execution, name: str, artifact: Artifact | None) -> Response:
@@ -171,20 +173,19 @@ class _ArtifactStore:
             raise AwsError("NoSuchKey", f"The action that declares {name} did not upload it", status=404)
         artifact = with_current_name(self._process, artifact)
         key = (execution.id, artifact)
+        objects = content_store.get_store(self._process.data_dir)
         try:
             archive = self._archives.get(key) or await artifacts.as_archive(
                 self._process, artifact, "zip", execution.id
             )
-            await self._process.objects.size(
-                artifacts.build_owner(archive.execution), archive.digest
-            )  # checks the owner
+            await objects.size(artifacts.build_owner(archive.execution), archive.digest)  # checks the owner
         except errors.SixfoldError as error:
             self._archives.pop(key, None)
             raise AwsError("NoSuchKey", f"The artifact {name} cannot be read: {error}", status=404) from error
         self._archives = {**dict(list(self._archives.items())[-100:]), key: archive}
         digest = archive.digest
         headers = {"ETag": f'"{digest}-1"'}  # without a hyphen, clients would verify the ETag as an MD5
-        return FileResponse(self._process.objects.directory / digest, media_type="application/zip", headers=headers)
+        return FileResponse(objects.directory / digest, media_type="application/zip", headers=headers)
 
     async def _handle_multipart(self, request: Request, owner: Owner, target: Path) -> Response:
         """Handles a request of an S3 multipart upload to the file `target`. A new upload replaces an older one."""
@@ -203,12 +204,13 @@ class _ArtifactStore:
             await asyncio.to_thread(_put_part, directory, query.get("partNumber", ""), body)
             return Response(headers={"ETag": _compute_etag(body)})
         response = Response(status_code=204)
+        objects = content_store.get_store(self._process.data_dir)
         if request.method == "POST":
             numbers = [int(digits) for digits in _PART.findall(body)]
             parts = [directory / str(part_number) for part_number in numbers]
             if not parts or numbers != sorted(set(numbers)) or not all(path.exists() for path in parts):
                 raise AwsError("InvalidPart", "Expected the numbers of uploaded parts in ascending order")
-            digest = await self._process.objects.put(owner, _read_parts(parts))
+            digest = await objects.put(owner, _read_parts(parts))
             await self._store_digest(target, digest)
             response = s3.build_response(
                 "CompleteMultipartUploadResult", Bucket=BUCKET, Key=key, ETag=f'"{digest}-{len(parts)}"'

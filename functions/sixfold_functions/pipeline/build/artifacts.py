@@ -14,12 +14,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from sixfold import errors
-from sixfold.files import content_store
 from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.git.client import GitError, GitRepositories, MayRead
 from sixfold_functions.pipeline.build import directories
-from sixfold_functions.shared import archive, sandbox
+from sixfold_functions.shared import archive, content_store, sandbox
 from sixfold_functions.shared.policy.wildcards import matches_path
 
 OWNER_KIND = "execution"
@@ -201,14 +200,16 @@ async def as_archive(process: Process, artifact: Artifact, archive_format: str, 
             else:
                 convert = {"zip": archive.convert_to_zip, "tar.gz": archive.convert}[archive_format]
                 await directories.run_in_thread(convert, source, converted)
-            digest = await process.objects.put(build_owner(execution), converted)
+            objects = content_store.get_store(process.data_dir)
+            digest = await objects.put(build_owner(execution), converted)
             return replace(artifact, format=archive_format, digest=digest, execution=execution)
 
 
 async def _save(process: Process, artifact: Artifact, target: Path) -> None:
     if not artifact.digest:
         raise ArtifactError("an input artifact is missing: the job that declares it did not upload it")
-    await process.objects.save(build_owner(artifact.execution), artifact.digest, target)
+    objects = content_store.get_store(process.data_dir)
+    await objects.save(build_owner(artifact.execution), artifact.digest, target)
 
 
 @contextlib.contextmanager

@@ -46,7 +46,7 @@ from sixfold_functions.pipeline.build.cache import Cache
 from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
 from sixfold_functions.pipeline.build.shell import VALUE_BYTES_MAX, Shell
 from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Work
-from sixfold_functions.shared import archive, disk_usage, sandbox, yaml_document
+from sixfold_functions.shared import archive, content_store, disk_usage, sandbox, yaml_document
 
 NETWORK_ACTION = "sixfold:BuildNetwork"
 IMAGE_ACTION = "sixfold:BuildImage"
@@ -554,7 +554,8 @@ class Build:
         for pattern in unmatched:
             self._log.write_line(f"warning: artifact {name}: no file matches {pattern!r}")
         execution = self._work.execution
-        digest = await self._process.objects.put(artifacts.build_owner(execution), target)
+        objects = content_store.get_store(self._process.data_dir)
+        digest = await objects.put(artifacts.build_owner(execution), target)
         summary = f"{count} file{'s' * (count != 1)}, {target.stat().st_size / 1024:.0f} KiB"
         self._log.write_line(f"artifact {name}: {summary}, sha256 {digest}")
         revision = self._work.origin.commit if self._work.origin else ""

@@ -11,13 +11,14 @@ from starlette.responses import Response, StreamingResponse
 
 from sixfold.auth import credentials
 from sixfold.files import private_files
-from sixfold.files.content_store import ObjectNotFoundError
 from sixfold.files.state_file import StateFile
 from sixfold.gateway import Route
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.model import Version
+from sixfold_functions.shared import content_store
+from sixfold_functions.shared.content_store import ObjectNotFoundError
 
 LIFETIME_S = 600
 """As on Lambda."""
@@ -45,11 +46,12 @@ async def _download(process: Process, request: Request) -> Response:
     if not is_signed or process.clock.now() > int(fields["expires_at_s"]):
         raise Problem(403, "this URL is invalid or has expired; call GetFunction for a new one")
     owner = build_owner(fields["application_id"])
+    objects = content_store.get_store(process.data_dir)
     try:
-        headers = {"Content-Length": str(await process.objects.size(owner, fields["digest"]))}
+        headers = {"Content-Length": str(await objects.size(owner, fields["digest"]))}
     except ObjectNotFoundError:
         raise Problem(404, "this code was deleted") from None
-    return StreamingResponse(process.objects.open(owner, fields["digest"]), 200, headers, "application/zip")
+    return StreamingResponse(objects.open(owner, fields["digest"]), 200, headers, "application/zip")
 
 
 def _open_key(process: Process) -> bytes:

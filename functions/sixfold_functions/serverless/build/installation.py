@@ -34,7 +34,7 @@ from sixfold_functions.serverless.build.installer import Installer, Lock
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.launches import create_directory
 from sixfold_functions.serverless.model import Version
-from sixfold_functions.shared import archive, sandbox
+from sixfold_functions.shared import archive, content_store, sandbox
 
 DIRECTORY = "serverless/installed"
 COMPILE_TIMEOUT_S = 30.0
@@ -104,7 +104,8 @@ async def lock_dependencies(
     previous = await read_lock(process, live) if live else Lock()
     async with _open_scratch(process) as scratch:
         lock = await Installer(process.data_dir.resolve(), code_dir, scratch, declared).resolve(previous)
-    digest = await process.objects.put(build_owner(version.application_id), lock.encode()) if any(lock) else ""
+    objects = content_store.get_store(process.data_dir)
+    digest = await objects.put(build_owner(version.application_id), lock.encode()) if any(lock) else ""
     count = f"{len(lock.lines) or 'no'} package{'' if len(lock.lines) == 1 else 's'}"
     locked = msgspec.structs.replace(version, code=msgspec.structs.replace(version.code, lock_digest=digest))
     return locked, f"{count} from {declared.source}" if declared.source else count
@@ -114,7 +115,8 @@ async def read_lock(process: Process, version: Version) -> Lock:
     """Returns the locked dependencies of `version`. Raises ObjectError."""
     if not version.code.lock_digest:
         return Lock()
-    return Lock.decode(await process.objects.get(build_owner(version.application_id), version.code.lock_digest))
+    objects = content_store.get_store(process.data_dir)
+    return Lock.decode(await objects.get(build_owner(version.application_id), version.code.lock_digest))
 
 
 def list_name_endings(version: Version) -> tuple[str, ...]:
@@ -125,11 +127,12 @@ def list_name_endings(version: Version) -> tuple[str, ...]:
 async def _unpack(process: Process, version: Version) -> Path:
     owner = build_owner(version.application_id)
     digest = version.code.digest
-    await process.objects.size(owner, digest)  # only an owner may use the directory
+    objects = content_store.get_store(process.data_dir)
+    await objects.size(owner, digest)  # only an owner may use the directory
 
     async def create(target: Path) -> None:
         scratch = target.parent
-        await process.objects.save(owner, digest, scratch / "code.zip")
+        await objects.save(owner, digest, scratch / "code.zip")
         try:
             await asyncio.to_thread(archive.unpack, scratch / "code.zip", target)
         except archive.ArchiveError as error:

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold.files.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 from sixfold.process import Process
 from sixfold_functions.serverless.build.archive import FILES_MAX, PACKED_BYTES_MAX, UNPACKED_BYTES_MAX
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.catalog import OBJECT_STORE, OBJECTS
 from sixfold_functions.serverless.model import Code, StoredObject, Version
-from sixfold_functions.shared import archive
+from sixfold_functions.shared import archive, content_store
+from sixfold_functions.shared.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 
 if TYPE_CHECKING:
     from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
@@ -43,7 +43,8 @@ async def store_code(process: Process, application_id: str, data: bytes, entry_p
     if not data.startswith(b"PK"):
         raise BuildError("expected a ZIP archive, found other data")
     await asyncio.to_thread(_check_members, data)
-    digest = await process.objects.put(build_owner(application_id), data)
+    objects = content_store.get_store(process.data_dir)
+    digest = await objects.put(build_owner(application_id), data)
     return Code(digest=digest, size_bytes=len(data), entry_point=entry_point)
 
 
@@ -61,8 +62,9 @@ async def store_object(process: Process, version: Version, data: bytes) -> str:
 
     It is deleted later, unless it is the manifest of a version in the catalog.
     """
+    objects = content_store.get_store(process.data_dir)
     if not version.code.image:
-        return await process.objects.put(build_owner(version.application_id), data)
+        return await objects.put(build_owner(version.application_id), data)
     compressed = zlib.compress(data)
     if len(compressed) > COMPRESSED_BYTES_MAX:
         raise ObjectTooLargeError(
@@ -79,8 +81,9 @@ async def store_object(process: Process, version: Version, data: bytes) -> str:
 
 async def read_object(process: Process, version: Version, digest: str) -> bytes:
     """Returns what `store_object` has stored. Raises ObjectError and BusError."""
+    objects = content_store.get_store(process.data_dir)
     if not version.code.image:
-        return await process.objects.get(build_owner(version.application_id), digest)
+        return await objects.get(build_owner(version.application_id), digest)
     stored = (await OBJECT_STORE.read(process))[OBJECTS].get(digest)
     if stored is None:
         raise ObjectNotFoundError(

@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 
 from sixfold.bus.base import TopicPartition
-from sixfold.operations.garbage_collection import Collection, Garbage
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.build import installation, objects
+from sixfold_functions.shared.garbage_collection import Collection, Garbage
 
 
 async def find_garbage(collection: Collection) -> Garbage:

@@ -13,6 +13,7 @@ from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.isolation import variables
 from sixfold_functions.serverless.kubernetes import objects
 from sixfold_functions.serverless.model import Controller, FunctionStatus
+from sixfold_functions.shared import content_store
 
 GROUP_DELAY = "group.initial.rebalance.delay.ms"
 
@@ -29,16 +30,15 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
     ]
     for problem in await variables.find_key_problems(process, versions):
         yield problem
+    store = content_store.get_store(process.data_dir)
     for alias in catalog[ALIASES].values():
         version = catalog.get_version(alias.application, alias.number)
         if (
             version
             and not version.code.image
-            and not process.objects.has(build_owner(version.application_id), version.code.digest)
+            and not store.has(build_owner(version.application_id), version.code.digest)
         ):
-            description = (
-                f"the code of version {alias.number} of {alias.application} is not in {process.objects.directory}"
-            )
+            description = f"the code of version {alias.number} of {alias.application} is not in {store.directory}"
             yield Problem(description, f"release it again, or run `sixfold releases rollback {alias.application}`")
     async for problem in _find_incomplete_rollbacks(process, catalog):
         yield problem

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from sixfold.bus.base import BusError
 from sixfold.declaration import topic_patterns
-from sixfold.files.content_store import ObjectTooLargeError
 from sixfold.process import Process
 from sixfold.worker import start_offsets
 from sixfold.worker.start_offsets import StartOffsets
 from sixfold_functions.serverless.build.objects import read_object, store_object
 from sixfold_functions.serverless.model import Declaration, Version
+from sixfold_functions.shared.content_store import ObjectTooLargeError
 
 _READ_TIMEOUT_S = 5.0
 

@@ -31,7 +31,7 @@ from sixfold_functions.pipeline import handlers
 from sixfold_functions.pipeline.build import build_user, directories, logs
 from sixfold_functions.pipeline.build.artifacts import build_owner
 from sixfold_functions.pipeline.model import IN_PROGRESS, Action, BuildOptions, Files, TypeId, Work
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared import content_store, sandbox
 
 ROLE = "arn:aws:iam::000000000000:role/builder"
 WAIT = "touch begun; while [ ! -e go ]; do sleep 0.02; done"
@@ -122,7 +122,11 @@ class Machine(Checkout):
 
     async def list_members(self, artifact: Artifact) -> list[str]:
         with tarfile.open(
-            fileobj=BytesIO(await self.harness.process.objects.get(build_owner(artifact.execution), artifact.digest))
+            fileobj=BytesIO(
+                await content_store.get_store(self.harness.process.data_dir).get(
+                    build_owner(artifact.execution), artifact.digest
+                )
+            )
         ) as archive:
             return archive.getnames()
 

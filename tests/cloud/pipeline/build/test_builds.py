@@ -26,6 +26,7 @@ from sixfold_functions.pipeline import handlers
 from sixfold_functions.pipeline.build import artifacts, cache, directories, logs, processes, runner
 from sixfold_functions.pipeline.build.artifacts import build_owner
 from sixfold_functions.pipeline.model import EnvironmentVariable, Files, Work
+from sixfold_functions.shared import content_store
 
 JUNIT = """<testsuites><testsuite><testcase classname="a" name="good"/><testcase name="later"><skipped/></testcase>
 <testcase classname="a" name="bad"><failure message="1 != 2">line 3</failure></testcase></testsuite></testsuites>"""
@@ -90,7 +91,9 @@ async def test_artifacts_have_the_address_of_their_content_and_reach_later_build
     app = reports[0].artifacts["app"]
     assert reports[1].artifacts == {"app": app}
     assert (
-        hashlib.sha256(await machine.harness.process.objects.get(build_owner(app.execution), app.digest)).hexdigest()
+        hashlib.sha256(
+            await content_store.get_store(machine.harness.process.data_dir).get(build_owner(app.execution), app.digest)
+        ).hexdigest()
         == app.digest
     )
     source = Artifact(format="git", repository="web", repository_id=machine.repository_id, revision=machine.commit)

@@ -15,6 +15,7 @@ from sixfold.process import Process
 from sixfold_functions.serverless.build import archive, objects
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.shared import archive as archives
+from sixfold_functions.shared import content_store
 
 
 def list_names(packed: archive.Archive) -> set[str]:
@@ -128,4 +129,4 @@ async def test_an_invalid_archive_is_not_stored(process: Process) -> None:
     ):
         with pytest.raises(BuildError, match=message):
             await objects.store_code(process, "shop", data, "app.py")
-    assert process.objects.list_claims() == []
+    assert content_store.get_store(process.data_dir).list_claims() == []

@@ -19,7 +19,6 @@ from tests.support.projects import LOCAL_INDEX, build_wheel, store_version, writ
 from tests.support.shifted_clock import ShiftedClock
 
 from sixfold.concurrency import commands
-from sixfold.operations import garbage_collection
 from sixfold.process import Process
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.build import installation, package_index, requirements
@@ -29,7 +28,7 @@ from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.capability import capability
 from sixfold_functions.serverless.isolation.launch import open_launch
 from sixfold_functions.serverless.model import Version
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared import content_store, garbage_collection, sandbox
 
 OLD = build_wheel("greeting", "1.0")
 NEW = build_wheel("greeting", "2.0")
@@ -156,7 +155,9 @@ async def test_the_hash_of_a_url_is_used(process: Process, tmp_path: Path, monke
 
 async def test_a_lock_that_an_upgraded_sixfold_cannot_use_is_rejected(process: Process) -> None:
     version = await store_version(process, {})
-    digest = await process.objects.put(build_owner(version.application_id), Lock(lines=("msgspec==0.1",)).encode())
+    digest = await content_store.get_store(process.data_dir).put(
+        build_owner(version.application_id), Lock(lines=("msgspec==0.1",)).encode()
+    )
     with pytest.raises(BuildError, match=r"has msgspec 0.1, but sixfold now requires msgspec>=.*; release"):
         await installation.install(process, replace(version, code=replace(version.code, lock_digest=digest)))
 
@@ -253,4 +254,4 @@ async def test_only_what_no_version_needs_is_collected_after_a_day(process: Proc
     process.clock.ahead_s = 25 * 3600
     await garbage_collection.collect(process, [capability])
     assert list_installed(process) == directories
-    assert {claim.digest for claim in process.objects.list_claims()} == digests
+    assert {claim.digest for claim in content_store.get_store(process.data_dir).list_claims()} == digests

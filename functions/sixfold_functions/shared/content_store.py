@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from sixfold import errors, platform
+from sixfold.files import system_file
 
-DIRECTORY = "artifacts"
 CHUNK_BYTES = 1 << 18
 """Size of a read or write; 256 KiB limits memory use and the number of calls."""
 _DIGEST = re.compile(r"[0-9a-f]{64}")
@@ -363,3 +363,8 @@ class _PartialFile:
     def close(self) -> None:
         self._file.close()
         self._path.unlink(missing_ok=True)
+
+
+def get_store(data_dir: Path) -> DirectoryObjects:
+    """Returns the object store of a system, shared by all its processes."""
+    return DirectoryObjects(data_dir / system_file.ARTIFACTS_DIRECTORY)

@@ -23,10 +23,11 @@ import msgspec
 import structlog
 
 from sixfold import capability, errors
-from sixfold.files.content_store import Claim
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Tombstone
+from sixfold_functions.shared import content_store
+from sixfold_functions.shared.content_store import Claim
 
 INTERVAL_S = 60.0
 """Time between two automatic collections."""
@@ -96,7 +97,8 @@ async def collect(process: Process, capabilities: Iterable[capability.Capability
 
     Raises SixfoldError or OSError, and deletes nothing, if the claims or the references cannot be read completely.
     """
-    claims = await asyncio.to_thread(process.objects.list_claims)
+    objects = content_store.get_store(process.data_dir)
+    claims = await asyncio.to_thread(objects.list_claims)
     collection = Collection(process, claims, process.clock_guard.compute_cutoff_ms(ABANDONED_AFTER_MS))
     finders = [capability.resolve(provider.garbage) for provider in capabilities if provider.garbage]
     results: list[Garbage] = [await find_garbage(collection) for find_garbage in finders]
@@ -115,9 +117,10 @@ async def collect(process: Process, capabilities: Iterable[capability.Capability
 
 async def _release(process: Process, claims: Sequence[Claim], *, dry_run: bool) -> dict[str, int]:
     deadline_s = process.clock.monotonic() + LOCK_TIMEOUT_S
+    objects = content_store.get_store(process.data_dir)
     while True:
         with contextlib.suppress(BlockingIOError):
-            return await asyncio.to_thread(process.objects.release, claims, dry_run=dry_run)
+            return await asyncio.to_thread(objects.release, claims, dry_run=dry_run)
         if process.clock.monotonic() >= deadline_s:
             raise PostponedError(
                 f"nothing was deleted, because a backup has read the artifacts for over {LOCK_TIMEOUT_S:g} s; try "
@@ -127,7 +130,8 @@ async def _release(process: Process, claims: Sequence[Claim], *, dry_run: bool) 
 
 
 def _delete_partial_files(collection: Collection, *, dry_run: bool) -> int:
-    paths = list(filter(collection.is_abandoned_path, collection.process.objects.list_partial_files()))
+    objects = content_store.get_store(collection.process.data_dir)
+    paths = list(filter(collection.is_abandoned_path, objects.list_partial_files()))
     for path in () if dry_run else paths:
         path.unlink(missing_ok=True)
     return len(paths)
