@@ -169,6 +169,14 @@ class Capability:
     """`module:attribute` of `async def sync_zone(process: Process) -> None`. With it, the supervisor of each zone keeps
     the processes of its services equal to their `current`. It calls the function after old processes have ended, and
     before new ones start. `sixfold doctor` shows its error."""
+    zone_member: str | None = None
+    """`module:attribute` of a class that implements `sixfold.supervisor.zone_role.Member`, for each zone's supervisor."""
+    zone_forwarding: str | None = None
+    """The module with the ASGI classes `Forwarder`, `ForwardUnserved` and `AcceptForwarded`, by which each zone's
+    gateway passes requests on to the home zone."""
+    zone_check: str | None = None
+    """`module:attribute` of `async def check_zones(process: Process) -> tuple[list[Problem], bool]`, for `sixfold
+    doctor`. It also returns whether the home zone is away."""
 
 
 def format_platform_warning(capabilities: Iterable[Capability]) -> str:

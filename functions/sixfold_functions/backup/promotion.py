@@ -20,9 +20,10 @@ from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
-from sixfold.supervisor import control, zone_client
+from sixfold.supervisor import control
 from sixfold_functions.backup import journal, restore, settings, volumes
 from sixfold_functions.backup.errors import BackupError
+from sixfold_functions.shared import zone_client
 from sixfold_functions.shared.root_key import file_format, replication
 from sixfold_functions.volume import client as volume_client
 

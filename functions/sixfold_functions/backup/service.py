@@ -23,11 +23,11 @@ from sixfold import errors, home_files, topics, zones
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
 from sixfold_functions.backup import archive, journal, settings, volumes
 from sixfold_functions.backup.archive import Archive, RestorePoint, StoredPoint
 from sixfold_functions.backup.errors import BackupError, DamagedError, OtherWriterError
 from sixfold_functions.backup.recorder import Cut, DivergedError, Recorder
+from sixfold_functions.shared import zone_client
 from sixfold_functions.shared.object_store import Store
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.shared.root_key.vault import Vault, open_vault

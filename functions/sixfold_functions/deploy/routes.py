@@ -27,7 +27,6 @@ from sixfold.errors import SixfoldError
 from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
 from sixfold_events.types.deploy import AgentCommandIssued, AgentSeen, DeploymentStepReported, Step
 from sixfold_events.unique_ids import InstanceId
 from sixfold_functions.deploy import catalog, client, model, owners, registration
@@ -35,7 +34,7 @@ from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.api import s3
 from sixfold_functions.deploy.api import service as api
 from sixfold_functions.iam.client import has_profile, replicate_agent_credentials
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared import content_store, zone_client
 
 AGENT_SEEN_INTERVAL_S = 60.0
 """Minimum interval between two AgentSeen events of an agent."""

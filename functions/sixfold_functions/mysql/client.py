@@ -13,7 +13,6 @@ from sixfold.bus.base import BusError
 from sixfold.capability import Problem
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
 from sixfold_events.types.mysql import (
     DatabaseBackupChecked,
     DatabaseDefined,
@@ -22,6 +21,7 @@ from sixfold_events.types.mysql import (
 )
 from sixfold_functions.mysql import addresses, election, topics
 from sixfold_functions.mysql.errors import DatabaseError
+from sixfold_functions.shared import zone_client
 from sixfold_functions.volume import client as volumes
 
 SILENT = "silent"

@@ -10,11 +10,11 @@ import socket
 from sixfold import errors, service, zones
 from sixfold.concurrency.tasks import race
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
 from sixfold.tls import settings as tls_settings
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_events.types.zones import ZoneReported
 from sixfold_functions.mysql import instances, topics
+from sixfold_functions.shared import zone_client
 
 VOLUME_TOPICS = "volume.*.mysql*"
 """The topics of the databases' volumes, such as `volume.redo.mysql-shop`."""

@@ -11,8 +11,8 @@ import msgspec
 from sixfold.capability import FormatError, Problem
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.supervisor import control, zone_client
-from sixfold_functions.shared import object_store
+from sixfold.supervisor import control
+from sixfold_functions.shared import object_store, zone_client
 from sixfold_functions.volume import disk, settings
 from sixfold_functions.volume.backup import archive, verify
 from sixfold_functions.volume.client import VolumeClient, find_placement_problems

@@ -19,10 +19,10 @@ from sixfold import errors, platform, publisher, zones
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, BusError
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeLocated, VolumeStoreLocated, VolumeZonesAssigned
+from sixfold_functions.shared import zone_client
 from sixfold_functions.volume import discovery, topics
 from sixfold_functions.volume.disk import get_node_directory
 from sixfold_functions.volume.protocol import placement

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from sixfold.bus.base import Bus
 from sixfold.capability import Problem
-from sixfold.supervisor import zone_client
+from sixfold_functions.shared import zone_client
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.status import VolumeState
 

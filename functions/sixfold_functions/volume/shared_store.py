@@ -18,9 +18,8 @@ from typing import TypeVar
 from sixfold import zones
 from sixfold.files import private_files
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
 from sixfold_events.types.volume import VolumeStoreLocated
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared import object_store, zone_client
 from sixfold_functions.volume import locations, settings
 from sixfold_functions.volume.protocol.placement import DEFAULT_VOLUME
 

@@ -21,7 +21,7 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.supervisor import zone_client
+from sixfold_functions.shared import zone_client
 from sixfold_functions.volume.protocol import placement
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")

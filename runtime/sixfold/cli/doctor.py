@@ -31,7 +31,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.operations import stores
 from sixfold.process import Process
-from sixfold.supervisor import control, formats, listener, plan, zone_client
+from sixfold.supervisor import control, formats, listener, plan
 from sixfold.tls import settings as tls_settings
 from sixfold.topics import checks as topic_checks
 from sixfold.topics import plan as topic_plan
@@ -40,6 +40,7 @@ from sixfold.workflows import store as workflow_store
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ProcessMetricsReported
+from sixfold_events.types.zones import ZoneReported
 
 FREE_BYTES_MIN = 100_000_000
 FREE_BYTES_LOW = 2_000_000_000
@@ -331,26 +332,12 @@ class _SystemChecks:
 
     async def check_zones(self) -> AsyncIterator[Problem]:
         """Finds zones that are away, or cannot follow the stored definitions."""
-        if self._bus is None or zone_client.TOPIC.name not in (self._topics or ()):
+        if self._bus is None or ZoneReported.__event__.topic not in (self._topics or ()):
             return
         process = Process(name="cli", data_dir=self._settings.data_dir, registry=TypeRegistry(()), bus=self._bus)
-        reports, away = await zone_client.probe(process)
-        home = await zone_client.load_home(self._bus)
-        for zone, report in reports.items():
-            if zone not in away:
-                for problem in report.problems:
-                    yield Problem.from_error(f"zone {zone}: {problem}")
-                continue
-            description = (
-                f"zone {zone} is away: {report.machine} {'is stopped' if report.is_stopped else 'does not respond'}"
-            )
-            fix = "check that machine, and run `sixfold up` there"
-            if home and home.zone == zone:
-                self._is_home_away = True
-                description += "; Git, pipelines, deployments, backups and changes of IAM wait for it"
-                yield Problem(description, f"{fix}; or run `sixfold zones promote` in another zone")
-            else:
-                yield Problem(description, f'{fix}; or see "Replace a zone" in docs/operations/zones.md')
+        problems, self._is_home_away = await capability.resolve_shared("zone_check")(process)
+        for problem in problems:
+            yield problem
 
     def _list_waiting_functions(self) -> set[str]:
         """Returns the functions that cannot run because the home zone is away."""

@@ -30,7 +30,6 @@ RUNTIME: tuple[str, ...] = (
     "sixfold.state.journal:PARTITIONS",
     "sixfold.supervisor.formats:STAMP",
     "sixfold.supervisor.member_names:IDENTITY",
-    "sixfold.supervisor.zone_member:GENERATION",
     "sixfold.zones:HOME_FILE",
     "sixfold.tls.settings:CA_SECRET",
 )

@@ -87,8 +87,7 @@ def assemble(
     forwarding_middleware: list[Middleware] = []
     forwarding_handlers: dict[Any, Any] = {}
     if forwards:
-        from sixfold.gateway import forwarding  # it imports an HTTP client
-
+        forwarding = capability.resolve_shared("zone_forwarding")
         forwarder = forwarding.Forwarder(gateway.process.data_dir)
         forwarding_middleware.append(Middleware(forwarding.ForwardUnserved, forwarder, gateway, mounted, names))
         forwarding_handlers[problems.HomeOnlyError] = lambda _request, _error: forwarder

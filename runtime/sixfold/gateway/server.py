@@ -17,8 +17,8 @@ import structlog
 import uvicorn
 from starlette.types import ASGIApp
 
+from sixfold import capability, zones
 from sixfold import clock as clocks
-from sixfold import zones
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import tls_port
@@ -101,9 +101,7 @@ async def serve(
     url = tls_settings.get_public_url() or local_url
     app: ASGIApp = LoginLimit(build_app(url), process.clock)
     if zones.is_multi_zone():
-        from sixfold.gateway.forwarding import AcceptForwarded  # it imports an HTTP client
-
-        app = AcceptForwarded(app)
+        app = capability.resolve_shared("zone_forwarding").AcceptForwarded(app)
     certificates = None
     if has_tls:
         from sixfold.tls.certificates import ServerCertificates  # slow to import

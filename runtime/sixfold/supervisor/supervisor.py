@@ -22,7 +22,7 @@ from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST
-from sixfold.capability import discover, load_services, resolve
+from sixfold.capability import discover, load_services, resolve, resolve_shared
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait, race
@@ -30,11 +30,11 @@ from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.services import Service
-from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn, zone_member
+from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn, zone_role
 from sixfold.supervisor.base import Supervisor, stop_in_order
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer
-from sixfold.supervisor.zone_member import Role
+from sixfold.supervisor.zone_role import Role
 from sixfold.telemetry import logs
 from sixfold.worker import start_offsets
 from sixfold_events.types.zones import ZoneSyncRequested
@@ -121,9 +121,10 @@ class SystemSupervisor(Supervisor):
             stack.callback(guard.save)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(guard.run()), reraise=True)
             self._listen = listen
-            member = None
+            member: zone_role.Member | None = None
             if zones.is_multi_zone():
-                member = zone_member.ZoneMember(self._create_process(), settings.host, self.gateway_url)
+                create_member: Callable[[Process, str, str], zone_role.Member] = resolve_shared("zone_member")
+                member = create_member(self._create_process(), settings.host, self.gateway_url)
                 await member.join()
                 stack.push_async_callback(member.leave)
                 self._role = member.role
@@ -321,7 +322,7 @@ class SystemSupervisor(Supervisor):
             gateway_url=self.gateway_url,
             tls_certificate_file=self._settings.tls.certificate_file,
             tls_key_file=self._settings.tls.key_file,
-            zone_address=zone_member.list_names(self._settings.host)[0] if zones.is_multi_zone() else "",
+            zone_address=zone_role.list_names(self._settings.host)[0] if zones.is_multi_zone() else "",
             processes=pids,
             functions=self._catalog.declared,
         )

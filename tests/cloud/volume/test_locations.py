@@ -16,9 +16,9 @@ from tests.cloud.volume.in_process_cluster import InProcessVolume
 from sixfold import errors, zones
 from sixfold.bus import open_bus
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
-from sixfold.supervisor.zone_member import ZoneMember
+from sixfold_functions.shared import zone_client
 from sixfold_functions.shared.object_store import StoreError
+from sixfold_functions.shared.zone_member import ZoneMember
 from sixfold_functions.volume import client, locations, placement_checks, settings, shared_store, topics
 from sixfold_functions.volume.backup import uploader
 from sixfold_functions.volume.protocol.placement import NODES

@@ -19,7 +19,6 @@ from sixfold.cli.command import Result, command
 from sixfold.cli.progress import report_waits
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import (
     access,
@@ -49,6 +48,7 @@ from sixfold_functions.mysql.cli import (
 )
 from sixfold_functions.mysql.cli.creation import Name
 from sixfold_functions.mysql.replication import binlog
+from sixfold_functions.shared import zone_client
 from sixfold_functions.volume import client as volumes
 
 app = typer.Typer(

@@ -20,7 +20,6 @@ from sixfold.cli import base, output, progress, system
 from sixfold.concurrency.waits import Wait
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_events.types.zones import ZoneReported
 from sixfold_functions.iam.client import open_session
@@ -31,6 +30,7 @@ from sixfold_functions.mysql.connection_files import ConnectionInfo
 from sixfold_functions.mysql.errors import DatabaseError, EngineError
 from sixfold_functions.mysql.keys import Keys, unlock
 from sixfold_functions.mysql.replication import protocol
+from sixfold_functions.shared import zone_client
 from sixfold_functions.volume import client as volumes
 
 KMS_KEY = "alias/mysql"

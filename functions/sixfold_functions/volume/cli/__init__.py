@@ -18,7 +18,8 @@ from sixfold.cli import base, output, progress
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.supervisor import control, zone_client
+from sixfold.supervisor import control
+from sixfold_functions.shared import zone_client
 from sixfold_functions.volume import client
 from sixfold_functions.volume.cli import backups as backup_commands
 from sixfold_functions.volume.cli import keys, nodes, retention, status

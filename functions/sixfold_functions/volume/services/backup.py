@@ -8,8 +8,7 @@ from collections.abc import Callable
 
 from sixfold import errors, zones
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared import object_store, zone_client
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, system, uploader
 from sixfold_functions.volume.protocol import placement

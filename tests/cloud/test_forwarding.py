@@ -18,8 +18,8 @@ from tests.cloud.kms.local_system import System, run_kms
 from tests.support import buses, servers
 
 from sixfold import zones
-from sixfold.gateway.forwarding import AcceptForwarded
 from sixfold.gateway_client import OperatorSignature
+from sixfold_functions.shared.forwarding import AcceptForwarded
 from sixfold_functions.shared.root_key import root_key
 
 pytestmark = pytest.mark.slow

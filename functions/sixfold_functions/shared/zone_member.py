@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import enum
-import os
 import socket
 import urllib.parse
 from collections.abc import Awaitable, Callable, Sequence
@@ -24,10 +22,10 @@ from sixfold.concurrency.tasks import race
 from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
 from sixfold.process import Process
-from sixfold.supervisor import zone_client
-from sixfold.tls import settings as tls_settings
+from sixfold.supervisor.zone_role import Reconcile, Role, list_names
 from sixfold_events import Event
 from sixfold_events.types.zones import HomeClaimed, ZoneReported, ZoneSyncRequested
+from sixfold_functions.shared import zone_client
 
 RESYNC_S = 60.0
 """Interval of reconciling without a request. A command may have ended between its definition and its request."""
@@ -37,24 +35,6 @@ RENEWAL_S = 3.0
 _ROLE_CHECK_S = 0.25
 GENERATION = StateFile("members/_zone-generation", int, on_damage="recreate")
 """That of the last start in this data directory. No backup has it, because a restored directory is a successor."""
-
-Reconcile = Callable[[Sequence[ZoneSyncRequested]], Awaitable[list[str]]]
-"""Executes requests, and returns the problems of the zone. After an error, it gets the same requests again."""
-
-
-class Role(enum.Enum):
-    """What a zone may do."""
-
-    HOME = "home"
-    ORDINARY = "ordinary"
-    SUSPENDED = "suspended"
-    """It was the home zone, and its lease has ended. Another zone may have taken over."""
-
-
-def list_names(host: str) -> list[str]:
-    """Returns the names of this machine, which listens at `host`. Other zones use the first one."""
-    addresses = [] if host in ("0.0.0.0", "::") else [host]  # noqa: S104 (nothing listens here)
-    return list(dict.fromkeys([*tls_settings.parse_names(os.environ), *addresses])) or [socket.gethostname()]
 
 
 class ZoneMember:
