@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -14,8 +14,27 @@ from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold_events import Event, EventDefinitionError, avro, stored_types
-from sixfold_events.stored_types import StoredType
+from sixfold_events import Event, EventDefinitionError, avro
+from sixfold_events.event import Format
+
+STORED_MODULE = "<stored>"
+"""The `__module__` of rebuilt classes. With that of a package of Sixfold, they would count as Sixfold's own."""
+
+
+class StoredType(msgspec.Struct, frozen=True, kw_only=True):
+    """An event class without its code."""
+
+    type: str
+    topic: str
+    version: int = 1
+    format: Format = "avro"
+    key: str | None = None
+    """The key's field, by its name in records."""
+    schema: Any = None
+    defaults: dict[str, Any] = {}
+    """As JSON data, by `RECORD.FIELD`. A field whose default is computed for each event is required."""
+    obstacle: str = ""
+    """Why only the real class can encode its events."""
 
 
 class Application(NamedTuple):
@@ -27,6 +46,8 @@ class Application(NamedTuple):
     """Returns placeholders with the topics and tables of its functions."""
     types: tuple[StoredType, ...]
     """None has the name of a type of the services. One with a topic of theirs has an obstacle."""
+    rebuild_type: Callable[[StoredType], type[Event]]
+    """Returns a class for one of `types`. Raises EventDefinitionError if only the real class can encode it."""
     has_open_release: bool = False
     """Whether a release or a rollback has not ended, so that another version may run too."""
 
@@ -66,24 +87,24 @@ def load_type(applications: Sequence[Application], name: str) -> type[Event]:
 
     Raises StoredTypeError if only the real class can encode it, or if applications declare it differently.
     """
-    matches = [(owner.name, stored) for owner in applications for stored in owner.types if stored.type == name]
+    matches = [(owner, stored) for owner in applications for stored in owner.types if stored.type == name]
     advice = "name its code with --app FILE, for the gateway in `sixfold --app FILE up`"
     newest = max(stored.version for _, stored in matches)
     try:
-        classes = [stored_types.rebuild(stored) for _, stored in matches if stored.version == newest]
+        classes = [owner.rebuild_type(stored) for owner, stored in matches if stored.version == newest]
     except EventDefinitionError as error:
         raise StoredTypeError(f"the stored schema of {name} is not enough: {error}; {advice}") from error
     routes = {(stored.topic, stored.format, stored.key) for _, stored in matches if not stored.obstacle}
     schemas = {msgspec.json.encode(avro.to_declared_form(avro.codec(cls).schema)) for cls in classes}
     if len(routes) > 1 or len(schemas) > 1 or len({stored.topic for _, stored in matches}) > 1:
-        owners = ", ".join(sorted({owner for owner, _ in matches}))
+        owners = ", ".join(sorted({owner.name for owner, _ in matches}))
         raise StoredTypeError(f"expected one declaration of {name}, found different ones in {owners}; {advice}")
     return classes[0]
 
 
 def is_stored(cls: type[Event]) -> bool:
     """Whether `cls` is a result of `load_type`."""
-    return cls.__module__ == stored_types.MODULE
+    return cls.__module__ == STORED_MODULE
 
 
 def list_type_names(applications: Sequence[Application], topic: str | None = None) -> list[str]:

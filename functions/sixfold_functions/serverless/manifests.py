@@ -13,7 +13,8 @@ from sixfold import errors, released, zones
 from sixfold.catalog import load_catalog
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
 from sixfold.process import Process
-from sixfold_events.stored_types import StoredType
+from sixfold.released import StoredType
+from sixfold_functions.serverless import stored_types
 from sixfold_functions.serverless.build.objects import read_manifest
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE
 from sixfold_functions.serverless.model import LIVE, Version
@@ -63,7 +64,8 @@ async def _load(process: Process, version: Version) -> released.Application:
         manifest = Manifest()
     names = tuple(declaration.name for declaration in version.declarations)
     types = await asyncio.to_thread(_restrict_types, manifest.stored_types[:TYPES_MAX])
-    return released.Application(version.application, names, functools.partial(_rebuild, manifest, names), types)
+    load_functions = functools.partial(_rebuild, manifest, names)
+    return released.Application(version.application, names, load_functions, types, stored_types.rebuild)
 
 
 def _restrict_types(types: Sequence[StoredType]) -> tuple[StoredType, ...]:

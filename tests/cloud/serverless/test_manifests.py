@@ -23,10 +23,9 @@ from sixfold.errors import UsageError
 from sixfold.operations import rewind
 from sixfold.process import Process
 from sixfold.workflows.functions import list_functions
-from sixfold_events import stored_types
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged
-from sixfold_functions.serverless import changes, model
+from sixfold_functions.serverless import changes, model, stored_types
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.sandboxed import stored_functions

@@ -15,21 +15,14 @@ from sixfold.bus.base import EARLIEST, Bus
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import ambiguous_type_error
 from sixfold.process import Process
+from sixfold.released import StoredType
 from sixfold.schema_registry import IncompatibleError, registration, topic_schemas
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import RegistrySettings, format_subject_name, from_environment
-from sixfold_events import (
-    DecodeError,
-    Event,
-    EventDefinitionError,
-    avro,
-    compatibility,
-    field_rules,
-    plain,
-    stored_types,
-)
+from sixfold_events import DecodeError, Event, EventDefinitionError, avro, compatibility, field_rules, plain
 from sixfold_events.type_registry import TypeRegistry, list_frozen_directories
 from sixfold_events.types.system import SchemaAnnounced
+from sixfold_functions.serverless import stored_types
 from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate
 from sixfold_functions.serverless.sandboxed.checks.protocol import EventSchema, Request
 
@@ -74,9 +67,7 @@ def list_usages(functions: Sequence[AnyFunction]) -> list[Usage]:
     return usages
 
 
-def describe_types(
-    functions: Sequence[AnyFunction], client_events: Sequence[type[Event]]
-) -> tuple[stored_types.StoredType, ...]:
+def describe_types(functions: Sequence[AnyFunction], client_events: Sequence[type[Event]]) -> tuple[StoredType, ...]:
     """Returns `Manifest.stored_types`."""
     classes = dict.fromkeys([*(cls for function in functions for cls in function.event_classes), *client_events])
     return tuple(stored_types.describe(cls) for cls in classes if cls.__module__.partition(".")[0] != "sixfold_events")

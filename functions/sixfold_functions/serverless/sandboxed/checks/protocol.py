@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 
 from sixfold.bus.acls import Acl
+from sixfold.released import StoredType
 from sixfold.state.declarations import Input
 from sixfold_events.field_rules import Rules
-from sixfold_events.stored_types import StoredType
 from sixfold_functions.serverless.model import Declaration
 from sixfold_functions.serverless.sandboxed.stored_functions import StoredFunction
 

@@ -15,9 +15,10 @@ import pytest
 
 from sixfold.catalog import load_catalog
 from sixfold.devtools.samples import build_sample
-from sixfold_events import Event, EventDefinitionError, Field, cloudevents, event_type, json_format, stored_types
+from sixfold.released import StoredType
+from sixfold_events import Event, EventDefinitionError, Field, cloudevents, event_type, json_format
 from sixfold_events.errors import EventDataError
-from sixfold_events.stored_types import StoredType
+from sixfold_functions.serverless import stored_types
 
 CET = datetime.timezone(datetime.timedelta(hours=1))
 

@@ -20,17 +20,16 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from sixfold.released import STORED_MODULE, StoredType
 from sixfold_events import avro, models
 from sixfold_events.canonical import SYMBOLS, UNKNOWN, qualify
-from sixfold_events.event import Event, EventDefinitionError, Field, Format, get_encrypted_fields
+from sixfold_events.event import Event, EventDefinitionError, Field, get_encrypted_fields
 
 BYTES_MAX = 128 * 1024
 """The limit of one type as JSON."""
 PARTS_MAX = 2000
 """The limit of the types within one type. A record counts each time that it is used."""
 DEPTH_MAX = 24
-MODULE = "<stored>"
-"""The `__module__` of rebuilt classes. With that of this package, they would count as Sixfold's own."""
 _DIGITS_MAX = 1000
 _NAME = re.compile(r"\w[\w.:-]{0,248}", re.ASCII)
 _SCALARS: dict[str, Any] = {
@@ -46,22 +45,6 @@ _SCALARS: dict[str, Any] = {
 }
 _NEUTRAL_CONFIG = {"frozen", "extra", "title", "populate_by_name", "validate_by_name", "validate_by_alias"}
 """The settings of a pydantic model that neither reject nor change the value of a field."""
-
-
-class StoredType(msgspec.Struct, frozen=True, kw_only=True):
-    """An event class without its code."""
-
-    type: str
-    topic: str
-    version: int = 1
-    format: Format = "avro"
-    key: str | None = None
-    """The key's field, by its name in records."""
-    schema: Any = None
-    defaults: dict[str, Any] = {}
-    """As JSON data, by `RECORD.FIELD`. A field whose default is computed for each event is required."""
-    obstacle: str = ""
-    """Why only the real class can encode its events."""
 
 
 def describe(cls: type[Event]) -> StoredType:
@@ -190,7 +173,7 @@ class _Builder:
     def _build_namespace(self, record: Any, depth: int) -> tuple[dict[str, Any], dict[str, str]]:
         """Returns the body of a class for `record`, and the name in records of each attribute."""
         hints: dict[str, Any] = {}
-        namespace = {"__annotations__": hints, "__doc__": record.get("doc"), "__module__": MODULE}
+        namespace = {"__annotations__": hints, "__doc__": record.get("doc"), "__module__": STORED_MODULE}
         names = {}
         for index, field in enumerate(record["fields"]):
             wire_name = field["name"]
