@@ -174,6 +174,11 @@ class Capability:
     zone_forwarding: str | None = None
     """The module with the ASGI classes `Forwarder`, `ForwardUnserved` and `AcceptForwarded`, by which each zone's
     gateway passes requests on to the home zone."""
+    zone_files: str | None = None
+    """The module with `protect_changes` and `has_lease`, by which a change of the home zone's files survives its loss."""
+    zone_invoke: str | None = None
+    """`module:attribute` of `def invoke(run, ctx)`, which runs each command of a capability, unless it needs the home
+    zone and this is another."""
     zone_check: str | None = None
     """`module:attribute` of `async def check_zones(process: Process) -> tuple[list[Problem], bool]`, for `sixfold
     doctor`. It also returns whether the home zone is away."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from sixfold import home_files, service
+from sixfold import service
+from sixfold_functions.shared import home_files
 
 if TYPE_CHECKING:  # every command that reads events imports this module
     from sixfold.process import Process

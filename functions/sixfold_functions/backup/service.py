@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, home_files, topics, zones
+from sixfold import errors, topics, zones
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
@@ -27,7 +27,7 @@ from sixfold_functions.backup import archive, journal, settings, volumes
 from sixfold_functions.backup.archive import Archive, RestorePoint, StoredPoint
 from sixfold_functions.backup.errors import BackupError, DamagedError, OtherWriterError
 from sixfold_functions.backup.recorder import Cut, DivergedError, Recorder
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared import home_files, zone_client
 from sixfold_functions.shared.object_store import Store
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.shared.root_key.vault import Vault, open_vault

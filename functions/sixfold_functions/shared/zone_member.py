@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 import structlog
 
-from sixfold import errors, home_files, zones
+from sixfold import errors, zones
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import race
 from sixfold.files import private_files
@@ -25,7 +25,7 @@ from sixfold.process import Process
 from sixfold.supervisor.zone_role import Reconcile, Role, list_names
 from sixfold_events import Event
 from sixfold_events.types.zones import HomeClaimed, ZoneReported, ZoneSyncRequested
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared import home_files, zone_client
 
 RESYNC_S = 60.0
 """Interval of reconciling without a request. A command may have ended between its definition and its request."""

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 DATA_DIR = system_file.DATA_DIR
 BUS_URL = system_file.BUS_URL
+CONFIRMATION = "sixfold.confirmation"
+"""The key in `ctx.meta` of a function that waits until the backup has what the command has written."""
 
 
 def _on_only_option(ctx: typer.Context, only: str | None) -> str | None:
@@ -259,3 +261,9 @@ async def open_gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
     data_dir = get_settings(ctx).data_dir
     url = system_file.require_gateway_url(data_dir)
     return open_client(data_dir, url, OperatorSignature(data_dir))
+
+
+def confirm_changes(ctx: typer.Context) -> None:
+    """Calls the command's `CONFIRMATION`, if it has one that was not called yet. Call it before a success is printed."""
+    if confirm := ctx.meta.pop(CONFIRMATION, None):
+        confirm()

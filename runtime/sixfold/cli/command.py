@@ -22,7 +22,7 @@ import typer
 from rich.console import RenderableType
 from rich.table import Table
 
-from sixfold.cli import base, home_zone, output
+from sixfold.cli import base, output
 from sixfold.errors import SixfoldError
 from sixfold_events import Event
 
@@ -155,7 +155,7 @@ class Command:
     def __call__(self, **arguments: Any) -> None:
         try:
             result = self._run(arguments)
-            home_zone.confirm_changes(arguments["ctx"])
+            base.confirm_changes(arguments["ctx"])
         except SixfoldError as error:
             output.fail(error)
         result.print(as_json=arguments["as_json"])

@@ -40,7 +40,7 @@ class CommandEntry(NamedTuple):
     members: Mapping[str, CommandEntry] | None = None
     """The commands of a group that has no module of its own."""
     may_need_home: bool = False
-    """Whether `home_zone.py` decides in which zones it runs."""
+    """Whether `Capability.zone_invoke` decides in which zones it runs."""
 
 
 class LazyGroup(typer.core.TyperGroup):
@@ -123,11 +123,11 @@ def _add_global_options(command: Any, root_parameters: Sequence[Any]) -> Any:
 
 
 def _add_zone_check(command: Any) -> None:
-    """Applies the rules of `home_zone.py` to `command`, or to all of its subcommands."""
-    from sixfold.cli import home_zone
+    """Applies `Capability.zone_invoke` to `command`, or to all of its subcommands."""
+    from sixfold import capability
 
     if not hasattr(command, "commands"):
-        command.invoke = functools.partial(home_zone.invoke, command.invoke)
+        command.invoke = functools.partial(capability.resolve_shared("zone_invoke"), command.invoke)
     for subcommand in getattr(command, "commands", {}).values():
         _add_zone_check(subcommand)
 

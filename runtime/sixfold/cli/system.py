@@ -22,7 +22,7 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import bus, capability, errors, extras, home_files, platform, user_code, zones
+from sixfold import bus, capability, errors, extras, platform, user_code, zones
 from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.catalog import Catalog, load_catalog
@@ -68,6 +68,7 @@ async def status(ctx: typer.Context) -> Result:
     if zones.is_multi_zone():
         notes.append(f"the processes are those of zone {zones.get_name()}; `sixfold doctor` checks all zones")
         data_dir = base.get_settings(ctx).data_dir
+        home_files = capability.resolve_shared("zone_files")
         if not zones.get_home_url(data_dir) and not home_files.has_lease(data_dir, clocks.SystemClock()):
             notes.append("the gateway, the services and the backup are stopped until this home zone reaches the bus")
     assert isinstance(result.view, list)

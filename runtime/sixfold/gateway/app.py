@@ -19,7 +19,7 @@ from starlette.routing import Match
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sixfold import capability, errors, home_files, zones
+from sixfold import capability, errors, zones
 from sixfold.auth.credentials import Verifier
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
@@ -120,6 +120,8 @@ def assemble(
 
 
 def _protect_changes(route: Route, process: Process) -> Route:
+    home_files = capability.resolve_shared("zone_files")
+
     async def respond_after_backup(request: Request) -> Response:
         if request.method in SAFE_METHODS:
             return await route.endpoint(request)

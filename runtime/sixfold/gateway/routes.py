@@ -80,7 +80,7 @@ class Route:
     permission: Declaration | None = None
     """What a caller's policies must allow. Required if `allow` has users or roles."""
     writes_files: bool = False
-    """Whether its methods other than GET and HEAD write files of the home zone; see `sixfold.home_files`."""
+    """Whether its methods other than GET and HEAD write files of the home zone; see `Capability.zone_files`."""
 
     def __post_init__(self) -> None:
         if self.permission is None and any(kind in POLICY_KINDS for kind in self.allow):

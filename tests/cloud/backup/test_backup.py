@@ -21,7 +21,7 @@ from tests.support.projects import LOCAL_INDEX, build_wheel, store_version
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
-from sixfold import errors, home_files, times, zones
+from sixfold import errors, times, zones
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_bus, reader
 from sixfold.bus.embedded import Settings as BusSettings
 from sixfold.bus.embedded.bus import EmbeddedBus, EmbeddedExporter
@@ -50,7 +50,7 @@ from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.kms import handlers
 from sixfold_functions.mysql import topics as mysql_topics
 from sixfold_functions.serverless.build import installation
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared import home_files, object_store
 from sixfold_functions.shared.root_key import file_format, root_key
 from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 from sixfold_functions.shared.root_key.vault import Vault

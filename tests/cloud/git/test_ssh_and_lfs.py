@@ -32,7 +32,7 @@ from tests.framework.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
 
-from sixfold import home_files, zones
+from sixfold import zones
 from sixfold.bus.base import BusUnavailableError
 from sixfold.clock import SystemClock
 from sixfold.files import system_file
@@ -43,7 +43,7 @@ from sixfold_functions.git.capability import capability
 from sixfold_functions.git.client import GitRepositories, LfsObjectError
 from sixfold_functions.git.review.entries import PROTECTIONS, Protection, RepositoryProtections
 from sixfold_functions.git.transport import ssh_access
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared import content_store, home_files
 from sixfold_functions.shared.catalog import Kind
 from sixfold_functions.shared.content_store import Owner
 

@@ -20,7 +20,7 @@ from typing import Literal
 
 import msgspec
 
-from sixfold import errors, home_files
+from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
@@ -33,6 +33,7 @@ from sixfold_functions.git.storage.errors import RepositoryBusyError, Repository
 from sixfold_functions.git.storage.repositories import GitRepositories, is_ref_name
 from sixfold_functions.git.transport import pkt_line, pre_receive
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared import home_files
 
 Program = Literal["git-upload-pack", "git-receive-pack"]
 PROGRAMS: Mapping[str, Program] = {"git-upload-pack": "git-upload-pack", "git-receive-pack": "git-receive-pack"}

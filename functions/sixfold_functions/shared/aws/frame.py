@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 import msgspec
 
-from sixfold import errors, home_files
+from sixfold import errors
 from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
@@ -25,6 +25,7 @@ from sixfold.gateway.aws.service import Address, Call, Handler, Service
 from sixfold.gateway.permissions import Declaration
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared import home_files
 from sixfold_functions.shared.aws import models, parser, validation
 from sixfold_functions.shared.aws.operation import Access, ApiContext, ApiRequest, LocalOperation, Operation, Result
 from sixfold_functions.shared.catalog import Entries, Store

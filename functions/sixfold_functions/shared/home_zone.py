@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-import typer
-
-from sixfold import capability, errors, home_files, zones
+from sixfold import capability, errors, zones
 from sixfold import clock as clocks
 from sixfold.cli import base
-
-_UNCONFIRMED = "sixfold.unconfirmed"
+from sixfold_functions.shared import home_files
 
 
 def needs_home(command: str) -> bool:
@@ -46,13 +43,7 @@ def invoke(run: Callable[[Any], Any], ctx: Any) -> Any:
         )
     if home_files.may_write(ctx.info_name):
         base.run(home_files.require_current_backup(data_dir, clocks.SystemClock()))
-        ctx.meta[_UNCONFIRMED] = True
+        ctx.meta[base.CONFIRMATION] = lambda: base.run(home_files.wait_for_backup(data_dir, clocks.SystemClock()))
     result = run(ctx)
-    confirm_changes(ctx)
+    base.confirm_changes(ctx)
     return result
-
-
-def confirm_changes(ctx: typer.Context) -> None:
-    """Waits until the backup has what the command has written. Call it before a success is printed."""
-    if ctx.meta.pop(_UNCONFIRMED, False):
-        base.run(home_files.wait_for_backup(base.get_settings(ctx).data_dir, clocks.SystemClock()))

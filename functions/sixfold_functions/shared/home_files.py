@@ -2,7 +2,7 @@
 
 Repositories, artifacts and secrets have one copy, and the backup is their second. So a call that writes them responds
 only after a restore point has them. The backup may store a point only while the home zone has its lease, which ends
-before another zone takes over (`Capability.zone_member`). Without zones or without a backup, nothing here waits.
+before another zone takes over (`zone_member.py`). Without zones or without a backup, nothing here waits.
 
 The processes of the zone exchange times of the machine's monotonic clock in two files.
 """

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from tests.support import commandline
 
-from sixfold import home_files, zones
+from sixfold import zones
 from sixfold.catalog import load_catalog
-from sixfold.cli import home_zone
 from sixfold.testing import ManualClock
+from sixfold_functions.shared import home_files, home_zone
 
 
 @pytest.fixture
