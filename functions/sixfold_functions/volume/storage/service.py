@@ -38,6 +38,7 @@ from sixfold_events.types.volume import (
 from sixfold_functions.volume import discovery, disk, topics
 from sixfold_functions.volume.node_client import PREFETCHES_MAX
 from sixfold_functions.volume.protocol import link, placement, redo_codec
+from sixfold_functions.volume.record_encoder import RecordEncoder
 from sixfold_functions.volume.storage import garbage_collector, gossip, links, node, scrub, state_sync
 from sixfold_functions.volume.storage.node import StorageNode
 
@@ -104,7 +105,7 @@ class StorageService:
         self._reads = TopicPartition(self._topics.node_requests, node_placement.partition)
         self._source = f"/volumes/{volume}/nodes/{name}"
         self._log = structlog.get_logger().bind(volume=volume, node=name)
-        self._acks = publisher.RecordEncoder(
+        self._acks = RecordEncoder(
             VolumeNodeAcknowledged, self._source, self._topics.acks, clock, encode=redo_codec.encode_ack
         )
         self._ack: VolumeNodeAcknowledged | None = None

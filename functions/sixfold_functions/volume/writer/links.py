@@ -10,12 +10,12 @@ from typing import cast
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import publisher
 from sixfold.bus.base import Bus, BusError, Channel
 from sixfold_events.types.volume import VolumeRedoBatch
 from sixfold_functions.volume.protocol import link, placement, redo_codec
 from sixfold_functions.volume.protocol.link_router import LinkRouter
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
+from sixfold_functions.volume.record_encoder import RecordEncoder
 from sixfold_functions.volume.writer.change_signal import ChangeSignal
 from sixfold_functions.volume.writer.redo_sender import QUEUE_BYTES_MAX, RedoSender
 
@@ -110,7 +110,7 @@ class WriterLinks:
         self._is_local = bus.get_socket_path(link.socket_name(volume, placement.NODES[0])) is not None
         self._timer: asyncio.TimerHandle | None = None
         topic = placement.topics(volume).log
-        self._encoder = publisher.RecordEncoder(VolumeRedoBatch, source, topic, clock, encode=redo_codec.encode)
+        self._encoder = RecordEncoder(VolumeRedoBatch, source, topic, clock, encode=redo_codec.encode)
         self._unpublished: collections.deque[VolumeRedoBatch] = collections.deque(maxlen=UNPUBLISHED_MAX)
         self._publish_due = asyncio.Event()
         self.send_due = send_due

@@ -25,6 +25,7 @@ from sixfold_events.types.volume import VolumeLogTruncated, VolumeNodeAcknowledg
 from sixfold_functions.volume.protocol import recovery, redo_codec, sequencer
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX
+from sixfold_functions.volume.record_encoder import RecordEncoder
 
 CALLS_MAX = 2
 """Maximum number of publish calls to all nodes in flight: the records of one are being stored while the next one is
@@ -254,7 +255,7 @@ class RedoSender:
         self._volume = volume
         self._source = source
         self._clock = clock
-        self._envelope = publisher.RecordEncoder(VolumeRedoBatch, source, "", clock, encode=redo_codec.encode)
+        self._envelope = RecordEncoder(VolumeRedoBatch, source, "", clock, encode=redo_codec.encode)
         self.durable_at_ms = 0
         """Time at which the records up to the current durable LSN became durable."""
         self.announced_lsn = 0
