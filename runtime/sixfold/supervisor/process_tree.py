@@ -5,14 +5,12 @@ Source: proc(5).
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import os
 from collections.abc import Collection
 from typing import NamedTuple
 
 from sixfold import platform
-from sixfold.supervisor.process_memory import read_fields
 
 
 class Tree(NamedTuple):
@@ -20,31 +18,6 @@ class Tree(NamedTuple):
 
     pids: list[int]
     thread_count: int
-
-
-def list_other_pids() -> list[int]:
-    """Returns the pids of all processes but this one."""
-    return [pid for pid in platform.process_ids() if pid != os.getpid()]
-
-
-def list_descendants(root_pid: int, uid: int | None = None) -> list[int]:
-    """Returns the pids of the process `root_pid`, of all processes of the user `uid`, and of their descendants.
-
-    It reads every process of the machine.
-    """
-    children = collections.defaultdict(list)
-    pids = {root_pid}
-    for pid in list_other_pids():
-        if fields := platform.read_process_file(pid, "stat").rpartition(b")")[2].split(maxsplit=2):
-            children[int(fields[1])].append(pid)
-        if uid is not None and read_fields(pid, "status").get(b"Uid", [])[:1] == [b"%d" % uid]:
-            pids.add(pid)
-    pending = list(pids)
-    while pending:
-        child_pids = children.pop(pending.pop(), [])
-        pids.update(child_pids)
-        pending += child_pids
-    return sorted(pids)
 
 
 def sample_tree(root_pid: int, *, exempt: Collection[int], threads_max: int) -> Tree:

@@ -16,8 +16,9 @@ from tests.framework.cli.commands import Sixfold
 from tests.support import pods
 from tests.support.waiting import eventually_sync
 
-from sixfold.supervisor import container_memory, process_tree
+from sixfold.supervisor import container_memory
 from sixfold.telemetry import logs
+from sixfold_functions.pipeline.build.processes import list_descendants
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -70,7 +71,7 @@ class Container:
         command = [*self._sixfold.command, *self._options, "run"]
         with pods.start(command, self._sixfold.environment | variables, log, log.parent) as pod:
             yield pod
-            pids = process_tree.list_descendants(pod.process.pid)
+            pids = list_descendants(pod.process.pid)
             for number in (signal.SIGSTOP, signal.SIGKILL):
                 for pid in reversed(pids):
                     with contextlib.suppress(ProcessLookupError):

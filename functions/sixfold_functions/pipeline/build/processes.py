@@ -5,13 +5,13 @@ Source: proc(5).
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import os
 import signal
 from collections.abc import Iterable
 
 from sixfold import platform
-from sixfold.supervisor import process_tree
 from sixfold.supervisor.process_memory import read_fields
 
 MARK = "SIXFOLD_ACTION_EXECUTION"
@@ -21,9 +21,7 @@ MARK = "SIXFOLD_ACTION_EXECUTION"
 def find_marked(run: str) -> list[int]:
     """Returns the pids of the processes whose environment variables contain the build id `run`."""
     mark = f"{MARK}={run}".encode()
-    return [
-        pid for pid in process_tree.list_other_pids() if mark in platform.read_process_file(pid, "environ").split(b"\0")
-    ]
+    return [pid for pid in list_other_pids() if mark in platform.read_process_file(pid, "environ").split(b"\0")]
 
 
 def kill_marked(run: str) -> None:
@@ -59,3 +57,28 @@ def _find_first_init(pids: Iterable[int]) -> int | None:
         if len(numbers) > 1 and numbers[-1] == b"1":
             return pid
     return None
+
+
+def list_other_pids() -> list[int]:
+    """Returns the pids of all processes but this one."""
+    return [pid for pid in platform.process_ids() if pid != os.getpid()]
+
+
+def list_descendants(root_pid: int, uid: int | None = None) -> list[int]:
+    """Returns the pids of the process `root_pid`, of all processes of the user `uid`, and of their descendants.
+
+    It reads every process of the machine.
+    """
+    children = collections.defaultdict(list)
+    pids = {root_pid}
+    for pid in list_other_pids():
+        if fields := platform.read_process_file(pid, "stat").rpartition(b")")[2].split(maxsplit=2):
+            children[int(fields[1])].append(pid)
+        if uid is not None and read_fields(pid, "status").get(b"Uid", [])[:1] == [b"%d" % uid]:
+            pids.add(pid)
+    pending = list(pids)
+    while pending:
+        child_pids = children.pop(pending.pop(), [])
+        pids.update(child_pids)
+        pending += child_pids
+    return sorted(pids)

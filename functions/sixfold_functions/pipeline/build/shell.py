@@ -18,7 +18,6 @@ import signal
 from collections.abc import Mapping
 
 from sixfold import errors, platform
-from sixfold.supervisor import process_tree
 from sixfold_functions.pipeline.build import isolation as isolations
 from sixfold_functions.pipeline.build import processes
 from sixfold_functions.pipeline.build.isolation import Isolation
@@ -148,7 +147,7 @@ class Shell:
         """Returns the processes of the build."""
         assert self._child is not None
         user = self._isolation.user
-        return process_tree.list_descendants(self.init or self._child.pid, user.uid if user and not self.init else None)
+        return processes.list_descendants(self.init or self._child.pid, user.uid if user and not self.init else None)
 
     async def terminate(self) -> None:
         """Sends SIGTERM to the build's processes, and waits up to `GRACE_S` for the running command to end."""
