@@ -15,13 +15,13 @@ from sixfold import bus as buses
 from sixfold import clock as clocks
 from sixfold import errors, platform, topics
 from sixfold.bus import Record, TopicPartition, changes, reader
-from sixfold.bus.migration import Migration, open_migration
 from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
 from sixfold.sql.database import BINDING_TABLE
 from sixfold.worker import pause
 from sixfold_functions.backup import pauses, restore, settings
 from sixfold_functions.backup.errors import BackupError
+from sixfold_functions.backup.migration import Migration, open_migration
 from sixfold_functions.backup.restore import Progress
 
 _NOT_COPIED = {"bus", "backup", "run", "tables", "lost+found", system_file.FILE, system_file.GATEWAY_FILE}

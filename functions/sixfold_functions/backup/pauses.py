@@ -10,9 +10,9 @@ import msgspec
 
 from sixfold import topics
 from sixfold.bus import Bus, NewRecord, TopicSpec, changes
-from sixfold.bus.replacements import ExportIndex
 from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.worker import pause
+from sixfold_functions.backup.replacements import ExportIndex
 
 
 def format_command(bus_url: str, data_dir: Path, *arguments: str) -> str:

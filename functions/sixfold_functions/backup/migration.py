@@ -8,10 +8,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from sixfold import errors
-from sixfold.bus import changelog_topics, changes
+from sixfold.bus import batches, changelog_topics, changes, stopped_log
 from sixfold.bus.base import Bus, Cleanup, NewRecord, Record, TopicPartition, TopicSpec
-from sixfold.bus.embedded import record_batch, stopped_log
-from sixfold.bus.replacements import build_page, derive_topic_id
+from sixfold_functions.backup.replacements import build_page, derive_topic_id
 
 BATCH_BYTES = 64 * 1024
 """Approximate size of the keys and values in a batch of rows."""
@@ -61,7 +60,7 @@ class Migration:
         """Returns the record at `offset` in one of `topics`."""
         for batch in self._log.read_batches(partition, ""):
             if batch.base_offset <= offset <= batch.last_offset:
-                records = record_batch.decode_records(batch.payload, batch.base_offset, partition)
+                records = batches.decode_records(batch, partition.topic)
                 return next((record for record in records if record.offset == offset), None)
         return None
 
@@ -107,8 +106,7 @@ class Migration:
         for number in range(table.partitions):
             offset = 0
             for entries in _split_rows(self._log.read_rows(table.group, table.name, number), now_ms):
-                payload = record_batch.encode_compacted(list(range(len(entries))), entries)
-                yield changes.Batch(topic_id, number, offset, offset + len(entries) - 1, payload)
+                yield batches.build_batch(topic_id, number, offset, entries)
                 offset += len(entries)
 
     async def commit_offsets(self, bus: Bus, group: str) -> None:
@@ -119,8 +117,8 @@ class Migration:
         await bus.reset_offsets(group, offsets, metadata=metadata)
 
 
-def _split_rows(rows: Iterable[tuple[bytes, bytes]], now_ms: int) -> Iterator[list[record_batch.Entry]]:
-    entries: list[record_batch.Entry] = []
+def _split_rows(rows: Iterable[tuple[bytes, bytes]], now_ms: int) -> Iterator[list[batches.Entry]]:
+    entries: list[batches.Entry] = []
     size_bytes = 0
     for key, value in rows:
         entries.append((key, value, now_ms, []))

@@ -5,9 +5,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping
 
-from sixfold.bus import changes
+from sixfold.bus import batches, changes
 from sixfold.bus.base import NewRecord, TopicSpec
-from sixfold.bus.embedded import record_batch
 
 
 def derive_topic_id(topic: str) -> str:
@@ -18,8 +17,7 @@ def derive_topic_id(topic: str) -> str:
 def build_page(spec: TopicSpec, record: NewRecord, now_ms: int) -> changes.Page:
     """Returns a page that adds the topic `spec` with `record`. The topic must have one partition."""
     topic_id = derive_topic_id(spec.name)
-    payload = record_batch.encode_compacted([0], [(record.key, record.value, now_ms, [])])
-    batch = changes.Batch(topic_id, 0, 0, 0, payload)
+    batch = batches.build_batch(topic_id, 0, 0, [(record.key, record.value, now_ms, [])])
     return changes.Page(topics=[changes.Topic(topic_id, spec, (0,))], batches=[batch])
 
 
@@ -40,9 +38,10 @@ class ExportIndex:
         self._names.update({topic.id: topic.spec.name for topic in page.topics})
         self.groups.update(commit.group for commit in page.commits)
         for batch in page.batches:
-            if self._names.get(batch.topic_id, "").endswith(self._suffix):
-                for _, (_, value, _, _) in record_batch.decode_entries(batch.payload, batch.base_offset):
-                    self._last_values[batch.topic_id] = value
+            name = self._names.get(batch.topic_id, "")
+            if name.endswith(self._suffix):
+                for record in batches.decode_records(batch, name):
+                    self._last_values[batch.topic_id] = record.value
 
     @property
     def last_values(self) -> dict[str, bytes | None]:
