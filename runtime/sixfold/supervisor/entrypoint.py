@@ -56,11 +56,6 @@ that runs functions also removes it while it cannot reach the bus.
 class AlreadyRunsError(errors.SixfoldError):
     """Another process with this name is running for this data directory."""
 
-    def __init__(self, message: str, *, holder: str) -> None:
-        super().__init__(message)
-        self.holder = holder
-        """Its process id, from the lock file."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class Entrypoint:
@@ -267,7 +262,9 @@ def _handle_signals(process: Process) -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def hold_process_lock(data_dir: Path, name: str, clock: clocks.Clock, *, wait_s: float) -> AsyncIterator[None]:
+async def hold_process_lock(
+    data_dir: Path, name: str, clock: clocks.Clock, *, wait_s: float = 0.0
+) -> AsyncIterator[None]:
     """Holds a lock file in the data directory during the `with` block, so that only one process `name` runs.
 
     Raises AlreadyRunsError if another process still holds the lock after `wait_s` seconds. The kernel releases the lock
@@ -279,9 +276,11 @@ async def hold_process_lock(data_dir: Path, name: str, clock: clocks.Clock, *, w
         try:
             await stack.enter_async_context(FileLock(directory / f"{name}.lock").hold(clock, timeout_s=wait_s))
         except LockHeldError as error:
-            raise AlreadyRunsError(
-                f"{name} is already running on {data_dir} (pid {error.holder}); stop it first, or choose "
-                "another --data-dir",
-                holder=error.holder,
-            ) from None
+            if name == control.SYSTEM:
+                problem = (
+                    f"Sixfold is already running on {data_dir}, with pid {error.holder}; stop it with `sixfold down`"
+                )
+            else:
+                problem = f"{name} is already running on {data_dir} (pid {error.holder}); stop it first"
+            raise AlreadyRunsError(f"{problem}, or choose another --data-dir") from None
         yield

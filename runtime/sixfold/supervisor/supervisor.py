@@ -105,7 +105,7 @@ class SystemSupervisor(Supervisor):
             raise errors.UsageError(f"the restore of {data_dir} has not finished; run `sixfold backup restore` again")
         data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         async with contextlib.AsyncExitStack() as stack:
-            await stack.enter_async_context(_hold_supervisor_lock(data_dir, self._clock))
+            await stack.enter_async_context(entrypoint.hold_process_lock(data_dir, control.SYSTEM, self._clock))
             await self._wait_for_previous_processes()
             stack.enter_context(self._listening)
             listen = self._listening.enter_context(listener.open_listener(settings.host, settings.port))
@@ -420,17 +420,3 @@ def _notify(callback: Callable[[], None]) -> None:
     """Calls the progress callback `callback`. Ignores OSError, so that a full disk does not stop the supervisor."""
     with contextlib.suppress(OSError):
         callback()
-
-
-@contextlib.asynccontextmanager
-async def _hold_supervisor_lock(data_dir: Path, clock: clocks.Clock) -> AsyncIterator[None]:
-    async with contextlib.AsyncExitStack() as stack:
-        try:
-            await stack.enter_async_context(entrypoint.hold_process_lock(data_dir, control.SYSTEM, clock, wait_s=0.0))
-        except entrypoint.AlreadyRunsError as error:
-            raise entrypoint.AlreadyRunsError(
-                f"Sixfold is already running on {data_dir}, with pid {error.holder}; stop it with `sixfold "
-                "down`, or choose another --data-dir",
-                holder=error.holder,
-            ) from error
-        yield
