@@ -137,11 +137,8 @@ class SystemSupervisor(Supervisor):
             await stack.enter_async_context(ControlServer(data_dir, self))
             stack.push_async_callback(self.stop_all)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._start_all()), reraise=True)
-            await race(self._wait_for_stop(), *([member.run(self._reconcile, self._change_role)] if member else []))
+            await race(self.stopping.wait(), *([member.run(self._reconcile, self._change_role)] if member else []))
             _notify(self._status_listener.on_stopping)
-
-    async def _wait_for_stop(self) -> None:
-        await self.stopping.wait()
 
     def _create_process(self) -> Process:
         data_dir = self._settings.data_dir
