@@ -181,7 +181,7 @@ async def send_request(
     try:
         with wait:
             async with asyncio.timeout(timeout_s):
-                reply = await _exchange(data_dir, supervisor, Request(action=action, names=tuple(names)))
+                return await _exchange(data_dir, supervisor, Request(action=action, names=tuple(names)))
     except TimeoutError:
         raise ControlError(
             f"the system did not complete {action} {' '.join(names)} within {timeout_s:g} s; see `sixfold "
@@ -189,21 +189,15 @@ async def send_request(
         ) from None
     finally:
         explain_task.cancel()
-    if reply.system is None:
-        raise errors.UsageError(reply.error) if reply.usage else ControlError(reply.error)
-    return reply.system
 
 
 async def status(data_dir: Path, supervisor: str = SYSTEM) -> SystemStatus:
     """Returns the system's status within a second. Raises NoSystemError and ControlError."""
     try:
         async with asyncio.timeout(_STATUS_TIMEOUT_S):
-            reply = await _exchange(data_dir, supervisor, Request(action="status"))
+            return await _exchange(data_dir, supervisor, Request(action="status"))
     except TimeoutError:
         raise ControlError("the supervisor does not respond") from None
-    if reply.system is None:
-        raise ControlError(reply.error)
-    return reply.system
 
 
 async def find_status(data_dir: Path, supervisor: str) -> SystemStatus | None:
@@ -279,7 +273,7 @@ async def remove(data_dir: Path, name: str) -> None:
         await send_request(data_dir, "remove", [name])
 
 
-async def _exchange(data_dir: Path, supervisor: str, control_request: Request) -> Reply:
+async def _exchange(data_dir: Path, supervisor: str, control_request: Request) -> SystemStatus:
     try:
         with platform.open_socket_address(data_dir / DIRECTORY / SOCKETS[supervisor]) as path:
             reader, writer = await asyncio.open_unix_connection(path, limit=_REPLY_BYTES_MAX)
@@ -295,7 +289,10 @@ async def _exchange(data_dir: Path, supervisor: str, control_request: Request) -
         writer.close()
     if not line:
         raise ControlError(f"the system on {data_dir} ended during the request to {control_request.action}")
-    return msgspec.json.decode(line, type=Reply)
+    reply = msgspec.json.decode(line, type=Reply)
+    if reply.system is None:
+        raise errors.UsageError(reply.error) if reply.usage else ControlError(reply.error)
+    return reply.system
 
 
 # The server side: a Unix socket that only the owner of the data directory can open.
