@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 
-from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
 
 DIRECTORY = "members"
@@ -38,15 +38,12 @@ def reserve_member_name(directory: Path, kind: str) -> Iterator[str]:
     kind = re.sub(r"[^A-Za-z0-9._-]", "_", kind)[:NAME_MAX]
     for number in count():
         lock = FileLock(members_dir / f"{kind}.{number}.lock")
-        try:
-            lock.acquire()
-        except LockHeldError:
-            continue
-        try:
-            yield f"{kind}.{read_identity(directory)}.{number}"
-        finally:
-            lock.release()
-        return
+        if lock.try_acquire():
+            break
+    try:
+        yield f"{kind}.{read_identity(directory)}.{number}"
+    finally:
+        lock.release()
 
 
 def read_identity(directory: Path) -> str:
