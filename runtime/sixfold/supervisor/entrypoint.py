@@ -109,7 +109,7 @@ async def run_process(entrypoint: Entrypoint) -> None:
         _attach_to_supervisor(process, channel, replace_reasons)
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(logs.flush_suppressed)
-        stack.enter_context(_handle_signals(process))
+        stack.enter_context(handle_stop_signals(lambda: _on_stop_signal(process)))
         if entrypoint.is_singleton or channel is not None:
             await stack.enter_async_context(
                 hold_process_lock(entrypoint.data_dir, name, clock, wait_s=LOCK_WAIT_S if channel else 0.0)
@@ -242,16 +242,17 @@ async def watch_bus(process: Process, marker: _ReadyMarker | None = None) -> Asy
         raise process.bus_change
 
 
+def _on_stop_signal(process: Process) -> None:
+    """Stops the process. A second signal ends it at once."""
+    if process.stopping.is_set():
+        os._exit(130)
+    process.stopping.set()
+
+
 @contextlib.contextmanager
-def _handle_signals(process: Process) -> Iterator[None]:
-    """Stops the process at SIGTERM and SIGINT. A second signal ends it at once."""
+def handle_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
+    """Calls `on_signal` in the event loop at each SIGTERM and SIGINT during the block."""
     loop = asyncio.get_running_loop()
-
-    def on_signal() -> None:
-        if process.stopping.is_set():
-            os._exit(130)
-        process.stopping.set()
-
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, on_signal)
     try:
