@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
+import functools
 import os
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any
@@ -23,7 +23,6 @@ from sixfold import capability, errors, zones
 from sixfold.auth.credentials import Verifier
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
-from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
 from sixfold.gateway.auth import SAFE_METHODS, Authentication
@@ -56,7 +55,9 @@ def create_app(
             routes.extend(capability.resolve(installed_capability.routes)(gateway))
     for rest_routes in gateway.rest_apis.values():
         routes.extend(rest_routes)
-    _schedule_garbage_collection(gateway, capabilities)
+    if any(provider.garbage for provider in capabilities):  # here, because the gateway has the references in memory
+        collect_garbage = capability.resolve_shared("garbage_collector")
+        gateway.run_in_background(functools.partial(collect_garbage, process, capabilities), "gc")
     forwards = zones.is_multi_zone() and bool(zones.get_home_url(process.data_dir))
     if gateway.aws:
         protocols.require().add_endpoint(routes, gateway, forwards=forwards)
@@ -115,7 +116,7 @@ def assemble(
             Exception: _handle_unexpected_error,
             **forwarding_handlers,
         },
-        lifespan=_build_lifespan(gateway),
+        lifespan=functools.partial(_run_hooks, gateway),
     )
 
 
@@ -129,22 +130,6 @@ def _protect_changes(route: Route, process: Process) -> Route:
             return await route.endpoint(request)
 
     return dataclasses.replace(route, endpoint=respond_after_backup)
-
-
-def _schedule_garbage_collection(gateway: Gateway, capabilities: Sequence[Capability]) -> None:
-    """Makes the garbage collection start and stop with the gateway, which already has the references in memory."""
-    tasks: list[asyncio.Task[None]] = []
-
-    async def start() -> None:
-        collect_garbage = capability.resolve_shared("garbage_collector")
-        tasks.append(asyncio.create_task(collect_garbage(gateway.process, capabilities), name="gc"))
-
-    async def stop() -> None:
-        await cancel_and_wait(*tasks)
-
-    if any(provider.garbage for provider in capabilities):
-        gateway.on_start.append(start)
-        gateway.on_stop.append(stop)
 
 
 def mount(routes: Sequence[Route]) -> list[StarletteRoute]:
@@ -169,18 +154,15 @@ class _GuardedRoute(StarletteRoute):
         return super().matches(scope)
 
 
-def _build_lifespan(gateway: Gateway):  # type: ignore[no-untyped-def]
-    @contextlib.asynccontextmanager
-    async def lifespan(_app: Starlette) -> AsyncIterator[None]:
-        for hook in gateway.on_start:
+@contextlib.asynccontextmanager
+async def _run_hooks(gateway: Gateway, _app: Starlette) -> AsyncIterator[None]:
+    for hook in gateway.on_start:
+        await hook()
+    try:
+        yield
+    finally:
+        for hook in reversed(gateway.on_stop):
             await hook()
-        try:
-            yield
-        finally:
-            for hook in reversed(gateway.on_stop):
-                await hook()
-
-    return lifespan
 
 
 async def _handle_sixfold_error(request: Request, error: Exception) -> Response:

@@ -21,7 +21,6 @@ from starlette.types import ASGIApp
 from sixfold.auth import credentials
 from sixfold.bus.base import Bus, ClusterChangedError
 from sixfold.catalog import SYSTEM, Catalog
-from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import app, server
 from sixfold.gateway.monitoring_api import MonitoringApi
@@ -139,9 +138,7 @@ class Probes:
         self._list_processes = list_processes
         self._logged_problem = ""
         self._is_bus_usable = True
-        self._tasks: list[asyncio.Task[None]] = []
-        gateway.on_start.append(self._start)
-        gateway.on_stop.append(self._stop)
+        gateway.run_in_background(self._watch_bus, "watch the bus")
 
     async def serve_liveness(self, _request: Request) -> Response:
         """Fails only if a restart helps. The supervisor itself replaces processes that crash or hang."""
@@ -173,12 +170,6 @@ class Probes:
                 if function.problem.startswith(NO_PROGRESS):
                     return f"{function.function} is stalled: {function.problem}"
         return "" if processes else "no process was started yet"
-
-    async def _start(self) -> None:
-        self._tasks = [asyncio.create_task(self._watch_bus(), name="watch the bus")]
-
-    async def _stop(self) -> None:
-        await cancel_and_wait(*self._tasks)
 
     async def _watch_bus(self) -> None:
         bus = self._process.require_bus()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import functools
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -19,7 +20,6 @@ from sixfold import clock as clocks
 from sixfold import errors, zones
 from sixfold.auth.credentials import Principal
 from sixfold.catalog import Catalog
-from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import function_status, report_retention
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.problems import Problem
@@ -78,13 +78,14 @@ class MonitoringApi:
         self._list_own_processes = gateway.list_own_processes
         self._monitor = FunctionMonitor(gateway.process, catalog, is_scoped=gateway.list_own_processes is not None)
         self._reporter = runner.Reporter(gateway.process, (), counts=self._collect_counts)
-        self._tasks: list[asyncio.Task[None]] = []
         self._cached: tuple[float, Health, Sequence[control.ProcessStatus]] | None = None
         self._refresh_lock = asyncio.Lock()
         gateway.on_start.append(self._monitor.start)
         gateway.on_stop.append(self._monitor.stop)
-        gateway.on_start.append(self._start)
-        gateway.on_stop.append(self._stop)
+        if not self._monitor.is_scoped:
+            gateway.on_stop.append(self._reporter.finish)  # after its task has ended
+            gateway.run_in_background(self._reporter.run, "report requests")
+        gateway.run_in_background(functools.partial(report_retention.run, self._process), "delete old reports")
 
     @property
     def monitor(self) -> FunctionMonitor:
@@ -105,16 +106,6 @@ class MonitoringApi:
     def count_published(self, event_type: str) -> None:
         """Counts an event that was published over HTTP."""
         self._published[event_type] += 1
-
-    async def _start(self) -> None:
-        self._tasks = [asyncio.create_task(report_retention.run(self._process), name="delete old reports")]
-        if not self._monitor.is_scoped:
-            self._tasks.append(asyncio.create_task(self._reporter.run(), name="report requests"))
-
-    async def _stop(self) -> None:
-        await cancel_and_wait(*self._tasks)
-        if not self._monitor.is_scoped:
-            await self._reporter.finish()
 
     async def _serve_health(self, request: Request) -> Response:
         verbose = "verbose" in request.query_params

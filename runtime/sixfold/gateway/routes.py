@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
 from sixfold.auth.credentials import Principal
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.permissions import Declaration
 from sixfold.process import Process
@@ -145,6 +147,16 @@ class Gateway:
     """Additional sources for `/metrics`. See `on_start`."""
     list_own_processes: Callable[[], Sequence[ProcessStatus]] | None = None
     """Set by `sixfold run --port`: returns the processes of that command. The gateway then shows only `functions`."""
+
+    def run_in_background(self, run: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
+        """Runs `run` as the task `name` from the gateway's start, and cancels it at the gateway's stop."""
+        tasks: list[asyncio.Task[None]] = []
+
+        async def start() -> None:
+            tasks.append(asyncio.create_task(run(), name=name))
+
+        self.on_start.append(start)
+        self.on_stop.append(lambda: cancel_and_wait(*tasks))
 
 
 def is_tls(scope: Scope) -> bool:
