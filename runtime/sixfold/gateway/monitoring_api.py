@@ -54,12 +54,9 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """States of the system's processes by name; empty if this gateway runs without a supervisor."""
 
 
-class VerboseHealth(msgspec.Struct, frozen=True, kw_only=True):
+class VerboseHealth(Health, frozen=True, kw_only=True):
     """The response of `/health?verbose`, for operators."""
 
-    status: str
-    bus: str
-    processes: dict[str, str]
     functions: list[function_status.FunctionStatus]
     problems: list[str]
     """Why services cannot work, and a large step of the clock in the last day."""
@@ -76,21 +73,17 @@ class MonitoringApi:
         self._requests: collections.Counter[tuple[str, int]] = collections.Counter()
         self._published: collections.Counter[str] = collections.Counter()
         self._list_own_processes = gateway.list_own_processes
-        self._monitor = FunctionMonitor(gateway.process, catalog, is_scoped=gateway.list_own_processes is not None)
+        self.monitor = FunctionMonitor(gateway.process, catalog, is_scoped=gateway.list_own_processes is not None)
+        """Provides the current status of the functions."""
         self._reporter = runner.Reporter(gateway.process, (), counts=self._collect_counts)
         self._cached: tuple[float, Health, Sequence[control.ProcessStatus]] | None = None
         self._refresh_lock = asyncio.Lock()
-        gateway.on_start.append(self._monitor.start)
-        gateway.on_stop.append(self._monitor.stop)
-        if not self._monitor.is_scoped:
+        gateway.on_start.append(self.monitor.start)
+        gateway.on_stop.append(self.monitor.stop)
+        if not self.monitor.is_scoped:
             gateway.on_stop.append(self._reporter.finish)  # after its task has ended
             gateway.run_in_background(self._reporter.run, "report requests")
         gateway.run_in_background(functools.partial(report_retention.run, self._process), "delete old reports")
-
-    @property
-    def monitor(self) -> FunctionMonitor:
-        """The object that provides the current status of the functions."""
-        return self._monitor
 
     def routes(self) -> list[Route]:
         return [
@@ -141,8 +134,8 @@ class MonitoringApi:
         if health.bus == "up":
             with contextlib.suppress(errors.SixfoldError, TimeoutError):
                 async with asyncio.timeout(_FUNCTIONS_WAIT_S):
-                    return (await self._monitor.get_statuses())[0]
-        return self._monitor.get_cached_statuses()
+                    return (await self.monitor.get_statuses())[0]
+        return self.monitor.get_cached_statuses()
 
     async def _check(self) -> tuple[Health, Sequence[control.ProcessStatus]]:
         async with self._refresh_lock:
@@ -196,7 +189,7 @@ class MonitoringApi:
     async def serve_metrics(self, _request: Request) -> Response:
         """Answers `/metrics`. Each `sixfold run` has only its own processes, so that sums count none of them twice."""
         health, processes = await self._check()
-        reports = self.list_own_reports(processes) if self._monitor.is_scoped else await self._list_reports()
+        reports = self.list_own_reports(processes) if self.monitor.is_scoped else await self._list_reports()
         samples = metrics.to_samples(reports)
         samples.append(metrics.Sample(metrics.BUS_UP.name, {}, 1 if health.bus == "up" else 0))
         for process in processes:
@@ -213,7 +206,7 @@ class MonitoringApi:
     def list_own_reports(self, processes: Sequence[control.ProcessStatus]) -> list[ProcessMetricsReported]:
         """Returns the newest metrics report of each of `processes` that has a recent one."""
         pids = {runner.format_reporter_name(process.name): process.pid for process in processes}
-        live_reports = self._monitor.reports.get_alive(self._process.clock.monotonic())
+        live_reports = self.monitor.reports.get_alive(self._process.clock.monotonic())
         return [report for report in live_reports if pids.get(report.process) == report.pid]
 
     async def _list_reports(self) -> Iterable[ProcessMetricsReported]:
@@ -225,7 +218,7 @@ class MonitoringApi:
         with contextlib.suppress(errors.SixfoldError, TimeoutError):
             async with asyncio.timeout(_BUS_WAIT_S):
                 await self._reporter.report()
-        live_reports = self._monitor.reports.get_alive(self._process.clock.monotonic())
+        live_reports = self.monitor.reports.get_alive(self._process.clock.monotonic())
         reports_by_process = {
             report.process: report for report in (*live_reports, self._reporter.last) if report is not None
         }
@@ -253,7 +246,7 @@ class MonitoringApi:
             return []
 
     async def _collect_function_samples(self) -> list[metrics.Sample]:
-        statuses, lags = await self._monitor.get_statuses()
+        statuses, lags = await self.monitor.get_statuses()
         samples = [
             metrics.Sample(
                 metrics.LAG.name,
