@@ -49,6 +49,16 @@ def format_optional_time(time_ms: int) -> str:
     return format_time(time_ms) if time_ms else "never"
 
 
+def format_duration(seconds: float | None) -> str:
+    """Formats a duration with a suitable unit: `1.2 ms`, `3.4 s`, `5 min`, `2 h`, `3 d`. Empty for None."""
+    if seconds is None:
+        return ""
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1000:.1f} ms"
+
+
 def parse_time(text: str) -> int:
     """Returns the Unix milliseconds of a time that a person gave. Raises UsageError.
 

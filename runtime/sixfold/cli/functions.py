@@ -23,7 +23,7 @@ from rich.table import Table
 from rich.text import Text
 
 from sixfold import clock as clocks
-from sixfold import errors, platform
+from sixfold import errors, platform, times
 from sixfold.bus import TopicPartition, open_bus, reader
 from sixfold.bus.base import BusRejectedError
 from sixfold.cli import base, output
@@ -78,20 +78,14 @@ def render_table(functions: Iterable[FunctionStatus]) -> Table:
     table.add_column("Breaker")
     table.add_column("Process")
     for function in functions:
-        if function.age_s is None:
-            age = "?"
-        elif function.age_s:
-            age = format_duration(function.age_s)
-        else:
-            age = ""
         table.add_row(
             escape(function.name),
             _format_status(function),
             f"{function.records_per_s:,.1f}" if function.records_per_s else "",
             "?" if function.lag is None else f"{function.lag:,}",
-            age,
-            format_duration(function.p50_s),
-            format_duration(function.p99_s),
+            "?" if function.age_s is None else times.format_duration(function.age_s or None),
+            times.format_duration(function.p50_s),
+            times.format_duration(function.p99_s),
             _format_count(function.attempts),
             _format_count(function.dead_letters),
             _format_count(function.restarts),
@@ -116,18 +110,6 @@ def _format_status(function: FunctionStatus | RunningFunction) -> str:
     for blocker in function.blockers:
         text += f"\n[yellow]{escape(blocker.description)}[/yellow]"
     return text
-
-
-def format_duration(value: float | None) -> str:
-    """A duration with a suitable unit: `1.2 ms`, `3.4 s`, `5 min`, `2 h`, `3 d`."""
-    if value is None:
-        return ""
-    if value < 1:
-        return f"{value * 1000:.1f} ms"
-    for unit, size in (("d", 86400.0), ("h", 3600.0), ("min", 60.0)):
-        if value >= 2 * size:
-            return f"{value / size:.0f} {unit}"
-    return f"{value:.1f} s"
 
 
 def _format_count(value: int) -> str:

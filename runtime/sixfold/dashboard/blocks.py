@@ -12,6 +12,8 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from sixfold import times
+
 TEXT_CHARS_MAX = 200_000
 """Maximum length of a `Text` that `text` creates."""
 
@@ -114,12 +116,7 @@ def shorten(content: str, chars_max: int = 200) -> str:
 
 def duration(seconds: float | None) -> str:
     """Formats a duration with a suitable unit; empty for None and 0."""
-    if not seconds:
-        return ""
-    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1000:.1f} ms"
+    return times.format_duration(seconds or None)
 
 
 # Blocks.

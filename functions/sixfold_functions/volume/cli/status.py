@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from sixfold.cli import output
-from sixfold.cli.functions import format_duration
+from sixfold.times import format_duration
 from sixfold_functions.volume.client import ReadResult
 from sixfold_functions.volume.protocol import quorum
 from sixfold_functions.volume.status import BackupState, NodeState, ReplicaState, VolumeState
