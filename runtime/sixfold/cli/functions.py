@@ -89,14 +89,14 @@ def render_table(functions: Iterable[FunctionStatus]) -> Table:
             _format_count(function.attempts),
             _format_count(function.dead_letters),
             _format_count(function.restarts),
-            _colorize(function.breaker, _BREAKERS),
+            output.colorize(function.breaker, _BREAKERS),
             escape(", ".join(function.processes)),
         )
     return output.fit(table, "Process", "Attempts", "p50", "p99", "Rate/s")
 
 
 def _format_status(function: FunctionStatus | RunningFunction) -> str:
-    text = _colorize(function.status, _COLOURS)
+    text = output.colorize(function.status, _COLOURS)
     if function.reason:
         text += f" {escape(function.reason)}"
     if function.retrying:
@@ -114,11 +114,6 @@ def _format_status(function: FunctionStatus | RunningFunction) -> str:
 
 def _format_count(value: int) -> str:
     return f"{value:,}" if value else ""
-
-
-def _colorize(text: str, colours: dict[str, str]) -> str:
-    colour = colours.get(text)
-    return f"[{colour}]{text}[/{colour}]" if colour else text
 
 
 class RunningFunction(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ import json
 import math
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import TracebackType
 from typing import Annotated, Any, NoReturn, Protocol, Self
 
@@ -146,6 +146,12 @@ def escape_markup(text: str) -> str:
     Use it for text that other users wrote.
     """
     return escape(escape_control(text))
+
+
+def colorize(word: str, colours: Mapping[str, str]) -> str:
+    """Returns `word` with the markup for its colour in `colours`, if it has one."""
+    colour = colours.get(word)
+    return f"[{colour}]{word}[/{colour}]" if colour else word
 
 
 PIPE_WIDTH = 240

@@ -200,7 +200,9 @@ async def down(ctx: typer.Context) -> Result:
 async def _send_request(ctx: typer.Context, action: control.Action, names: list[str]) -> Result:
     data_dir = base.get_settings(ctx).data_dir
     states = await control.request(data_dir, action, names, supervisor=await _find_supervisor(data_dir, names))
-    return Result(states, table(states, {"Process": str, "State": lambda name: Markup(_colorize(states[name]))}))
+    return Result(
+        states, table(states, {"Process": str, "State": lambda name: Markup(output.colorize(states[name], _COLOURS))})
+    )
 
 
 async def _find_supervisor(data_dir: Path, names: list[str]) -> str:
@@ -223,18 +225,13 @@ def render_table(status: SystemStatus) -> Table:
         since = f"{max(0, now_ms - process.started_at_ms) // 1000} s" if process.pid and process.started_at_ms else ""
         table.add_row(
             escape(process.name),
-            _colorize(process.state),
+            output.colorize(process.state, _COLOURS),
             str(process.pid or ""),
             since,
             str(process.restarts or ""),
             escape(process.reason),
         )
     return table
-
-
-def _colorize(state: str) -> str:
-    colour = _COLOURS.get(state)
-    return f"[{colour}]{state}[/{colour}]" if colour else state
 
 
 # Progress of the start: a live table on a terminal, otherwise one line per change.

@@ -297,8 +297,7 @@ def _render_plan(topic_plan: TopicPlan, *, is_applied: bool) -> RenderableType:
         table = Table("Topic", "Action", "What")
         table.columns[0].overflow = table.columns[2].overflow = "fold"
         for step in topic_plan.steps:
-            colour = _COLOURS[step.action]
-            table.add_row(escape(step.topic), f"[{colour}]{step.action}[/{colour}]", escape(_describe_step(step)))
+            table.add_row(escape(step.topic), output.colorize(step.action, _COLOURS), escape(_describe_step(step)))
         parts.append(table)
     parts.append(f"{topic_plan.unchanged} topics match their declarations")
     totals = topic_plan.totals
