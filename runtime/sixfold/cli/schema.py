@@ -314,8 +314,6 @@ async def _fetch_registered(ctx: typer.Context, reference: str, registry: str | 
 def _render_diff(data: dict[str, Any]) -> RenderableType:
     parts: list[RenderableType] = [f"[bold]{escape(data['old'])}[/bold] → [bold]{escape(data['new'])}[/bold]"]
     table = Table("Field", "Change", "Before", "After")
-    for column in table.columns:
-        column.overflow = "fold"
     for change in data["changes"]:
         table.add_row(*(escape(str(change[name])) for name in ("place", "what", "before", "after")))
     parts.append(table if data["changes"] else "the schemas are identical")
@@ -393,7 +391,6 @@ async def _register(
 
 def _build_registration_table(steps: list[RegistrationStep], *, apply: bool) -> RenderableType:
     table = Table("Event type", "Version", "Subject", "Id", "")
-    table.columns[0].overflow = table.columns[2].overflow = "fold"
     for step in steps:
         label = "registered" if apply and step.id is not None and step.action == "register" else step.action
         colour = _COLOURS[step.action]

@@ -295,7 +295,6 @@ def _render_plan(topic_plan: TopicPlan, *, is_applied: bool) -> RenderableType:
     parts: list[RenderableType] = []
     if topic_plan.steps:
         table = Table("Topic", "Action", "What")
-        table.columns[0].overflow = table.columns[2].overflow = "fold"
         for step in topic_plan.steps:
             table.add_row(escape(step.topic), output.colorize(step.action, _COLOURS), escape(_describe_step(step)))
         parts.append(table)
