@@ -219,7 +219,7 @@ async def _list(ctx: typer.Context, name: str | None, *, include_all: bool, as_j
             unlisted = await dead_letters.find_unknown_functions(event_bus, catalog.functions.values())
             functions = [*catalog.functions.values(), *unlisted.values()]
         groups: dict[str, ErrorGroups] = collections.defaultdict(ErrorGroups)
-        with output.open_row_printer(as_json=as_json, render=_render_table) as rows:
+        with output.JsonArrayPrinter() if as_json else output.TablePrinter(_render_table) as rows:
             for function in functions:
                 if function.dead_letter_topic not in topics:
                     continue

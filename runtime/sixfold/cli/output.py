@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from types import TracebackType
-from typing import Annotated, Any, NoReturn, Protocol, Self
+from typing import Annotated, Any, NoReturn, Self
 
 import msgspec
 import typer
@@ -308,26 +308,6 @@ ROWS_MAX = 200
 """Maximum number of rows per table."""
 
 
-class RowPrinter(Protocol):
-    """Prints a long list row by row, as JSON or as tables. Use it as a context manager."""
-
-    def add(self, row: Any) -> None: ...
-
-    def __enter__(self) -> Self: ...
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
-
-
-def open_row_printer(*, as_json: bool, render: Callable[[list[Any]], RenderableType]) -> RowPrinter:
-    """Returns a printer for a long list: it prints one JSON array if `as_json` is set, else tables.
-
-    `render` makes a table from some rows. If the list is empty, it is called once without rows.
-    """
-    return JsonArrayPrinter() if as_json else TablePrinter(render)
-
-
 class JsonArrayPrinter:
     """Prints one JSON array on one line, item by item."""
 
@@ -352,7 +332,10 @@ class JsonArrayPrinter:
 
 
 class TablePrinter:
-    """Prints a long list while it is read, as a series of tables with up to `ROWS_MAX` rows each."""
+    """Prints a long list while it is read, as a series of tables with up to `ROWS_MAX` rows each.
+
+    `render` makes a table from some rows. If the list is empty, it is called once without rows.
+    """
 
     def __init__(self, render: Callable[[list[Any]], RenderableType]) -> None:
         self._render = render
