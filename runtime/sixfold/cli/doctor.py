@@ -21,7 +21,6 @@ import typer
 from sixfold import bus, capability, errors, platform, topics, user_code, zones
 from sixfold import clock as clocks
 from sixfold.auth import credentials
-from sixfold.bus import reader
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog, load_functions
 from sixfold.cli import base, deep_checks, functions, output, progress
@@ -37,9 +36,7 @@ from sixfold.topics import checks as topic_checks
 from sixfold.topics import plan as topic_plan
 from sixfold.worker import dead_letters, truncated_inputs
 from sixfold.workflows import store as workflow_store
-from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.system import ProcessMetricsReported
 from sixfold_events.types.zones import ZoneReported
 
 FREE_BYTES_MIN = 100_000_000
@@ -485,16 +482,11 @@ async def _read_reported_faults(event_bus: bus.Bus) -> dict[str, str]:
     A function halts when it cannot run until a person acts. Usually its process has ended too.
     """
     clock = clocks.SystemClock()
-    reports = dict[str, ProcessMetricsReported]()
-
-    def add(event: Event) -> None:
-        assert isinstance(event, ProcessMetricsReported)
-        reports[event.process] = event
-
-    with contextlib.suppress(bus.UnknownTopicError):
-        await reader.read_once(event_bus, TypeRegistry([ProcessMetricsReported]), topics.REPORTS.name, add)
-    recent = [report for report in reports.values() if clocks.now_ms(clock) - report.reported_at_ms < REPORT_AGE_MS_MAX]
-    recent.sort(key=lambda report: report.reported_at_ms)
+    try:
+        reports = await functions.read_process_reports(event_bus)
+    except bus.UnknownTopicError:
+        return {}
+    recent = [report for report in reports if clocks.now_ms(clock) - report.reported_at_ms < REPORT_AGE_MS_MAX]
     last = {function.function: function.halted for report in recent for function in report.functions}
     running = [report for report in recent if clocks.now_ms(clock) - report.reported_at_ms < STALL_REPORT_AGE_MS_MAX]
     stalled = {

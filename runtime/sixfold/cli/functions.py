@@ -25,7 +25,7 @@ from rich.text import Text
 from sixfold import clock as clocks
 from sixfold import errors, platform, times
 from sixfold.bus import TopicPartition, open_bus, reader
-from sixfold.bus.base import BusRejectedError
+from sixfold.bus.base import Bus, BusRejectedError
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, View, command
 from sixfold.concurrency.waits import Wait
@@ -182,6 +182,19 @@ def list_functions(
     return Result(entries, views)
 
 
+async def read_process_reports(bus: Bus) -> list[ProcessMetricsReported]:
+    """Returns the latest metrics report of each process, oldest first. Raises BusError."""
+    newest: dict[str, ProcessMetricsReported] = {}
+
+    def add(event: Event) -> None:
+        assert isinstance(event, ProcessMetricsReported)
+        newest[event.process] = event
+
+    registry = TypeRegistry([ProcessMetricsReported])  # takes long to import what it needs
+    await reader.read_once(bus, registry, ProcessMetricsReported.__event__.topic, add)
+    return sorted(newest.values(), key=lambda report: report.reported_at_ms)
+
+
 async def read_latest_reports(process: Process, *, include_ended: bool = False) -> dict[str, list[FunctionReport]]:
     """Returns, by function name, the latest metrics report from each process that runs the function, oldest first.
 
@@ -194,17 +207,10 @@ async def read_latest_reports(process: Process, *, include_ended: bool = False) 
         return {}
     from sixfold.gateway.function_status import FORGOTTEN_S, LOST_AFTER_S, find_halted
 
-    newest: dict[str, ProcessMetricsReported] = {}
-
-    def add(event: Event) -> None:
-        assert isinstance(event, ProcessMetricsReported)
-        newest[event.process] = event
-
-    registry = TypeRegistry([ProcessMetricsReported])  # takes long to import what it needs
-    await reader.read_once(bus, registry, topic, add)
+    newest = await read_process_reports(bus)
     since_ms = clocks.now_ms(process.clock) - LOST_AFTER_S * 1000
     by_name: dict[str, list[FunctionReport]] = {}
-    for report in sorted(newest.values(), key=lambda report: report.reported_at_ms):
+    for report in newest:
         is_silent = report.reported_at_ms < since_ms
         has_ended = report.stopped or is_silent or platform.has_process_ended(report.pid, report.pid_namespace)
         if has_ended and not include_ended:
@@ -213,7 +219,7 @@ async def read_latest_reports(process: Process, *, include_ended: bool = False) 
             reports = by_name.setdefault(function.function, [])
             # Callers take the declaration from the last report. The host lacks it for a function that cannot start.
             reports.insert(len(reports) if function.timeout_s else 0, function)
-    for name, (report, function) in find_halted(newest.values()).items():
+    for name, (report, function) in find_halted(newest).items():
         if clocks.now_ms(process.clock) - report.reported_at_ms <= FORGOTTEN_S * 1000:
             by_name.setdefault(name, [function])
     return by_name
