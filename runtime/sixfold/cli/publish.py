@@ -9,6 +9,7 @@ import contextlib
 import functools
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Annotated, Any, Self
@@ -22,7 +23,7 @@ from rich.table import Table
 from sixfold import bus, encryption, publisher, released
 from sixfold import clock as clocks
 from sixfold.bus import binding
-from sixfold.cli import base, completion, output, schema
+from sixfold.cli import base, completion, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.devtools.repair import output_files
@@ -169,14 +170,7 @@ async def _publish_raw(
     else:
         chunks = _repeat(record(None if data is None else data.encode(errors="surrogateescape")), count)
     async with base.process(ctx) as process:
-        topics = await process.require_bus().topics([topic])
-        if topic not in topics:
-            raise unknown_name_error(
-                "topic",
-                topic,
-                await process.require_bus().count_partitions(),
-                f"`sixfold topics create {topic}` creates it",
-            )
+        await topics.list_partitions(process.require_bus(), topic, advice=f"`sixfold topics create {topic}` creates it")
         with _PublishTracker(as_json=as_json) as tracker:
             await _store(process, [await anext(chunks, [])], chunks, tracker)
 
@@ -246,28 +240,21 @@ async def _find_class(ctx: typer.Context, name: str) -> type[Event]:
     return released.load_type(applications, on_topic[0])
 
 
+@dataclass
 class _Encoder:
     """Checks lines of JSON against one event type, and encodes them as records."""
 
-    def __init__(
-        self,
-        cls: type[Event],
-        spec: bus.TopicSpec | None,
-        schema_prefix: avro.SchemaIdPrefix | None,
-        headers: publisher.Headers,
-    ) -> None:
-        self._cls = cls
-        self._headers = headers
-        self._spec = spec
-        self._schema_prefix = schema_prefix
-        self._clock = clocks.SystemClock()
-        self.process: Process | None = None
-        """The process that encrypts fields; None if the type has no encrypted fields."""
+    cls: type[Event]
+    spec: bus.TopicSpec | None
+    schema_prefix: avro.SchemaIdPrefix | None
+    headers: publisher.Headers
+    process: Process | None = None
+    """The process that encrypts fields; None if the type has no encrypted fields."""
 
     async def encode_line(self, line: bytes, location: str) -> bus.NewRecord:
         """Encodes one line of JSON as a record. Raises InputError, whose message starts with `location`."""
         try:
-            event = json_format.decode(self._cls, line)
+            event = json_format.decode(self.cls, line)
             return self.encode(event if self.process is None else await encryption.encrypt(self.process, event))
         except EventDataError as error:
             hint = "; write each event on one line" if line.strip() == b"{" else ""
@@ -275,11 +262,11 @@ class _Encoder:
 
     def encode(self, event: Event | Tombstone) -> bus.NewRecord:
         """Encodes an event as a record with a new id."""
-        time_ms, microsecond = divmod(clocks.next_time_us(self._clock), 1000)
+        time_ms, microsecond = divmod(clocks.next_time_us(clocks.SystemClock()), 1000)
         attributes = cloudevents.Attributes(
-            id=uuid.uuid4().hex, type=self._cls.__event__.type, source=SOURCE, time_ms=time_ms, microsecond=microsecond
+            id=uuid.uuid4().hex, type=self.cls.__event__.type, source=SOURCE, time_ms=time_ms, microsecond=microsecond
         )
-        return publisher.encode(event, attributes, self._spec, self._schema_prefix, self._headers)
+        return publisher.encode(event, attributes, self.spec, self.schema_prefix, self.headers)
 
     async def read_chunks(self, file: str) -> AsyncIterator[RecordChunk]:
         """Yields the lines of `file` as (line number, record), in lists of limited size. Raises InputError."""
@@ -323,10 +310,7 @@ async def _repeat(record: bus.NewRecord, count: int) -> AsyncIterator[RecordChun
 def _copy_with_new_id(record: bus.NewRecord) -> bus.NewRecord:
     event_id = uuid.uuid4().hex.encode()
     headers = [(name, event_id if name in ("ce_id", "ce_correlationid") else value) for name, value in record.headers]
-    copy = bus.NewRecord(
-        topic=record.topic, value=record.value, key=record.key, headers=headers, timestamp_ms=record.timestamp_ms
-    )
-    return binding.rebind(copy)
+    return binding.rebind(msgspec.structs.replace(record, headers=headers))
 
 
 class _PublishTracker:
