@@ -81,20 +81,27 @@ async def invoke(
         raise UsageError("--key needs --data or --event, because a record of the log has its own")
     logs.to_terminal(include_stdlib=False)  # shows what the handler logs
     with Wait(f"waiting for {function} to return", is_endless=True):  # no spinner: the handler may start a debugger
+        declared = resolve_function(ctx, function)
+        print_resources_note(declared, rolls_back=not emit)
         if position is not None:
-            invocations = await _invoke_from(ctx, function, position, count or 1, emit=emit)
+            invocations = await _invoke_from(ctx, declared, position, count or 1, emit=emit)
         else:
-            invocations = [await _invoke(ctx, function, data, event or "-", event_type, key, emit=emit)]
+            invocations = [await _invoke(ctx, declared, data, event or "-", event_type, key, emit=emit)]
     has_failed = any(invocation.error is not None for invocation in invocations)
     view = Group(*map(_render, invocations))
     return Result(invocations[0] if count is None else invocations, view, exit_code=int(has_failed))
 
 
 async def _invoke(
-    ctx: typer.Context, name: str, text: str | None, file: str, event_type: str | None, key: str | None, *, emit: bool
+    ctx: typer.Context,
+    function: AnyFunction,
+    text: str | None,
+    file: str,
+    event_type: str | None,
+    key: str | None,
+    *,
+    emit: bool,
 ) -> local_invoke.Invocation:
-    function = resolve_function(ctx, name)
-    print_resources_note(function, rolls_back=not emit)
     data = _read(file) if text is None else text.encode(errors="surrogateescape")
     async with _process(ctx, emit=emit) as process:
         if emit:
@@ -105,10 +112,8 @@ async def _invoke(
 
 
 async def _invoke_from(
-    ctx: typer.Context, name: str, position: str, count: int, *, emit: bool
+    ctx: typer.Context, function: AnyFunction, position: str, count: int, *, emit: bool
 ) -> list[local_invoke.Invocation]:
-    function = resolve_function(ctx, name)
-    print_resources_note(function, rolls_back=not emit)
     start = topics.parse_position(position)
     async with base.process(ctx) as process:
         bus = process.require_bus()
@@ -172,12 +177,8 @@ async def _process(ctx: typer.Context, *, emit: bool) -> AsyncIterator[Process]:
 
 def _read(event: str) -> bytes:
     try:
-        if event == "-":
-            with base.open_standard_input() as file:
-                data = file.read(EVENT_BYTES_MAX + 1)
-        else:
-            with Path(event).open("rb") as file:
-                data = file.read(EVENT_BYTES_MAX + 1)
+        with base.open_standard_input() if event == "-" else Path(event).open("rb") as file:
+            data = file.read(EVENT_BYTES_MAX + 1)
     except OSError as error:
         raise UsageError(f"cannot read {event}: {error.strerror}") from error
     if len(data) > EVENT_BYTES_MAX:
