@@ -246,7 +246,7 @@ async def _generate_module(ctx: typer.Context, topic: str, settings: RegistrySet
 async def _fetch_schemas(ctx: typer.Context, topic: str, settings: RegistrySettings) -> dict[str, Any]:
     """Returns the latest Avro schemas of the topic's `key` and `value`, as far as they are registered."""
     schemas = {}
-    async with schema.opened(ctx, settings) as client:
+    async with schema.open_client(ctx, settings) as client:
         for part in ("key", "value"):
             with contextlib.suppress(NotRegisteredError, UnusableSchemaError):
                 schemas[part] = (await client.version(f"{topic}-{part}")).schema

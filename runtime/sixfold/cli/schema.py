@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
@@ -101,13 +101,11 @@ def resolve_registry_settings(environ: Mapping[str, str], url: str | None) -> Re
     return with_url(settings, url) if url else settings
 
 
-@contextlib.asynccontextmanager
-async def opened(ctx: typer.Context, settings: RegistrySettings) -> AsyncIterator[RegistryClient]:
-    """Yields an open client for the schema registry in `settings`, and closes it afterwards."""
+def open_client(ctx: typer.Context, settings: RegistrySettings) -> RegistryClient:
+    """Returns a client for the schema registry in `settings`. Use it as an async context manager."""
     from sixfold.schema_registry.client import RegistryClient
 
-    async with RegistryClient(settings, data_dir=base.get_settings(ctx).data_dir) as client:
-        yield client
+    return RegistryClient(settings, data_dir=base.get_settings(ctx).data_dir)
 
 
 async def resolve_schema_prefix(ctx: typer.Context, cls: type[Event]) -> avro.SchemaIdPrefix | None:
@@ -306,7 +304,7 @@ async def _fetch_registered(ctx: typer.Context, reference: str, registry: str | 
         subject = reference.removeprefix(_REGISTRY)
         version = ""
     settings = resolve_registry_settings(os.environ, registry)
-    async with opened(ctx, settings) as client:
+    async with open_client(ctx, settings) as client:
         registered = await client.version(subject, int(version) if version else None)
     return _NamedSchema(f"{_REGISTRY}{subject}@{registered.version}", registered.schema)
 
@@ -352,24 +350,11 @@ async def register(
     Example:  sixfold schemas register --registry http://127.0.0.1:8081
     """
     settings = resolve_registry_settings(os.environ, registry)
-    steps = await _register(ctx, types or [], settings, strategy or settings.subjects, directory, apply=apply)
-    is_incompatible = any(step.action == "incompatible" for step in steps)
-    return Result(steps, _build_registration_table(steps, apply=apply), exit_code=int(is_incompatible))
-
-
-async def _register(
-    ctx: typer.Context,
-    types: list[str],
-    settings: RegistrySettings,
-    strategy: SubjectStrategy,
-    directory: Path | None,
-    *,
-    apply: bool,
-) -> list[RegistrationStep]:
+    strategy = strategy or settings.subjects
     schemas_dir, classes = select_classes(ctx, directory)
     classes = [cls for cls in classes if cls.__event__.format == "avro"]  # the schema of JSON is no Avro schema
     known_types = {cls.__event__.type for cls in classes}
-    for name in types:
+    for name in types or ():
         if name not in known_types:
             raise errors.unknown_name_error(
                 "event type", name, known_types, base.get_catalog(ctx).advise_app("`sixfold events list` lists all")
@@ -379,14 +364,15 @@ async def _register(
     )
     if not schemas:
         raise errors.UsageError("no frozen schemas to register; run `sixfold schemas freeze` first")
-    async with opened(ctx, settings) as client:
+    async with open_client(ctx, settings) as client:
         subjects = [
             format_subject_name(strategy, frozen_schema.topic, frozen_schema.schema) for frozen_schema in schemas
         ]
         steps = registration.plan(schemas, strategy, await registration.fetch_subjects(client, subjects))
-        if not apply or any(step.action == "incompatible" for step in steps):
-            return steps
-        return await registration.apply(client, steps, schemas)
+        is_incompatible = any(step.action == "incompatible" for step in steps)
+        if apply and not is_incompatible:
+            steps = await registration.apply(client, steps, schemas)
+    return Result(steps, _build_registration_table(steps, apply=apply), exit_code=int(is_incompatible))
 
 
 def _build_registration_table(steps: list[RegistrationStep], *, apply: bool) -> RenderableType:
