@@ -83,10 +83,10 @@ def build_function(mapping: EventSourceMappingChanged, target: LambdaFunction) -
     is_earliest = mapping.starting_position == "TRIM_HORIZON"
     position = EARLIEST if is_earliest else Start("timestamp", mapping.starting_timestamp_ms)
     window_s = handler.BATCH.window_s if mapping.batching_window_s < 0 else float(mapping.batching_window_s)
-    return handler.with_event_source(
+    return dataclasses.replace(
         target,
-        group=mapping.consumer_group,
-        topic=mapping.topic,
+        name=mapping.consumer_group,
+        raw_topics=(mapping.topic,),
         batch=Batch(
             size=mapping.batch_size,
             window_s=window_s,

@@ -358,7 +358,7 @@ class ExecutionEnvironment:
 
 
 class ExecutionEnvironments:
-    """The pool of handler processes that one Sixfold process has started."""
+    """The pool of handler processes that one Sixfold process has started. Pass this class to `process.resources.get`."""
 
     def __init__(
         self,
@@ -486,8 +486,3 @@ class ExecutionEnvironments:
         self._free[function].remove(environment)
         del self._idle_timers[environment]
         environment.process.kill()
-
-
-def open_environments(process: Process) -> ExecutionEnvironments:
-    """Creates the pool of Lambda handler processes for `process`. Pass this function to `process.resources.get`."""
-    return ExecutionEnvironments(process)

@@ -8,7 +8,6 @@ well; so modules that only a worker needs are imported at the first call.
 from __future__ import annotations
 
 import base64
-import dataclasses
 import datetime
 import functools
 import inspect
@@ -21,7 +20,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sixfold import errors
-from sixfold.aws_lambda.execution_environment import Configuration, HandlerReference, find_handler_reference
+from sixfold.aws_lambda.execution_environment import (
+    Configuration,
+    ExecutionEnvironments,
+    HandlerReference,
+    find_handler_reference,
+)
 from sixfold.bus.base import EARLIEST, Record, Start
 from sixfold.declaration import filters
 from sixfold.declaration.functions import (
@@ -41,7 +45,6 @@ from sixfold.declaration.handler_types import accepts_arguments
 from sixfold_events.options import reject_unknown
 
 if TYPE_CHECKING:
-    from sixfold.aws_lambda.execution_environment import ExecutionEnvironments
     from sixfold.invocation.context import BatchContext
 
 # The event that Lambda passes for records of a Kafka cluster. Free of I/O.
@@ -295,42 +298,9 @@ def _extract_summary(handler: Code | HandlerReference) -> str:
     return (text or "").partition("\n\n")[0].replace("\n", " ")
 
 
-def with_event_source(
-    function: LambdaFunction,
-    *,
-    group: str,
-    topic: str,
-    batch: Batch,
-    filter: tuple[filters.Pattern, ...],  # noqa: A002 (Lambda's word for it)
-    retry: Retry,
-    start: Start,
-    report_failures: bool,
-    concurrency: int,
-    event_source_arn: str,
-) -> LambdaFunction:
-    """Returns a copy of `function` that consumes `topic` with the consumer group `group`, for an event source mapping.
-
-    The handler still sees the name of the original function.
-    """
-    return dataclasses.replace(
-        function,
-        name=group,
-        raw_topics=(topic,),
-        batch=batch,
-        filter=filter,
-        retry=retry,
-        start=start,
-        report_failures=report_failures,
-        concurrency=concurrency,
-        event_source_arn=event_source_arn,
-    )
-
-
 async def _get_environments(ctx: BatchContext) -> tuple[LambdaFunction, ExecutionEnvironments]:
-    from sixfold.aws_lambda.execution_environment import open_environments
-
     assert isinstance(ctx.function, LambdaFunction)
-    return ctx.function, await ctx.process.resources.get(open_environments)
+    return ctx.function, await ctx.process.resources.get(ExecutionEnvironments)
 
 
 async def _prepare(ctx: BatchContext) -> None:

@@ -27,7 +27,6 @@ from sixfold.aws_lambda.execution_environment import (
     Configuration,
     ExecutionEnvironments,
     HandlerError,
-    open_environments,
 )
 from sixfold.aws_lambda.handler import LambdaFunction
 from sixfold.clock import Clock
@@ -230,7 +229,7 @@ async def call(
     """
     check(function, payload, process, request_id)
     if isinstance(function, LambdaFunction):
-        environments = await process.resources.get(open_environments)
+        environments = await process.resources.get(ExecutionEnvironments)
         return await call_handler(
             environments,
             function.configuration,

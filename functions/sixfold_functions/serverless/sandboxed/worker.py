@@ -16,7 +16,7 @@ import structlog
 
 from sixfold import errors, user_code
 from sixfold.aws_lambda import LambdaFunction
-from sixfold.aws_lambda.execution_environment import open_environments
+from sixfold.aws_lambda.execution_environment import ExecutionEnvironments
 from sixfold.bus.base import BusUnavailableError
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base
@@ -146,7 +146,7 @@ async def _wait_for_stop(process: Process, channel: Channel, is_open: asyncio.Ev
 async def _prepare(process: Process, function: AnyFunction, catalog: Catalog) -> None:
     """Imports a handler of Lambda, so that a broken one never takes partitions. Creates the topics of clients."""
     if isinstance(function, LambdaFunction):
-        environments = await process.resources.get(open_environments)
+        environments = await process.resources.get(ExecutionEnvironments)
         await environments.prepare(function.configuration)
     await runner.create_client_topics(process.require_bus(), [function], catalog)
 
