@@ -15,7 +15,6 @@ import signal
 import sys
 import threading
 import uuid
-from collections import deque
 from collections.abc import Awaitable, Iterator
 from typing import Any, BinaryIO, NamedTuple, TextIO
 
@@ -54,23 +53,20 @@ class LogTail:
     """Keeps the last `BYTES_MAX` bytes of the log of one Lambda invocation."""
 
     def __init__(self) -> None:
-        self._lines: deque[bytes] = deque()
-        self._size = 0
+        self._data = bytearray()
         self._lock = threading.Lock()
 
     def write(self, text: str | bytes) -> None:
         """Appends `text` to the log. Drops old text that is no longer within the last `BYTES_MAX` bytes."""
         data = (text.encode(errors="replace") if isinstance(text, str) else text)[-BYTES_MAX:]
         with self._lock:
-            self._lines.append(data)
-            self._size += len(data)
-            while self._size - len(self._lines[0]) >= BYTES_MAX:
-                self._size -= len(self._lines.popleft())
+            self._data += data
+            del self._data[:-BYTES_MAX]
 
     def to_bytes(self) -> bytes:
         """Returns the end of the invocation's log: at most the last 4096 bytes (`BYTES_MAX`)."""
         with self._lock:
-            return b"".join(self._lines)[-BYTES_MAX:]
+            return bytes(self._data)
 
 
 _current: contextvars.ContextVar[LogTail | None] = contextvars.ContextVar("sixfold-lambda-tail", default=None)
