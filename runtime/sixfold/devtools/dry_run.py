@@ -25,7 +25,7 @@ from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation import unawaited
-from sixfold.invocation.context import BatchContext, Context
+from sixfold.invocation.context import BatchContext
 from sixfold.invocation.dry_run_mode import MODE, DryRunError, Mode, inbox_error
 from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
 from sixfold.invocation.resources import FunctionResources
@@ -171,44 +171,36 @@ class DryRun:
                 if self.function.skips_duplicates:
                     self._handled_digests.update(compute_identity_digests(result.record))
 
+    def _parse_retry(self, record: Record) -> retry.RetriedRecord:
+        is_retry = record.topic == self.function.retry_topic
+        return retry.parse_retry_record(record) if is_retry else retry.RetriedRecord(record, 1)
+
     async def _call_single(self, record: Record, event: Any) -> DryRunResult:
-        retried = (
-            retry.parse_retry_record(record)
-            if record.topic == self.function.retry_topic
-            else retry.RetriedRecord(record, 1)
-        )
+        retried = self._parse_retry(record)
         effects = Effects(self.function, retried.record, self._process, self.rows, retried.attempt, keeps_objects=True)
-        ctx = Context(effects)
-        result: Any = None
-        error: BaseException | None = None
         started_s = self._now()
         try:
             if event is None:
                 event = await self._decode(retried.record)
             if event is None:
-                return DryRunResult(record=retried.record, event_id=ctx.event_id, skipped=True)
+                return DryRunResult(record=retried.record, event_id=effects.event_id, skipped=True)
             effects.owner = await self._create_owner(retried.record, event)
             result = await self._call_handler(event, effects)
             await self._encrypt_outputs(effects)
             return await self._build_result(
                 effects, effects.reply if result is None else result, self._now() - started_s
             )
-        except Exception as raised:
-            error = raised
-        return DryRunResult(
-            record=retried.record, event_id=ctx.event_id, error=error, duration_s=self._now() - started_s
-        )
+        except Exception as error:
+            return DryRunResult(
+                record=retried.record, event_id=effects.event_id, error=error, duration_s=self._now() - started_s
+            )
 
     async def _call_batch(self, records: Sequence[Record], events: Sequence[Any] | None) -> list[DryRunResult]:
         results: dict[int, DryRunResult] = {}
         deliverable: list[tuple[int, Record, Any]] = []
         attempts: list[int] = []
         for index, record in enumerate(records):
-            retried = (
-                retry.parse_retry_record(record)
-                if record.topic == self.function.retry_topic
-                else retry.RetriedRecord(record, 1)
-            )
+            retried = self._parse_retry(record)
             original = retried.record
             event_id = Effects(self.function, original, self._process, self.rows).event_id
             try:

@@ -23,15 +23,14 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import base, binding, offset_metadata, reader
 from sixfold.bus.base import Bus, OffsetAndMetadata, State, TopicPartition
-from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.operations.tables import row_store
-from sixfold.operations.tables.snapshot import Snapshot
+from sixfold.operations.tables.snapshot import Snapshot, read_checkpoint
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import timers
 from sixfold.state.rows import DECLARATION_KEY
 from sixfold.worker import dead_letters, output_topics
-from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold_events import DecodeError, avro, cloudevents
 
 # The file format of a capture: records of the log and, for a function, its outputs and table rows.
@@ -342,10 +341,7 @@ async def _read_state(bus: Bus, function: AnyFunction, numbers: set[int]) -> _Fu
 
 def _read_writers(snapshot: Snapshot, number: int) -> dict[str, list[str]]:
     """Returns the writers of each topic in the checkpoint of a partition number; none without a checkpoint."""
-    row = snapshot.rows.get_row_nowait(PROGRESS_TABLE, number, CHECKPOINT_ROW)
-    if row is None:
-        return {}
-    checkpoint = msgspec.msgpack.decode(row, type=Checkpoint)
+    checkpoint = read_checkpoint(snapshot.rows, number)
     return {
         topic: [name.decode() for name in stored.writers.names]
         for topic, stored in checkpoint.partitions.items()
