@@ -96,10 +96,7 @@ async def _read_status(ctx: typer.Context) -> Result:
     data_dir = base.get_settings(ctx).data_dir
     statuses = await _list_supervisors(data_dir)
     if not statuses:
-        result = await _read_foreground_status(ctx)
-        if result is None:
-            raise control.no_system_error(data_dir)
-        return result
+        return await _read_foreground_status(ctx)
 
     first_status = next(iter(statuses.values()))
     processes = tuple(process for status in statuses.values() for process in status.processes)
@@ -121,21 +118,20 @@ async def _read_status(ctx: typer.Context) -> Result:
     return Result({**msgspec.structs.asdict(system_status), "functions": functions}, views)
 
 
-async def _read_foreground_status(ctx: typer.Context) -> Result | None:
-    """Returns the status of the functions that run on the bus without a supervisor; None if there are none."""
+async def _read_foreground_status(ctx: typer.Context) -> Result:
+    """Returns the status of the functions that run on the bus without a supervisor. Raises NoSystemError if none does."""
     from sixfold.cli import functions
 
     settings = base.get_settings(ctx)
-    if settings.bus_url.startswith("embedded:") and not bus.log_has_owner(settings.data_dir):
-        return None
-    try:
-        async with asyncio.timeout(_BUS_WAIT_S):
-            running = await functions.read_status_from_bus(ctx)
-    except TimeoutError:
-        output.errors.print(f"running functions are not shown: the bus did not respond within {_BUS_WAIT_S:g} s")
-        return None
+    running = {}
+    if not settings.bus_url.startswith("embedded:") or bus.log_has_owner(settings.data_dir):
+        try:
+            async with asyncio.timeout(_BUS_WAIT_S):
+                running = await functions.read_status_from_bus(ctx)
+        except TimeoutError:
+            output.errors.print(f"running functions are not shown: the bus did not respond within {_BUS_WAIT_S:g} s")
     if not running:
-        return None
+        raise control.no_system_error(settings.data_dir)
     running_functions = [running[name] for name in sorted(running)]
     no_supervisor = SystemStatus(pid=0, bus_url=settings.bus_url, gateway_url="", data_dir=str(settings.data_dir))
     hint = "these functions report on the bus; `sixfold top` shows rates and lags"
@@ -446,7 +442,10 @@ async def _run_system(
     logs.to_file(settings.data_dir / logs.DIRECTORY / f"{control.SYSTEM}.log", process=control.SYSTEM)
 
     def on_started(status: SystemStatus) -> None:
-        _print_started(status, settings, as_json=as_json)
+        if as_json:
+            output.print_json(status)
+        else:
+            print_summary(status, settings)
         if dashboard and not is_detached:  # in a thread, because some browsers return only when they are closed
             threading.Thread(target=_open_dashboard, args=(settings.data_dir, as_json), daemon=True).start()
 
@@ -463,13 +462,6 @@ async def _run_system(
         for signal_number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(signal_number, on_stop_signal)
         await system_supervisor.run()
-
-
-def _print_started(status: SystemStatus, settings: plan.Settings, *, as_json: bool) -> None:
-    if as_json:
-        output.print_json(status)
-    else:
-        print_summary(status, settings)
 
 
 def _open_dashboard(data_dir: Path, as_json: bool) -> None:
