@@ -361,10 +361,7 @@ class _PublishTracker:
             return f"published {self.count:,} events to {len(self._partitions)} partitions of {topic}"
         if not self.count:
             return "nothing to publish: the input is empty"
-        table = Table("Position", "Event id")
-        for row in self._first:
-            table.add_row(escape(f"{row['topic']}:{row['partition']}:{row['offset']}"), row["id"])
-        return table
+        return table(self._first, {"Position": "{topic}:{partition}:{offset}".format_map, "Event id": "id"})
 
 
 async def _store(

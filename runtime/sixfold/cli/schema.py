@@ -17,7 +17,7 @@ from sixfold import bus, errors
 from sixfold.bus import binding
 from sixfold.catalog import SCHEMAS, Catalog, load_catalog
 from sixfold.cli import base, output
-from sixfold.cli.command import Result, command, styled
+from sixfold.cli.command import Result, command, styled, table
 from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.schema_registry import registration, resolver
@@ -311,10 +311,8 @@ async def _fetch_registered(ctx: typer.Context, reference: str, registry: str | 
 
 def _render_diff(data: dict[str, Any]) -> RenderableType:
     parts: list[RenderableType] = [f"[bold]{escape(data['old'])}[/bold] → [bold]{escape(data['new'])}[/bold]"]
-    table = Table("Field", "Change", "Before", "After")
-    for change in data["changes"]:
-        table.add_row(*(escape(str(change[name])) for name in ("place", "what", "before", "after")))
-    parts.append(table if data["changes"] else "the schemas are identical")
+    columns = {"Field": "place", "Change": "what", "Before": "before", "After": "after"}
+    parts.append(table(data["changes"], columns) if data["changes"] else "the schemas are identical")
     for direction, reads in (("BACKWARD", "new readers, old data"), ("FORWARD", "old readers, new data")):
         reasons = data["breaks"][direction]
         verdict = "[red]breaks[/red]" if reasons else "[green]holds[/green]"

@@ -395,7 +395,8 @@ def up(
         unknown = [name for name, service in catalog.services.items() if service.current and zones.is_multi_zone()]
         own_functions = plan.list_consuming_functions(catalog.user_functions)
         specs = plan.plan(catalog.capabilities, settings, dict.fromkeys(unknown, ()), own_functions)
-        Result(specs, _render_plan(specs)).print(as_json=as_json)
+        view = table(specs, {"Process": "name", "Stage": "stage", "Command": lambda spec: " ".join(spec.command)})
+        Result(specs, view).print(as_json=as_json)
         return
     if not detach:
         _print_warnings(settings)
@@ -497,13 +498,6 @@ def print_summary(status: SystemStatus, settings: plan.Settings) -> None:
             soft_wrap=True,
             highlight=False,
         )
-
-
-def _render_plan(specs: tuple[plan.ProcessSpec, ...]) -> Table:
-    table = Table("Process", "Stage", "Command")
-    for spec in specs:
-        table.add_row(spec.name, str(spec.stage), escape(" ".join(spec.command)))
-    return table
 
 
 def _to_absolute(app: str) -> str:

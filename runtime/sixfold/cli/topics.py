@@ -22,7 +22,7 @@ from sixfold import topics as required
 from sixfold.bus import has_changelogs, reader
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions, output, topic_details
-from sixfold.cli.command import Result, command
+from sixfold.cli.command import Markup, Result, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.errors import SixfoldError, UsageError, unknown_name_error
@@ -294,10 +294,16 @@ def _describe_details(step: TopicStep) -> dict[str, Any]:
 def _render_plan(topic_plan: TopicPlan, *, is_applied: bool) -> RenderableType:
     parts: list[RenderableType] = []
     if topic_plan.steps:
-        table = Table("Topic", "Action", "What")
-        for step in topic_plan.steps:
-            table.add_row(escape(step.topic), output.colorize(step.action, _COLOURS), escape(_describe_step(step)))
-        parts.append(table)
+        parts.append(
+            table(
+                topic_plan.steps,
+                {
+                    "Topic": "topic",
+                    "Action": lambda step: Markup(output.colorize(step.action, _COLOURS)),
+                    "What": _describe_step,
+                },
+            )
+        )
     parts.append(f"{topic_plan.unchanged} topics match their declarations")
     totals = topic_plan.totals
     parts.append(
