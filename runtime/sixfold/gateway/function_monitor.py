@@ -61,7 +61,7 @@ class FunctionMonitor:
         self._catalog = catalog
         self._cache_ttl_s = cache_ttl_s
         self._stall_detector = StallDetector()
-        self._ages: OldestRecordTimes | None = None
+        self._ages = OldestRecordTimes(process.require_bus(), process.clock)
         self._refresh_lock = SingleFlightLock()
         self._cached: tuple[float, list[FunctionStatus], Lags] | None = None
         self._paused: set[str] = set()
@@ -69,7 +69,6 @@ class FunctionMonitor:
 
     async def start(self) -> None:
         """Starts reading reports and checking the bus."""
-        self._ages = OldestRecordTimes(self._process.require_bus(), self._process.clock)
         self._tasks = [
             asyncio.create_task(self._read(), name="read process reports"),
             asyncio.create_task(self._poll(), name="look at functions"),
@@ -149,7 +148,6 @@ class FunctionMonitor:
             }
             for name, lag in lags.items()
         }
-        assert self._ages is not None
         stamps = await self._ages.get_timestamps(
             {position for group_positions in positions.values() for position in group_positions}
         )

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import functools
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,7 +24,7 @@ from sixfold.catalog import SYSTEM, Catalog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import app, server
 from sixfold.gateway.monitoring_api import MonitoringApi
-from sixfold.gateway.routes import Gateway, Route
+from sixfold.gateway.routes import Endpoint, Gateway, Route
 from sixfold.process import Process
 from sixfold.supervisor import control, entrypoint, listener
 from sixfold.telemetry.metrics import NO_PROGRESS
@@ -35,7 +35,6 @@ READINESS_PATH = "/readyz"
 METRICS_PATH = "/metrics"
 
 ListProcesses = Callable[[], Sequence[control.ProcessStatus]]
-Probe = Callable[[Request], Awaitable[Response]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,7 +106,7 @@ class FunctionServer:
         return self.assemble(gateway, catalog, monitoring, probes.serve_liveness, probes.serve_readiness)
 
     def assemble(
-        self, gateway: Gateway, catalog: Catalog, monitoring: MonitoringApi, liveness: Probe, readiness: Probe
+        self, gateway: Gateway, catalog: Catalog, monitoring: MonitoringApi, liveness: Endpoint, readiness: Endpoint
     ) -> ASGIApp:
         """Returns an app with these probes, the metrics and the dashboard."""
         routes = [

@@ -178,7 +178,10 @@ class _Server(uvicorn.Server):
 
     async def _connect(self, connection: socket.socket) -> None:
         """Starts to serve an accepted socket. Does not wait for the client."""
-        protocol = self._create_protocol()
+        protocol_type: Any = self.config.http_protocol_class  # created as by uvicorn's own listeners
+        protocol: BoundedProtocol = protocol_type(
+            config=self.config, server_state=self.server_state, app_state=self.lifespan.state
+        )
         if self._certificates is None:
             await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, connection)
             return
@@ -186,11 +189,3 @@ class _Server(uvicorn.Server):
         self._handshakes[handshake] = protocol
         handshake.add_done_callback(self._handshakes.pop)
         protocol.begin_handshake(handshake)
-
-    def _create_protocol(self) -> BoundedProtocol:
-        """Creates the asyncio protocol object for a new HTTP connection, as uvicorn's own listeners do."""
-        protocol_type: Any = self.config.http_protocol_class
-        connection: BoundedProtocol = protocol_type(
-            config=self.config, server_state=self.server_state, app_state=self.lifespan.state
-        )
-        return connection
