@@ -197,14 +197,6 @@ def _parse_timestamp(stamp: str) -> int:
     return calendar.timegm(time.strptime(stamp, "%Y%m%dT%H%M%SZ"))
 
 
-def check(signed: AuthorizationHeader, request: Request, body_sha256: str, secret: str, now_s: float) -> None:
-    """Verifies the AWS Signature Version 4 of a request, including its age.
-
-    Raises SignatureError if the request was not signed with `secret`, or if the signature is too old.
-    """
-    verify(signed, request, examine(signed, request, now_s), body_sha256, secret)
-
-
 def verify(
     signed: AuthorizationHeader, request: Request, signing_input: SigningInput, body_sha256: str, secret: str
 ) -> None:

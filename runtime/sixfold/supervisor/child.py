@@ -129,7 +129,6 @@ _FINISH_LINES = 20
 """Number of the last lines of a log that are searched for the error that has ended the process."""
 _TAIL_BYTES = 4096
 _REASON_CHARS = 300
-"""Real-time signals have no name."""
 
 
 class Child:

@@ -338,9 +338,9 @@ class _StructlogHandler(logging.Handler):
         structlog.get_logger().log(level, message, logger=record.name, exc_info=error, **fields)
 
 
-def to_file(path: Path, *, redirect: bool = False, bytes_max: int = BYTES_MAX, **context: str) -> BoundedFile:
+def to_file(path: Path, *, redirect: bool = False, **context: str) -> BoundedFile:
     """Starts logging JSON lines to `path`. Extra keyword arguments, like process="gateway", are added to each line."""
-    file = BoundedFile(path, redirect=redirect, bytes_max=bytes_max)
+    file = BoundedFile(path, redirect=redirect)
     _configure([structlog.processors.format_exc_info, redact, _as_json], structlog.WriteLoggerFactory(file))  # type: ignore[arg-type]
     _capture_stdlib()
     structlog.contextvars.bind_contextvars(**context)

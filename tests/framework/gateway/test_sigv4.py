@@ -27,6 +27,11 @@ BODY = b'{"n": 1}'
 URL = "http://127.0.0.1:6480/2015-03-31/functions/a%3Ab/invocations?Qualifier=1&A=x%20y"
 
 
+def check(signed: sigv4.AuthorizationHeader, request: sigv4.Request, digest: str, secret: str, now_s: float) -> None:
+    """Does both steps of the gateway."""
+    sigv4.verify(signed, request, sigv4.examine(signed, request, now_s), digest, secret)
+
+
 def sign_request(
     body: bytes = BODY, /, *, url: str = URL, method: str = "POST", **headers: str
 ) -> tuple[sigv4.AuthorizationHeader, sigv4.Request, str]:
@@ -51,15 +56,15 @@ def get_rejection(
     request: tuple[sigv4.AuthorizationHeader, sigv4.Request, str], *, secret: str = SECRET, at_s: float = 0
 ) -> str:
     with pytest.raises(sigv4.SignatureError) as caught:
-        sigv4.check(*request, secret, NOW.timestamp() + at_s)
+        check(*request, secret, NOW.timestamp() + at_s)
     assert caught.value.code == "InvalidSignatureException"
     return str(caught.value)
 
 
 def test_signatures_of_botocore_are_accepted() -> None:
-    sigv4.check(*sign_request(), SECRET, NOW.timestamp())
-    sigv4.check(*sign_request(b"", method="GET", **{"X-Amz-B": "  two   spaces "}), SECRET, NOW.timestamp())
-    sigv4.check(*sign_request(url="http://127.0.0.1:6480/2015-03-31/event-source-mappings/"), SECRET, NOW.timestamp())
+    check(*sign_request(), SECRET, NOW.timestamp())
+    check(*sign_request(b"", method="GET", **{"X-Amz-B": "  two   spaces "}), SECRET, NOW.timestamp())
+    check(*sign_request(url="http://127.0.0.1:6480/2015-03-31/event-source-mappings/"), SECRET, NOW.timestamp())
 
 
 def test_a_signature_covers_the_meaning_of_the_query_and_not_its_spelling() -> None:
@@ -70,10 +75,10 @@ def test_a_signature_covers_the_meaning_of_the_query_and_not_its_spelling() -> N
     headers = [("host", "127.0.0.1:6480"), ("x-amz-date", request.headers["X-Amz-Date"])]
     digest = hashlib.sha256().hexdigest()
     for query in (request.prepare().url.partition("?")[2], "prefix=a%20b/c%2bd", "%70refix=a+b%2Fc%2Bd"):
-        sigv4.check(authorization, sigv4.Request("GET", "/", query, headers), digest, SECRET, NOW.timestamp())
+        check(authorization, sigv4.Request("GET", "/", query, headers), digest, SECRET, NOW.timestamp())
     for query in ("prefix=a+b/c+d", "prefix=a%2Bb/c%2Bd", "prefix%3Da+b/c%2Bd", "prefix=a%2520b/c%2Bd"):
         assert "does not match" in get_rejection((authorization, sigv4.Request("GET", "/", query, headers), digest))
-    sigv4.check(*sign_request(url="http://127.0.0.1:6480/?pattern=release/*"), SECRET, NOW.timestamp())
+    check(*sign_request(url="http://127.0.0.1:6480/?pattern=release/*"), SECRET, NOW.timestamp())
 
 
 def test_the_example_of_aws_has_the_same_signature() -> None:
@@ -84,7 +89,7 @@ def test_the_example_of_aws_has_the_same_signature() -> None:
     authorization = authorization._replace(signature="5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31")
     at_s = datetime.datetime(2015, 8, 30, 12, 36, tzinfo=datetime.UTC).timestamp()
     secret = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"
-    sigv4.check(authorization, request, hashlib.sha256(b"").hexdigest(), secret, at_s)
+    check(authorization, request, hashlib.sha256(b"").hexdigest(), secret, at_s)
 
 
 def test_anything_that_differs_from_what_was_signed_is_rejected() -> None:
@@ -109,7 +114,7 @@ def test_anything_that_differs_from_what_was_signed_is_rejected() -> None:
 def test_a_signature_is_good_for_five_minutes() -> None:
     request = sign_request()
     for at_s in (-300.0, 0.0, 300.0):
-        sigv4.check(*request, SECRET, NOW.timestamp() + at_s)
+        check(*request, SECRET, NOW.timestamp() + at_s)
     for at_s in (-301.0, 301.0, 86_400.0):
         assert "more than 300 s" in get_rejection(request, at_s=at_s)
     assert "another day" in get_rejection((request[0]._replace(date="20141112"), *request[1:]))
@@ -141,7 +146,7 @@ def test_the_content_hash_header_may_be_unsigned() -> None:
     """Some clients sign only the host and the time, such as the package aws-requests-auth."""
     authorization, request, digest = sign_request()
     headers = [*request.headers, ("x-amz-content-sha256", digest)]
-    sigv4.check(authorization, request._replace(headers=headers), digest, SECRET, NOW.timestamp())
+    check(authorization, request._replace(headers=headers), digest, SECRET, NOW.timestamp())
 
 
 def test_the_content_hash_header_must_match_the_body() -> None:

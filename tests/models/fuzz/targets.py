@@ -79,7 +79,7 @@ def signature(data: bytes) -> None:
         signed = sigv4.parse(head.decode("latin-1"))
         headers = [(name, "20260921T131320Z" if name == "x-amz-date" else "v") for name in signed.headers]
         request = sigv4.Request("POST", path.decode("latin-1"), query.decode("latin-1"), headers)
-        sigv4.check(signed, request, "0" * 64, "secret", float(NOW_S))
+        sigv4.verify(signed, request, sigv4.examine(signed, request, float(NOW_S)), "0" * 64, "secret")
         raise AssertionError("a signature was found right that nobody made")
 
 
