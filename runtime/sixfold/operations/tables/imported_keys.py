@@ -44,8 +44,7 @@ def encode(live: Snapshot, function: AnyFunction, imported: RowStore, time_ms: i
     for table, number, key in imported.iterate_keys():
         if table in function.shared_tables or len(by_number[number]) >= KEYS_MAX:
             return {}
-        row = live.rows.get_row_nowait(NAMED_TIMERS_TABLE if table == timers.TABLE else table, number, rows.USAGE_KEY)
-        usage = msgspec.json.decode(row or b"{}", type=ownership.Usage)
+        usage = live.read_usage(NAMED_TIMERS_TABLE if table == timers.TABLE else table, number)
         parts = key.removeprefix(timers.NAMED_PREFIX.encode()).split(b"/")
         event_key = b"/".join(parts[: usage.depth_max + 1])
         by_number[number] |= {_hash(event_key): time_ms, _hash(urllib.parse.unquote_to_bytes(event_key)): time_ms}

@@ -18,7 +18,7 @@ from sixfold.bus.base import Bus, OffsetAndMetadata, Record, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TABLES, PROGRESS_TABLE, AnyFunction
 from sixfold.operations.tables.row_store import RowStore
-from sixfold.state import declarations, rows, timers, windows
+from sixfold.state import declarations, ownership, rows, timers, windows
 from sixfold.topics import list_uses
 from sixfold.worker import origins, pause, progress
 from sixfold.worker.event_time.partition import NO_CHECKPOINT
@@ -115,6 +115,11 @@ class Snapshot:
                     f"this code gives {table!r} another type than its rows have. Start this code first, or pass the running "
                     "code with --app. To convert the rows, import a whole export"
                 )
+
+    def read_usage(self, table: str, number: int) -> ownership.Usage:
+        """Returns how the keys of a partition have used `table`."""
+        row = self.rows.get_row_nowait(table, number, rows.USAGE_KEY)
+        return msgspec.json.decode(row or b"{}", type=ownership.Usage)
 
     def iterate_timers(self, number: int) -> Iterator[tuple[bytes, bytes]]:
         """Yields the name and the row of each timer of a partition."""

@@ -34,7 +34,7 @@ class Splitter:
         self._old_count = old_count
         self._new_count = new_count
         self._window_names = {spec.name for spec in function.windows}
-        self._get_usage = functools.cache(self._read_usage)
+        self._get_usage = functools.cache(writes.live.read_usage)
 
     async def split(self) -> None:
         """Raises UsageError for state that cannot be moved."""
@@ -99,10 +99,6 @@ class Splitter:
                 "is percent-encoded, can have several. Delete it with `sixfold tables import`, and import it afterwards"
             )
         return numbers[0]
-
-    def _read_usage(self, table: str, number: int) -> ownership.Usage:
-        row = self._writes.live.rows.get_row_nowait(table, number, rows.USAGE_KEY)
-        return msgspec.json.decode(row or b"{}", type=ownership.Usage)
 
 
 def waiting_retries_error(function: AnyFunction) -> errors.UsageError:
