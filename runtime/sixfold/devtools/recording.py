@@ -12,7 +12,7 @@ import heapq
 import itertools
 import os
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -170,14 +170,9 @@ class Recording:
     letters: Sequence[DeadLetterLine] = ()
     rows: Sequence[RowLine] = field(default=())
 
-    def lines(self) -> Iterator[Line]:
+    def lines(self) -> list[Line]:
         """All lines of the file except the last one, which marks its end."""
-        yield self.head
-        yield from self.schemas
-        yield from self.records
-        yield from self.outputs
-        yield from self.letters
-        yield from self.rows
+        return [self.head, *self.schemas, *self.records, *self.outputs, *self.letters, *self.rows]
 
 
 def write(recording: Recording, path: Path) -> int:
@@ -186,8 +181,8 @@ def write(recording: Recording, path: Path) -> int:
     Raises CaptureError if the file exists, cannot be created, or would exceed `BYTES_MAX`. No partial file is left.
     """
     encoder = msgspec.json.Encoder()
+    lines = recording.lines()
     size = 0
-    count = 0
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
@@ -196,14 +191,13 @@ def write(recording: Recording, path: Path) -> int:
         raise CaptureError(f"cannot write {path}: {error.strerror}") from error
     try:
         with os.fdopen(descriptor, "wb") as file:
-            for line in recording.lines():
-                size = size + file.write(encoder.encode(line) + b"\n")
-                count = count + 1
+            for line in lines:
+                size += file.write(encoder.encode(line) + b"\n")
                 if size > BYTES_MAX:
                     raise CaptureError(
                         f"the capture exceeds {BYTES_MAX:,} bytes; record fewer records with --count, or later ones"
                     )
-            size += file.write(encoder.encode(EndLine(count)) + b"\n")
+            size += file.write(encoder.encode(EndLine(len(lines))) + b"\n")
     except BaseException as error:
         path.unlink(missing_ok=True)
         if isinstance(error, OSError):
