@@ -52,9 +52,9 @@ const chains = new Map();
 for (const line of readFileSync(file, "utf8").split("\n").filter(Boolean)) {
   const { chain, event_name, error_code, record } = JSON.parse(line);
   const links = chains.get(chain) ?? chains.set(chain, []).get(chain);
-  const said = JSON.parse(record);
+  const parsed = JSON.parse(record);
   links.push(leafHash(record));
-  if (said.eventName !== event_name || (said.errorCode ?? "") !== error_code) fail(`changed: ${chain} ${links.length}`);
+  if (parsed.eventName !== event_name || (parsed.errorCode ?? "") !== error_code) fail(`changed: ${chain} ${links.length}`);
 }
 const notes = notesOf(notesFile).map((note) => checkpoint(note, by));
 for (const { chain, size, root: signed } of notes) {
