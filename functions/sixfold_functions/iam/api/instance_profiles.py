@@ -102,21 +102,6 @@ def delete(request: OperationRequest) -> OperationResult:
     return OperationResult(changes=[replace(event, tags={}, deleted=True)])
 
 
-def tag(request: OperationRequest) -> OperationResult:
-    """Handles TagInstanceProfile."""
-    return operation.tag(request, _find(request))
-
-
-def untag(request: OperationRequest) -> OperationResult:
-    """Handles UntagInstanceProfile."""
-    return operation.untag(request, _find(request))
-
-
-def list_tags(request: OperationRequest) -> OperationResult:
-    """Handles ListInstanceProfileTags."""
-    return operation.list_tags(request, _find(request))
-
-
 def _find(request: OperationRequest) -> InstanceProfileChanged:
     name = request.parameters["InstanceProfileName"]
     profile = request.directory.profiles.get(name)
@@ -166,7 +151,5 @@ OPERATIONS = {
     "AddRoleToInstanceProfile": Operation(add_role, resource, changes=True, context=_build_tag_keys),
     "RemoveRoleFromInstanceProfile": Operation(remove_role, resource, changes=True, context=_build_tag_keys),
     "DeleteInstanceProfile": Operation(delete, resource, changes=True, context=_build_tag_keys),
-    "TagInstanceProfile": Operation(tag, resource, changes=True, context=_build_tag_keys),
-    "UntagInstanceProfile": Operation(untag, resource, changes=True, context=_build_tag_keys),
-    "ListInstanceProfileTags": Operation(list_tags, resource, context=_build_tag_keys),
+    **operation.build_tag_operations("InstanceProfile", _find, resource, _build_tag_keys),
 }

@@ -113,21 +113,6 @@ def _parse_thumbprints(request: OperationRequest) -> list[str]:
     return thumbprints
 
 
-def tag(request: OperationRequest) -> OperationResult:
-    """Handles TagOpenIDConnectProvider."""
-    return operation.tag(request, _find(request))
-
-
-def untag(request: OperationRequest) -> OperationResult:
-    """Handles UntagOpenIDConnectProvider."""
-    return operation.untag(request, _find(request))
-
-
-def list_tags(request: OperationRequest) -> OperationResult:
-    """Handles ListOpenIDConnectProviderTags."""
-    return operation.list_tags(request, _find(request))
-
-
 def _lookup(request: OperationRequest) -> IssuerRegistered | None:
     """Returns the provider with exactly the ARN in the request, because the permission is checked for that text."""
     arn = request.parameters["OpenIDConnectProviderArn"]
@@ -167,7 +152,5 @@ OPERATIONS = {
     "UpdateOpenIDConnectProviderThumbprint": Operation(
         update_thumbprints, resource, changes=True, context=_build_tag_keys
     ),
-    "TagOpenIDConnectProvider": Operation(tag, resource, changes=True, context=_build_tag_keys),
-    "UntagOpenIDConnectProvider": Operation(untag, resource, changes=True, context=_build_tag_keys),
-    "ListOpenIDConnectProviderTags": Operation(list_tags, resource, context=_build_tag_keys),
+    **operation.build_tag_operations("OpenIDConnectProvider", _find, resource, _build_tag_keys),
 }

@@ -175,21 +175,40 @@ def add_request_tags(request: OperationRequest, existing: Mapping[str, str]) -> 
     return _TAG_RULES.merge(existing, added)
 
 
-def tag(request: OperationRequest, event: Tagged) -> OperationResult:
-    """Adds the request's `Tags` to the user, role or other entity that `event` describes."""
-    return OperationResult(changes=[replace(event, tags=add_request_tags(request, event.tags))])
+def build_tag_operations(
+    kind: str,
+    find: Callable[[OperationRequest], Tagged],
+    resource: Callable[[OperationRequest], str],
+    context: Callable[[OperationRequest], Mapping[str, tuple[str, ...]]],
+    *,
+    find_mutable: Callable[[OperationRequest], Tagged] | None = None,
+) -> dict[str, Operation]:
+    """Returns the operations that add, remove and list the tags of one kind of entity, such as `User`.
 
+    `find` returns the event of the entity that a request names. If only some of them can be changed, `find_mutable`
+    does that for changes. For `resource` and `context`, see `Operation`.
+    """
+    find_changed = find_mutable or find
 
-def untag(request: OperationRequest, event: Tagged) -> OperationResult:
-    """Removes the request's `TagKeys` from the user, role or other entity that `event` describes."""
-    return OperationResult(changes=[replace(event, tags=_TAG_RULES.remove(event.tags, request.parameters["TagKeys"]))])
+    def tag(request: OperationRequest) -> OperationResult:
+        event = find_changed(request)
+        return OperationResult(changes=[replace(event, tags=add_request_tags(request, event.tags))])
 
+    def untag(request: OperationRequest) -> OperationResult:
+        event = find_changed(request)
+        return OperationResult(
+            changes=[replace(event, tags=_TAG_RULES.remove(event.tags, request.parameters["TagKeys"]))]
+        )
 
-def list_tags(request: OperationRequest, event: Tagged) -> OperationResult:
-    """Returns one page of an entity's tags."""
-    return OperationResult(
-        paginate(request, "Tags", {pair["Key"]: pair for pair in format_tags(event.tags)}, lambda pair: pair)
-    )
+    def list_tags(request: OperationRequest) -> OperationResult:
+        tags = {pair["Key"]: pair for pair in format_tags(find(request).tags)}
+        return OperationResult(paginate(request, "Tags", tags, lambda pair: pair))
+
+    return {
+        f"Tag{kind}": Operation(tag, resource, changes=True, context=context),
+        f"Untag{kind}": Operation(untag, resource, changes=True, context=context),
+        f"List{kind}Tags": Operation(list_tags, resource, context=context),
+    }
 
 
 def format_tags(tags: Mapping[str, str]) -> list[dict[str, str]]:

@@ -364,21 +364,6 @@ def list_entities(request: OperationRequest) -> OperationResult:
     return OperationResult(page)
 
 
-def tag(request: OperationRequest) -> OperationResult:
-    """Handles TagPolicy."""
-    return operation.tag(request, _find_local(request).event)
-
-
-def untag(request: OperationRequest) -> OperationResult:
-    """Handles UntagPolicy."""
-    return operation.untag(request, _find_local(request).event)
-
-
-def list_tags(request: OperationRequest) -> OperationResult:
-    """Handles ListPolicyTags."""
-    return operation.list_tags(request, _find(request).event)
-
-
 def _find(request: OperationRequest) -> ManagedPolicy:
     policy = request.directory.find_managed_policy(request.parameters["PolicyArn"])
     if policy is None:
@@ -459,9 +444,13 @@ MANAGED_OPERATIONS = {
     "SetDefaultPolicyVersion": Operation(set_default, resource, changes=True, context=_build_tag_keys),
     "DeletePolicyVersion": Operation(delete_version, resource, changes=True, context=_build_tag_keys),
     "ListEntitiesForPolicy": Operation(list_entities, resource, context=_build_tag_keys),
-    "TagPolicy": Operation(tag, resource, changes=True, context=_build_tag_keys),
-    "UntagPolicy": Operation(untag, resource, changes=True, context=_build_tag_keys),
-    "ListPolicyTags": Operation(list_tags, resource, context=_build_tag_keys),
+    **operation.build_tag_operations(
+        "Policy",
+        lambda request: _find(request).event,
+        resource,
+        _build_tag_keys,
+        find_mutable=lambda request: _find_local(request).event,
+    ),
 }
 
 

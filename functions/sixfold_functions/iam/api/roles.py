@@ -140,21 +140,6 @@ def delete(request: OperationRequest) -> OperationResult:
     return OperationResult(changes=[replace(role.event, tags={}, description="", deleted=True)])
 
 
-def tag(request: OperationRequest) -> OperationResult:
-    """Handles TagRole."""
-    return operation.tag(request, operation.get_role(request).event)
-
-
-def untag(request: OperationRequest) -> OperationResult:
-    """Handles UntagRole."""
-    return operation.untag(request, operation.get_role(request).event)
-
-
-def list_tags(request: OperationRequest) -> OperationResult:
-    """Handles ListRoleTags."""
-    return operation.list_tags(request, operation.get_role(request).event)
-
-
 def format_role(request: OperationRequest, role: Role, *, is_summary: bool = False) -> dict[str, Any]:
     """Formats a role for an API response. Omits the tags and the permissions boundary if `is_summary` is true."""
     event = role.event
@@ -195,7 +180,7 @@ OPERATIONS = {
         boundaries.delete_boundary_handler(operation.get_role), resource, changes=True, context=build_condition_keys
     ),
     "DeleteRole": Operation(delete, resource, changes=True, context=build_condition_keys),
-    "TagRole": Operation(tag, resource, changes=True, context=build_condition_keys),
-    "UntagRole": Operation(untag, resource, changes=True, context=build_condition_keys),
-    "ListRoleTags": Operation(list_tags, resource, context=build_condition_keys),
+    **operation.build_tag_operations(
+        "Role", lambda request: operation.get_role(request).event, resource, build_condition_keys
+    ),
 }

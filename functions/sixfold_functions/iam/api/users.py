@@ -139,21 +139,6 @@ def delete(request: OperationRequest) -> OperationResult:
     return OperationResult(changes=[replace(user.event, tags={}, ssh_keys=[], deleted=True)])
 
 
-def tag(request: OperationRequest) -> OperationResult:
-    """Handles TagUser."""
-    return operation.tag(request, operation.get_user(request).event)
-
-
-def untag(request: OperationRequest) -> OperationResult:
-    """Handles UntagUser."""
-    return operation.untag(request, operation.get_user(request).event)
-
-
-def list_tags(request: OperationRequest) -> OperationResult:
-    """Handles ListUserTags."""
-    return operation.list_tags(request, operation.get_user(request).event)
-
-
 def format_user(user: User, *, is_summary: bool = False) -> dict[str, Any]:
     """Formats a user for the API. Omits the tags and the permissions boundary if `is_summary` is true."""
     description = {
@@ -271,9 +256,9 @@ OPERATIONS = {
         needs_kms_keys=True,
     ),
     "DeleteUser": Operation(delete, resource, changes=True, context=build_condition_keys),
-    "TagUser": Operation(tag, resource, changes=True, context=build_condition_keys),
-    "UntagUser": Operation(untag, resource, changes=True, context=build_condition_keys),
-    "ListUserTags": Operation(list_tags, resource, context=build_condition_keys),
+    **operation.build_tag_operations(
+        "User", lambda request: operation.get_user(request).event, resource, build_condition_keys
+    ),
     "PutUserPermissionsBoundary": Operation(
         boundaries.put_boundary_handler(operation.get_user), resource, changes=True, context=build_condition_keys
     ),
