@@ -13,8 +13,9 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.iam.api.operation import OperationRequest, OperationResult, check_attachable
+from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult, check_attachable
 from sixfold_functions.iam.directory import Role, User
+from sixfold_functions.shared.policy import condition_keys
 
 BOUNDARY_CONDITION_KEY = "iam:PermissionsBoundary"
 
@@ -43,9 +44,15 @@ def build_requested_boundary_keys(request: OperationRequest) -> Mapping[str, tup
     )
 
 
-def build_current_boundary_keys(entity: Role | User | None) -> Mapping[str, tuple[str, ...]]:
-    """Returns the condition key `iam:PermissionsBoundary` with the current boundary of a user or role, if any."""
-    return {BOUNDARY_CONDITION_KEY: (entity.event.boundary,)} if entity is not None and entity.event.boundary else {}
+def build_entity_keys(request: OperationRequest, entity: Role | User | None) -> Mapping[str, tuple[str, ...]]:
+    """Returns the condition keys for the tags and the permissions boundary of a user or role, if it exists.
+
+    A boundary that the request sets replaces the current one.
+    """
+    keys = {} if entity is None else condition_keys.from_identity_tags(entity.event.tags)
+    if entity is not None and entity.event.boundary:
+        keys[BOUNDARY_CONDITION_KEY] = (entity.event.boundary,)
+    return {**keys, **build_requested_boundary_keys(request)}
 
 
 def format_boundary(arn: str) -> dict[str, dict[str, str]]:
@@ -54,22 +61,19 @@ def format_boundary(arn: str) -> dict[str, dict[str, str]]:
     return {"PermissionsBoundary": kind} if arn else {}
 
 
-def put_boundary_handler(
+def build_operations(
+    kind: str,
     find: Callable[[OperationRequest], Role | User],
-) -> Callable[[OperationRequest], OperationResult]:
-    """Creates the handler of PutUserPermissionsBoundary or PutRolePermissionsBoundary.
+    resource: Callable[[OperationRequest], str],
+    context: Callable[[OperationRequest], Mapping[str, tuple[str, ...]]],
+) -> dict[str, Operation]:
+    """Returns the operations that set and remove the permissions boundary of a `User` or a `Role`.
 
-    `find` looks up the user or role.
+    `find` looks up the user or role. For `resource` and `context`, see `Operation`.
     """
-    return lambda request: OperationResult(
-        changes=[replace(find(request).event, boundary=get_requested_boundary(request))]
-    )
 
-
-def delete_boundary_handler(
-    find: Callable[[OperationRequest], Role | User],
-) -> Callable[[OperationRequest], OperationResult]:
-    """Creates the handler that removes the permissions boundary of the user or role that `find` looks up."""
+    def put(request: OperationRequest) -> OperationResult:
+        return OperationResult(changes=[replace(find(request).event, boundary=get_requested_boundary(request))])
 
     def delete(request: OperationRequest) -> OperationResult:
         entity = find(request)
@@ -77,4 +81,7 @@ def delete_boundary_handler(
             raise AwsError("NoSuchEntity", f"{entity.name} has no permissions boundary")
         return OperationResult(changes=[replace(entity.event, boundary="")])
 
-    return delete
+    return {
+        f"Put{kind}PermissionsBoundary": Operation(put, resource, changes=True, context=context),
+        f"Delete{kind}PermissionsBoundary": Operation(delete, resource, changes=True, context=context),
+    }

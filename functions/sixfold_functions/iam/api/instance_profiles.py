@@ -17,6 +17,7 @@ from sixfold_functions.iam import authorization
 from sixfold_functions.iam.api import operation, roles
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import Role, format_profile_arn
+from sixfold_functions.shared.policy import condition_keys
 
 PROFILES_MAX = 1000
 ROLES_MAX = 1
@@ -140,7 +141,7 @@ def _format_profile(request: OperationRequest, event: InstanceProfileChanged, *,
 
 def _build_tag_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     profile = request.directory.profiles.get(request.get("InstanceProfileName", ""))
-    return {} if profile is None else {f"aws:ResourceTag/{name}": (text,) for name, text in profile.tags.items()}
+    return {} if profile is None else condition_keys.from_resource_tags(profile.tags)
 
 
 OPERATIONS = {

@@ -14,7 +14,7 @@ from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import SESSION_S_DEFAULT, Role, format_role_arn
 from sixfold_functions.shared.aws.members import check_exclusive
-from sixfold_functions.shared.policy import condition_keys, document, trust_policy
+from sixfold_functions.shared.policy import document, trust_policy
 from sixfold_functions.shared.policy.document import MalformedPolicyError
 
 ROLES_MAX = 5000
@@ -31,12 +31,7 @@ def resource(request: OperationRequest) -> str:
 def build_condition_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the IAM condition keys for the role that the request names: its tags and its permissions boundary."""
     role = request.directory.roles.get(request.get("RoleName", ""))
-    tag_keys = {} if role is None else condition_keys.from_identity_tags(role.event.tags)
-    return {
-        **tag_keys,
-        **boundaries.build_current_boundary_keys(role),
-        **boundaries.build_requested_boundary_keys(request),
-    }
+    return boundaries.build_entity_keys(request, role)
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -173,12 +168,7 @@ OPERATIONS = {
     "UpdateRole": Operation(update, resource, changes=True, context=build_condition_keys),
     "UpdateRoleDescription": Operation(update_description, resource, changes=True, context=build_condition_keys),
     "UpdateAssumeRolePolicy": Operation(update_trust, resource, changes=True, context=build_condition_keys),
-    "PutRolePermissionsBoundary": Operation(
-        boundaries.put_boundary_handler(operation.get_role), resource, changes=True, context=build_condition_keys
-    ),
-    "DeleteRolePermissionsBoundary": Operation(
-        boundaries.delete_boundary_handler(operation.get_role), resource, changes=True, context=build_condition_keys
-    ),
+    **boundaries.build_operations("Role", operation.get_role, resource, build_condition_keys),
     "DeleteRole": Operation(delete, resource, changes=True, context=build_condition_keys),
     **operation.build_tag_operations(
         "Role", lambda request: operation.get_role(request).event, resource, build_condition_keys

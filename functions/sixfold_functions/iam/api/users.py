@@ -32,12 +32,7 @@ def resource(request: OperationRequest) -> str:
 def build_condition_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the values of the policy condition keys that describe the user's tags and permissions boundary."""
     user = request.directory.users.get(request.get("UserName", request.session.name))
-    tag_keys = {} if user is None else condition_keys.from_identity_tags(user.event.tags)
-    return {
-        **tag_keys,
-        **boundaries.build_current_boundary_keys(user),
-        **boundaries.build_requested_boundary_keys(request),
-    }
+    return boundaries.build_entity_keys(request, user)
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -259,12 +254,7 @@ OPERATIONS = {
     **operation.build_tag_operations(
         "User", lambda request: operation.get_user(request).event, resource, build_condition_keys
     ),
-    "PutUserPermissionsBoundary": Operation(
-        boundaries.put_boundary_handler(operation.get_user), resource, changes=True, context=build_condition_keys
-    ),
-    "DeleteUserPermissionsBoundary": Operation(
-        boundaries.delete_boundary_handler(operation.get_user), resource, changes=True, context=build_condition_keys
-    ),
+    **boundaries.build_operations("User", operation.get_user, resource, build_condition_keys),
     "CreateAccessKey": Operation(create_key, resource, changes=True, context=build_condition_keys),
     "ListAccessKeys": Operation(list_keys, resource, context=build_condition_keys),
     "UpdateAccessKey": Operation(update_key, resource, changes=True, context=build_condition_keys),
