@@ -27,8 +27,7 @@ def resource(request: OperationRequest) -> str:
 def create(request: OperationRequest) -> OperationResult:
     """Handles CreateGroup."""
     name = request.parameters["GroupName"]
-    if operation.is_name_in_use(request.directory.groups, name):
-        raise operation.already_exists_error(f"Group with name {name}")
+    operation.check_name_is_free(request.directory.groups, name, "Group with name")
     operation.check_quota(len(request.directory.groups) + 1, GROUPS_MAX, "GroupsPerAccount")
     event = GroupChanged(
         entry=f"group/{name}",
@@ -66,8 +65,8 @@ def update(request: OperationRequest) -> OperationResult:
     name = request.get("NewGroupName", old.name)
     # After an unfinished rename, the group has both names. The call can then be repeated.
     others = (group.name for group in request.directory.groups.values() if group.unique_id != old.group_id)
-    if name != old.name and operation.is_name_in_use(others, name):
-        raise operation.already_exists_error(f"Group with name {name}")
+    if name != old.name:
+        operation.check_name_is_free(others, name, "Group with name")
     new = replace(old, entry=f"group/{name}", name=name, path=request.get("NewPath", old.path))
     operation.validate_policy(directory.parse_group, new)
     rename = renames.Rename({format_group_arn(old.name, old.path): format_group_arn(new.name, new.path)})
@@ -87,14 +86,11 @@ def list_renamed_arns(request: OperationRequest) -> list[str]:
 
 def delete(request: OperationRequest) -> OperationResult:
     """Handles DeleteGroup. The call is rejected if the group has users or policies."""
-    event = operation.get_group(request).event
-    if event.members:
+    group = operation.get_group(request)
+    if group.event.members:
         raise operation.delete_conflict_error("remove users from group")
-    if event.policies:
-        raise operation.delete_conflict_error("delete policies")
-    if event.attached:
-        raise operation.delete_conflict_error("detach all policies")
-    return OperationResult(changes=[_mark_deleted(event)])
+    operation.check_no_policies(group)
+    return OperationResult(changes=[_mark_deleted(group.event)])
 
 
 def add_user(request: OperationRequest) -> OperationResult:

@@ -36,8 +36,7 @@ def resource(request: OperationRequest) -> str:
 def create(request: OperationRequest) -> OperationResult:
     """Handles CreateInstanceProfile."""
     name = request.parameters["InstanceProfileName"]
-    if operation.is_name_in_use(request.directory.profiles, name):
-        raise operation.already_exists_error(f"Instance Profile {name}")
+    operation.check_name_is_free(request.directory.profiles, name, "Instance Profile")
     operation.check_quota(len(request.directory.profiles) + 1, PROFILES_MAX, "InstanceProfilesPerAccount")
     event = InstanceProfileChanged(
         entry=f"instance-profile/{name}",

@@ -95,11 +95,6 @@ def not_found_error(entity: str) -> AwsError:
     return AwsError("NoSuchEntity", f"{entity} cannot be found.")
 
 
-def already_exists_error(entity: str) -> AwsError:
-    """Creates AWS's error for a name that is already in use. `entity` is, for example, `User with name x`."""
-    return AwsError("EntityAlreadyExists", f"{entity} already exists.")
-
-
 def delete_conflict_error(reason: str) -> AwsError:
     """Creates AWS's error DeleteConflict. `reason` says what the caller must do first, such as "delete policies"."""
     return AwsError("DeleteConflict", f"Cannot delete entity, must {reason} first.")
@@ -167,6 +162,20 @@ def generate_unique_id(prefix: str, entropy: sessions.Entropy) -> str:
 def is_name_in_use(names: Iterable[str], name: str) -> bool:
     """Returns whether a name is in use. Names are case-insensitive, as in AWS."""
     return condition_keys.fold(name) in {condition_keys.fold(existing) for existing in names}
+
+
+def check_name_is_free(names: Iterable[str], name: str, label: str) -> None:
+    """Raises AwsError if `name` is in use. `label` precedes it in the message, for example `User with name`."""
+    if is_name_in_use(names, name):
+        raise AwsError("EntityAlreadyExists", f"{label} {name} already exists.")
+
+
+def check_no_policies(entity: User | Group | Role) -> None:
+    """Raises AwsError (DeleteConflict) if an entity that is to be deleted has inline or attached policies."""
+    if entity.event.policies:
+        raise delete_conflict_error("delete policies")
+    if entity.event.attached:
+        raise delete_conflict_error("detach all policies")
 
 
 def add_request_tags(request: OperationRequest, existing: Mapping[str, str]) -> dict[str, str]:

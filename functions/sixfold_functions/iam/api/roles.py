@@ -38,8 +38,7 @@ def create(request: OperationRequest) -> OperationResult:
     """Handles CreateRole."""
     operation.reject_unsupported(request, "MaxSigninSessionDuration")
     name = request.parameters["RoleName"]
-    if operation.is_name_in_use(request.directory.roles, name):
-        raise operation.already_exists_error(f"Role with name {name}")
+    operation.check_name_is_free(request.directory.roles, name, "Role with name")
     operation.check_quota(len(request.directory.roles) + 1, ROLES_MAX, "RolesPerAccount")
     event = RoleDefined(
         entry=f"role/{name}",
@@ -126,10 +125,7 @@ def update_trust(request: OperationRequest) -> OperationResult:
 def delete(request: OperationRequest) -> OperationResult:
     """Handles DeleteRole. The call is rejected if the role has policies or is in an instance profile."""
     role = operation.get_role(request)
-    if role.event.policies:
-        raise operation.delete_conflict_error("delete policies")
-    if role.event.attached:
-        raise operation.delete_conflict_error("detach all policies")
+    operation.check_no_policies(role)
     if any(profile.role == role.name for profile in request.directory.profiles.values()):
         raise operation.delete_conflict_error("remove roles from instance profile")
     return OperationResult(changes=[replace(role.event, tags={}, description="", deleted=True)])

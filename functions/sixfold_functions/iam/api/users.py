@@ -39,8 +39,7 @@ def create(request: OperationRequest) -> OperationResult:
     """Handles CreateUser."""
     name = request.parameters["UserName"]
     path = request.get("Path", "/")
-    if operation.is_name_in_use(request.directory.users, name):
-        raise operation.already_exists_error(f"User with name {name}")
+    operation.check_name_is_free(request.directory.users, name, "User with name")
     operation.check_quota(len(request.directory.users) + 1, USERS_MAX, "UsersPerAccount")
     event = UserChanged(
         entry=f"user/{name}",
@@ -87,8 +86,8 @@ def update(request: OperationRequest) -> OperationResult:
     old = operation.get_user(request).event
     name = request.get("NewUserName", old.name)
     others = (user.name for user in request.directory.users.values() if user.unique_id != old.user_id)
-    if name != old.name and operation.is_name_in_use(others, name):
-        raise operation.already_exists_error(f"User with name {name}")
+    if name != old.name:
+        operation.check_name_is_free(others, name, "User with name")
     new = replace(old, entry=f"user/{name}", name=name, path=request.get("NewPath", old.path))
     operation.validate_policy(directory.parse_user, new)
     renamed = User(new, ())
@@ -127,10 +126,7 @@ def delete(request: OperationRequest) -> OperationResult:
         raise operation.delete_conflict_error("delete access keys")
     if request.directory.get_groups(user.name):
         raise operation.delete_conflict_error("remove users from group")
-    if user.event.policies:
-        raise operation.delete_conflict_error("delete policies")
-    if user.event.attached:
-        raise operation.delete_conflict_error("detach all policies")
+    operation.check_no_policies(user)
     return OperationResult(changes=[replace(user.event, tags={}, ssh_keys=[], deleted=True)])
 
 
