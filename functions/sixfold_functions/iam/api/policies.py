@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -129,8 +129,18 @@ class _EntityKind:
         arns = operation.filter_by_path_prefix(request, attached, _parse_path)
         return OperationResult(operation.paginate(request, "AttachedPolicies", arns, _format_attachment))
 
-    def build_operations(self, operation: Callable[..., Operation]) -> dict[str, Operation]:
+    def build_operations(
+        self,
+        resource: Callable[[OperationRequest], str],
+        build_entity_keys: Callable[[OperationRequest], Mapping[str, tuple[str, ...]]] = lambda _: {},
+    ) -> dict[str, Operation]:
         """Returns the IAM API operations on the policies of users, groups or roles, by their AWS names."""
+
+        def build_keys(request: OperationRequest) -> dict[str, tuple[str, ...]]:
+            arn_key = {"iam:PolicyARN": (request.parameters["PolicyArn"],)} if "PolicyArn" in request.parameters else {}
+            return {**build_entity_keys(request), **arn_key}
+
+        operation = functools.partial(Operation, resource=resource, context=build_keys)
         name = self._name
         return {
             f"Put{name}Policy": operation(self.put, changes=True),
@@ -156,36 +166,10 @@ def _format_attachment(arn: str) -> dict[str, str]:
     return {"PolicyName": arn.rpartition("/")[2], "PolicyArn": arn}
 
 
-def _build_user_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
-    return Operation(
-        run,
-        users.resource,
-        changes,
-        lambda request: {**users.build_condition_keys(request), **_build_policy_arn_key(request)},
-    )
-
-
-def _build_group_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
-    return Operation(run, groups.resource, changes, _build_policy_arn_key)
-
-
-def _build_role_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
-    return Operation(
-        run,
-        roles.resource,
-        changes,
-        lambda request: {**roles.build_condition_keys(request), **_build_policy_arn_key(request)},
-    )
-
-
-def _build_policy_arn_key(request: OperationRequest) -> dict[str, Any]:
-    return {"iam:PolicyARN": (request.parameters["PolicyArn"],)} if "PolicyArn" in request.parameters else {}
-
-
 INLINE_OPERATIONS = {
-    **_EntityKind("User", operation.get_user).build_operations(_build_user_operation),
-    **_EntityKind("Group", operation.get_group).build_operations(_build_group_operation),
-    **_EntityKind("Role", operation.get_role).build_operations(_build_role_operation),
+    **_EntityKind("User", operation.get_user).build_operations(users.resource, users.build_condition_keys),
+    **_EntityKind("Group", operation.get_group).build_operations(groups.resource),
+    **_EntityKind("Role", operation.get_role).build_operations(roles.resource, roles.build_condition_keys),
 }
 
 
