@@ -42,8 +42,6 @@ if TYPE_CHECKING:
 
 TEXT_CHARS_MAX = 256
 """Maximum length of a text in a record; the same as in the audit trail."""
-OPERATOR_SESSION_S = 900
-"""Duration of a session of the operator. It is short, because each session is created for a single command."""
 
 Tags = Mapping[str, str] | Iterable[Mapping[str, str]]
 """Tags in one of AWS's forms: a map, or a list with `Key` and `Value` or with `key` and `value`."""
@@ -65,15 +63,7 @@ def _get_session(principal: Principal | None, now_s: int) -> sessions.Session:
         return principal.session
     if principal is None or principal.kind != "operator":
         raise AwsError("AccessDenied", "This credential cannot be used for this API; sign with an access key")
-    return sessions.Session(
-        access_key_id="",
-        kind=sessions.ROOT,
-        role="",
-        name=principal.name,
-        issued_at_s=now_s,
-        expires_at_s=now_s + OPERATOR_SESSION_S,
-        temporary=False,
-    )
+    return sessions.create_operator_session(principal.name, now_s, temporary=False)
 
 
 class CallRecorder:

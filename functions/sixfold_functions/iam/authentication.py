@@ -18,8 +18,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.iam import AccessKeyUsed
-from sixfold_functions.iam.api_call import OPERATOR_SESSION_S
-from sixfold_functions.iam.directory import FRESH_S, open_directory, read_directory
+from sixfold_functions.iam.directory import FRESH_S, User, open_directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.shared.aws.models import get_status
 from sixfold_functions.shared.root_key.root_key import RootKeyError
@@ -36,6 +35,21 @@ async def get_session_keys(process: Process) -> sessions.SessionKeys:
         return sessions.SessionKeys(*vault.get_session_keys())
     except RootKeyError as error:
         raise AwsError("ServiceUnavailable", "The key service cannot open its root key") from error
+
+
+def create_user_session(user: User, key_id: str, now_s: int) -> sessions.Session:
+    """Creates the session of a call that a user has authenticated with an access key or an SSH key."""
+    return sessions.Session(
+        access_key_id=key_id,
+        kind=sessions.USER,
+        role="",
+        name=user.name,
+        principal_id=user.unique_id,
+        path=user.event.path,
+        issued_at_s=now_s,
+        expires_at_s=now_s + sessions.OPERATOR_SESSION_S,
+        temporary=False,
+    )
 
 
 # Last use of access keys. Recorded at most once a minute per key, so that a busy key causes little load.
@@ -145,17 +159,7 @@ class AccessKeyResolver:
             key = directory.keys.get(access_key)
             user = directory.users.get(key.user) if key is not None and key.active else None
             if user is not None:
-                session = sessions.Session(
-                    access_key_id=access_key,
-                    kind=sessions.USER,
-                    role="",
-                    name=user.name,
-                    principal_id=user.unique_id,
-                    path=user.event.path,
-                    issued_at_s=now_s,
-                    expires_at_s=now_s + OPERATOR_SESSION_S,
-                    temporary=False,
-                )
+                session = create_user_session(user, access_key, now_s)
                 return sessions.derive_secret(await get_session_keys(self._process), access_key), Principal(
                     sessions.USER, user.name, session
                 )

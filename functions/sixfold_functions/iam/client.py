@@ -28,7 +28,7 @@ from sixfold_functions.iam.admin import has_profile, load_directory, register_is
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
 from sixfold_functions.iam.agent_credentials import replicate_agent_credentials
 from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
-from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, ApiCall, CallRecorder, get_caller
+from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.authorization import (
     Caller,
@@ -68,6 +68,7 @@ from sixfold_functions.iam.sts.sessions import (
     Session,
     SessionKeys,
     check_time,
+    create_operator_session,
     derive_secret,
     generate_access_key_id,
     mint,
@@ -109,6 +110,7 @@ __all__ = [
     "check_policy",
     "check_rename",
     "check_time",
+    "create_operator_session",
     "create_pipeline_session",
     "create_service_session",
     "derive_secret",
@@ -276,11 +278,7 @@ async def record_service_session(process: Process, session: Session, service: st
 async def forward_credentials(process: Process, caller: Caller | None) -> Credentials:
     """Creates credentials with which a service calls KMS for `caller`, or for the system itself. Raises AwsError."""
     if caller is None:
-        now_s = int(process.clock.now())
-        expires_at_s = now_s + OPERATOR_SESSION_S
-        session = Session(
-            access_key_id="", kind=ROOT, role="", name="system", issued_at_s=now_s, expires_at_s=expires_at_s
-        )
+        session = create_operator_session("system", int(process.clock.now()))
     else:
         session = replace(caller.session, forwarded_source_ip=caller.source_ip, is_forwarded_from_tls=caller.is_tls)
     session = replace(session, access_key_id=session.access_key_id or generate_access_key_id(os.urandom))

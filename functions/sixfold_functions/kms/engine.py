@@ -36,8 +36,6 @@ evaluated again with the latest ones."""
 
 CALLERS_MAX = 1_000
 """Number of callers in the cache. The oldest are removed first."""
-OPERATOR_SESSION_S = 900
-"""Duration of a session for a single call as the operator; the same as AWS's minimum."""
 
 KINDS = {identity.ROOT: "Root", identity.USER: "IAMUser", identity.FEDERATED: "FederatedUser"}
 """CloudTrail's names for the kinds of sessions. All others are `AssumedRole`."""
@@ -101,14 +99,7 @@ class KeyEngine:
         Raises AwsError.
         """
         now_s = int(self._clock.now())
-        session = identity.Session(
-            access_key_id=identity.generate_access_key_id(os.urandom),
-            kind=identity.ROOT,
-            role="",
-            name=name,
-            issued_at_s=now_s,
-            expires_at_s=now_s + OPERATOR_SESSION_S,
-        )
+        session = identity.create_operator_session(name, now_s, identity.generate_access_key_id(os.urandom))
         return self.with_secret(identity.Caller.without_connection(session))
 
     def with_secret(self, caller: identity.Caller) -> AuthenticatedSession:

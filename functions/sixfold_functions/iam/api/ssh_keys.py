@@ -19,7 +19,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import SshPublicKey
 from sixfold_functions.iam.api import operation, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.api_call import OPERATOR_SESSION_S
+from sixfold_functions.iam.authentication import create_user_session
 from sixfold_functions.iam.directory import Directory, User
 from sixfold_functions.iam.sts import sessions
 
@@ -56,19 +56,7 @@ def find_active_ssh_key_id(directory: Directory, encoded: str) -> str | None:
 def find_ssh_key_session(directory: Directory, key_id: str, now_s: int) -> sessions.Session | None:
     """Returns the session of the user who has an active key with this id."""
     user = next((user for user, key in _iter_keys(directory) if key.active and key.key_id == key_id), None)
-    if user is None:
-        return None
-    return sessions.Session(
-        access_key_id=key_id,
-        kind=sessions.USER,
-        role="",
-        name=user.name,
-        principal_id=user.unique_id,
-        path=user.event.path,
-        issued_at_s=now_s,
-        expires_at_s=now_s + OPERATOR_SESSION_S,
-        temporary=False,
-    )
+    return None if user is None else create_user_session(user, key_id, now_s)
 
 
 def upload(request: OperationRequest) -> OperationResult:

@@ -25,7 +25,7 @@ from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded, TokenUsed
 from sixfold_functions.iam import authorization
-from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, CallRecorder, RejectedCallLog, get_caller
+from sixfold_functions.iam.api_call import CallRecorder, RejectedCallLog, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import assume_role, oidc, sessions
@@ -256,14 +256,7 @@ class StsService:
     async def create_operator_session(self, name: str) -> sessions.Credentials:
         """Creates credentials for the operator, whom the gateway has authenticated. Raises AwsError."""
         now_s = int(self._process.clock.now())
-        session = sessions.Session(
-            access_key_id=sessions.generate_access_key_id(self._entropy),
-            kind=sessions.ROOT,
-            role="",
-            name=name,
-            issued_at_s=now_s,
-            expires_at_s=now_s + OPERATOR_SESSION_S,
-        )
+        session = sessions.create_operator_session(name, now_s, sessions.generate_access_key_id(self._entropy))
         record = IamCallRecorded(
             call_id=str(uuid.uuid4()),
             action="GetSessionToken",

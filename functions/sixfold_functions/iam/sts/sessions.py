@@ -26,6 +26,9 @@ Entropy = Callable[[int], bytes]
 
 TOKEN_CHARS_MAX = 8192
 """Maximum length of a session token. A token with the maximum of fifty short claims is shorter."""
+OPERATOR_SESSION_S = 900
+"""Duration of a session of the operator. It is short, because each session is created for a single command."""
+
 ROLE = "role"
 ROOT = "root"
 USER = "user"
@@ -99,6 +102,19 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     """False if the call is signed with a user's own access key."""
     issued_at_s: int
     expires_at_s: int
+
+
+def create_operator_session(name: str, now_s: int, access_key_id: str = "", *, temporary: bool = True) -> Session:
+    """Creates a session of the operator, who is the account's root."""
+    return Session(
+        access_key_id=access_key_id,
+        kind=ROOT,
+        role="",
+        name=name,
+        issued_at_s=now_s,
+        expires_at_s=now_s + OPERATOR_SESSION_S,
+        temporary=temporary,
+    )
 
 
 def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
