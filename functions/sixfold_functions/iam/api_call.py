@@ -132,6 +132,13 @@ def _escape_surrogates(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
+def to_recorded_error(error: Exception) -> AwsError:
+    """Returns the error for the record of a failed call. The record of an internal error has no details."""
+    if isinstance(error, AwsError):
+        return error
+    return AwsError("InternalFailure", "Internal error; see the gateway's log")
+
+
 async def publish_change(
     process: Process,
     source: str,

@@ -28,7 +28,7 @@ from sixfold_functions.iam.admin import has_profile, load_directory, register_is
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
 from sixfold_functions.iam.agent_credentials import replicate_agent_credentials
 from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
-from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller
+from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller, to_recorded_error
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.authorization import (
     Caller,
@@ -152,6 +152,7 @@ __all__ = [
     "require_profile",
     "serve_credentials",
     "simulate",
+    "to_recorded_error",
     "trusts_service",
 ]
 

@@ -26,11 +26,11 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin, agent_credentials
 from sixfold_functions.iam.api.instance_profiles import PASSED_TO
 from sixfold_functions.iam.api.service import IamService
-from sixfold_functions.iam.api_call import ApiCall, CallRecorder
+from sixfold_functions.iam.api_call import ApiCall, CallRecorder, to_recorded_error
 from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage, get_session_keys
 from sixfold_functions.iam.directory import read_directory
 from sixfold_functions.iam.sts import assume_role, sessions
-from sixfold_functions.iam.sts.service import INTERNAL_FAILURE, StsService
+from sixfold_functions.iam.sts.service import StsService
 from sixfold_functions.shared.aws.models import get_status, load_model
 from sixfold_functions.shared.root_key.vault import open_vault
 
@@ -142,13 +142,9 @@ class InstanceCredentialsService:
             caller = assume_role.build_service_caller(PASSED_TO, now_s, by_tls=by_tls)
             new_id = sessions.generate_access_key_id(os.urandom)
             credentials = sessions.mint(keys, assume_role.assume(directory, caller, request, new_id, now_s), os.urandom)
-        except AwsError as rejection:
+        except Exception as error:
+            rejection = to_recorded_error(error)
             await self._recorder.record(replace(record, error_code=rejection.code, error_message=rejection.message))
-            raise
-        except Exception:
-            await self._recorder.record(
-                replace(record, error_code=INTERNAL_FAILURE.code, error_message=INTERNAL_FAILURE.message)
-            )
             raise
         await self._recorder.record(replace(record, access_key_id=new_id))
         return role.arn, credentials

@@ -108,9 +108,6 @@ class BatchPublisher:
                 future.set_result(None)
 
 
-INTERNAL_FAILURE = ("InternalFailure", "Internal error; see the gateway's log")
-
-
 class KeyService:
     """Serves AWS's KMS API at the gateway. One instance per gateway process."""
 
@@ -148,11 +145,9 @@ class KeyService:
         try:
             caller = _identify_caller(call, engine)
             outcome = await engine.perform_read(call.operation, call.parameters, _get_region(call), caller)
-        except AwsError as rejection:
+        except Exception as error:
+            rejection = identity.to_recorded_error(error)
             await self._record(call, caller, error=(rejection.code, rejection.message))
-            raise
-        except Exception:
-            await self._record(call, caller, error=INTERNAL_FAILURE)
             raise
         await self._record(call, caller, key_arn=outcome.arn, source_arn=outcome.source_arn)
         return outcome.result

@@ -25,11 +25,10 @@ from sixfold_events import Event
 from sixfold_functions.iam import authorization, renames
 from sixfold_functions.iam.api import groups, instance_profiles, oidc_providers, policies, roles, ssh_keys, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult, check_arns
-from sixfold_functions.iam.api_call import CallRecorder, get_caller
+from sixfold_functions.iam.api_call import CallRecorder, get_caller, to_recorded_error
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import FRESH_S, Directory, create_change_lock, publish_changes, read_directory
 from sixfold_functions.iam.sts import sessions
-from sixfold_functions.iam.sts.service import INTERNAL_FAILURE
 from sixfold_functions.shared.policy.document import Verdict
 
 # All supported operations.
@@ -111,11 +110,8 @@ class IamService:
             except AwsError:
                 directory = await read_directory(self._process)
                 result = decide(directory)
-        except AwsError as rejection:
-            await self._recorder.record_call(call, session, rejection=rejection, **audit_fields)
-            raise
-        except Exception:
-            await self._recorder.record_call(call, session, rejection=INTERNAL_FAILURE, **audit_fields)
+        except Exception as error:
+            await self._recorder.record_call(call, session, rejection=to_recorded_error(error), **audit_fields)
             raise
         versions = dict(directory.versions) if result.changes else {}
         # Record the call before the change, so that no change is missing in the audit trail.

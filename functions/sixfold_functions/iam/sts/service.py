@@ -25,7 +25,7 @@ from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded, TokenUsed
 from sixfold_functions.iam import authorization
-from sixfold_functions.iam.api_call import CallRecorder, RejectedCallLog, get_caller
+from sixfold_functions.iam.api_call import CallRecorder, RejectedCallLog, get_caller, to_recorded_error
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import assume_role, oidc, sessions
@@ -82,8 +82,6 @@ class TokenReplayCache:
 
 
 ACTION = "AssumeRoleWithWebIdentity"
-INTERNAL_FAILURE = AwsError("InternalFailure", "Internal error; see the gateway's log")
-"""Error in the record of a call that failed because of an internal error."""
 
 
 DECLARATIONS: Mapping[str, permissions.Declaration] = {
@@ -220,11 +218,8 @@ class StsService:
             except AwsError:
                 new_session = decide(await read_directory(self._process), new_id)
             credentials = sessions.mint(keys, new_session, self._entropy)
-        except AwsError as rejection:
-            await self._recorder.record_call(call, session, rejection=rejection, resource=resource)
-            raise
-        except Exception:
-            await self._recorder.record_call(call, session, rejection=INTERNAL_FAILURE, resource=resource)
+        except Exception as error:
+            await self._recorder.record_call(call, session, rejection=to_recorded_error(error), resource=resource)
             raise
         await self._recorder.record_call(call, session, resource=resource, issued=new_session)
         return new_session, credentials
@@ -244,11 +239,8 @@ class StsService:
             if assumed.identity.once is not None:
                 await self._replay_cache.use(assumed.identity.issuer, assumed.identity.once, call.request_id)
             credentials = sessions.mint(await self._keys(), assumed.session, self._entropy)
-        except AwsError as rejection:
-            await self._record_call(call, rejection)
-            raise
-        except Exception:
-            await self._record_call(call, INTERNAL_FAILURE)
+        except Exception as error:
+            await self._record_call(call, to_recorded_error(error))
             raise
         await self._record_call(call, assumed)
         return _build_response(assumed, credentials)
