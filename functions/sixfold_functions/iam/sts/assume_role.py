@@ -140,10 +140,7 @@ def assume_with_web_identity(
     if role is None or role.arn != call.role_arn or not is_trusted(role, identity, call, now_s):
         raise AwsError("AccessDenied", f"Not authorized to perform {trust_policy.WEB_IDENTITY}")
     check_session_policies(directory, call.session_policies)
-    if call.duration_s > role.session_s_max:
-        raise AwsError(
-            "ValidationError", "The requested DurationSeconds exceeds the MaxSessionDuration set for this role."
-        )
+    _check_duration(role, call.duration_s)
     session = sessions.Session(
         access_key_id=access_key_id,
         kind=sessions.ROLE,
@@ -161,6 +158,13 @@ def assume_with_web_identity(
         expires_at_s=int(now_s) + call.duration_s,
     )
     return AssumedRole(session, identity, role)
+
+
+def _check_duration(role: Role, duration_s: int) -> None:
+    if duration_s > role.session_s_max:
+        raise AwsError(
+            "ValidationError", "The requested DurationSeconds exceeds the MaxSessionDuration set for this role."
+        )
 
 
 def is_trusted(role: Role, identity: oidc.Identity, call: WebIdentityRequest, now_s: float) -> bool:
@@ -294,10 +298,7 @@ def assume(
         raise access_denied_error(caller, trust_policy.ASSUME, call.role_arn)
     permissions.report_allowed(trust_policy.ASSUME, role.arn)  # the trust policy alone can allow it
     chained = caller.session is not None and caller.session.kind == sessions.ROLE
-    if call.duration_s > role.session_s_max:
-        raise AwsError(
-            "ValidationError", "The requested DurationSeconds exceeds the MaxSessionDuration set for this role."
-        )
+    _check_duration(role, call.duration_s)
     if chained and call.duration_s > CHAINED_S_MAX:
         raise AwsError(
             "ValidationError",

@@ -149,15 +149,12 @@ class StsService:
         caller = self._get_caller(call)
         now_s = self._process.clock.now()
 
-        def decide(directory: Directory, request: assume_role.AssumeRoleRequest, new_id: str) -> sessions.Session:
+        def decide(directory: Directory, new_id: str) -> sessions.Session:
+            request = assume_role.parse_request(call.parameters)
             assuming = assume_role.build_session_caller(directory, caller, now_s)
             return assume_role.assume(directory, assuming, request, new_id, now_s)
 
-        new_session, credentials = await self._issue(
-            call,
-            caller.session,
-            lambda directory, new_id: decide(directory, assume_role.parse_request(call.parameters), new_id),
-        )
+        new_session, credentials = await self._issue(call, caller.session, decide)
         response: dict[str, Any] = {
             "AssumedRoleUser": {
                 "Arn": authorization.format_session_arn(new_session),
@@ -211,7 +208,7 @@ class StsService:
         """
         resource = str(call.parameters.get("RoleArn", authorization.format_session_arn(session)))
         try:
-            keys = await self._keys()
+            keys = await get_session_keys(self._process)
             new_id = sessions.generate_access_key_id(self._entropy)
             try:
                 new_session = decide(await read_directory(self._process, age_s_max=FRESH_S), new_id)
@@ -238,7 +235,7 @@ class StsService:
             assumed = await self._assume(call)
             if assumed.identity.once is not None:
                 await self._replay_cache.use(assumed.identity.issuer, assumed.identity.once, call.request_id)
-            credentials = sessions.mint(await self._keys(), assumed.session, self._entropy)
+            credentials = sessions.mint(await get_session_keys(self._process), assumed.session, self._entropy)
         except Exception as error:
             await self._record_call(call, to_recorded_error(error))
             raise
@@ -255,10 +252,10 @@ class StsService:
             principal="operator",
             resource=authorization.format_session_arn(session),
             session_name=name,
-            called_at_ms=self._now_ms(),
+            called_at_ms=clocks.now_ms(self._process.clock),
         )
         try:
-            credentials = sessions.mint(await self._keys(), session, self._entropy)
+            credentials = sessions.mint(await get_session_keys(self._process), session, self._entropy)
         except AwsError as rejection:
             await self._recorder.record(replace(record, error_code=rejection.code, error_message=rejection.message))
             raise
@@ -281,7 +278,7 @@ class StsService:
             resource="",
             error_code=error.code,
             error_message=error.message,
-            called_at_ms=self._now_ms(),
+            called_at_ms=clocks.now_ms(self._process.clock),
         )
         await self._rejections.record(record)
 
@@ -289,12 +286,12 @@ class StsService:
         # Anyone with an account at a public issuer can get a valid token, so a rejected caller does not count as
         # authenticated.
         record = self._recorder.record if isinstance(result, AssumedRole) else self._rejections.record
-        await record(_build_call_record(call, result, self._now_ms()))
+        await record(_build_call_record(call, result, clocks.now_ms(self._process.clock)))
 
     async def _assume(self, call: Call) -> AssumedRole:
         request = parse_web_identity_call(call.parameters, call.source_ip, by_tls=call.is_tls)
         fetcher = await self._process.resources.get(open_fetcher)
-        await self._keys()
+        await get_session_keys(self._process)
         new_id = sessions.generate_access_key_id(self._entropy)
 
         async def decide(directory: Directory) -> AssumedRole:
@@ -306,12 +303,6 @@ class StsService:
         except AwsError:
             # Retry with the latest data: the issuer or the role may be new.
             return await decide(await read_directory(self._process))
-
-    async def _keys(self) -> sessions.SessionKeys:
-        return await get_session_keys(self._process)
-
-    def _now_ms(self) -> int:
-        return clocks.now_ms(self._process.clock)
 
 
 def _build_call_record(call: Call, result: AssumedRole | AwsError, now_ms: int) -> IamCallRecorded:
