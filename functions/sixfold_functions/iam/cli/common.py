@@ -60,6 +60,16 @@ async def fetch_policies(ctx: typer.Context, kind: str, name: str) -> dict[str, 
     return {"Policies": documents, "AttachedPolicies": attached["AttachedPolicies"]}
 
 
+async def remove_policies(ctx: typer.Context, kind: str, name: str) -> None:
+    """Deletes the inline policies of a "User" or "Role", and detaches its managed policies."""
+    noun = kind.lower()
+    owner = {f"{kind}Name": name}
+    for policy in (await call_iam(ctx, f"list_{noun}_policies", **owner))["PolicyNames"]:
+        await call_iam(ctx, f"delete_{noun}_policy", **owner, PolicyName=policy)
+    for attachment in (await call_iam(ctx, f"list_attached_{noun}_policies", **owner))["AttachedPolicies"]:
+        await call_iam(ctx, f"detach_{noun}_policy", **owner, PolicyArn=attachment["PolicyArn"])
+
+
 def add_policy_commands(app: typer.Typer, kind: str) -> None:
     """Adds commands to `app` that put and delete policies. `kind` is their owner: "User" or "Role"."""
     noun = kind.lower()

@@ -17,7 +17,6 @@ from sixfold_functions.iam import admin, development_issuer
 from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
 from sixfold_functions.iam.directory import SINGLE_USE_TAG, format_issuer_arn
-from sixfold_functions.iam.topics import TOPICS
 from sixfold_functions.shared.policy import trust_policy
 
 app = typer.Typer(
@@ -26,11 +25,6 @@ app = typer.Typer(
     epilog="Example:  sixfold iam issuers create https://login.example.com --audience sixfold",
 )
 UrlArgument = Annotated[str, typer.Argument(help="URL of the issuer, identical to the `iss` of its tokens.")]
-
-
-async def _create_topics(process: Process) -> None:
-    """Creates the IAM topics, so that issuers can be registered before the system's first start."""
-    await process.require_bus().create_topics(TOPICS)
 
 
 @command(app)
@@ -62,7 +56,6 @@ async def create(
     else:
         text = common.read_document(jwks, "the JWKS")
         async with base.process(ctx) as process:
-            await _create_topics(process)
             await admin.register_issuer(process, url, audiences=audience, jwks=text, tags=tags)
         response = {"OpenIDConnectProviderArn": format_issuer_arn(url)}
     return Result(response, f"Tokens of {url} are now accepted.")
@@ -80,7 +73,6 @@ async def create_local(
 
     Example:  sixfold iam issuers create-local
     """
-    await _create_topics(process)
     url = development_issuer.format_issuer_url(name)
     jwks = development_issuer.create(process.data_dir, name)
     await admin.register_issuer(process, url, audiences=[audience], jwks=jwks)

@@ -184,10 +184,7 @@ async def delete(
     Example:  sixfold iam roles delete reader --force
     """
     if force:
-        for policy in (await call_iam(ctx, "list_role_policies", RoleName=name))["PolicyNames"]:
-            await call_iam(ctx, "delete_role_policy", RoleName=name, PolicyName=policy)
-        for attachment in (await call_iam(ctx, "list_attached_role_policies", RoleName=name))["AttachedPolicies"]:
-            await call_iam(ctx, "detach_role_policy", RoleName=name, PolicyArn=attachment["PolicyArn"])
+        await common.remove_policies(ctx, "Role", name)
         for instance_profile in (await call_iam(ctx, "list_instance_profiles_for_role", RoleName=name))[
             "InstanceProfiles"
         ]:

@@ -73,10 +73,7 @@ async def delete(
     if force:
         for key in (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]:
             await call_iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key["AccessKeyId"])
-        for policy in (await call_iam(ctx, "list_user_policies", UserName=name))["PolicyNames"]:
-            await call_iam(ctx, "delete_user_policy", UserName=name, PolicyName=policy)
-        for attachment in (await call_iam(ctx, "list_attached_user_policies", UserName=name))["AttachedPolicies"]:
-            await call_iam(ctx, "detach_user_policy", UserName=name, PolicyArn=attachment["PolicyArn"])
+        await common.remove_policies(ctx, "User", name)
         for group in (await call_iam(ctx, "list_groups_for_user", UserName=name))["Groups"]:
             await call_iam(ctx, "remove_user_from_group", UserName=name, GroupName=group["GroupName"])
     await call_iam(ctx, "delete_user", UserName=name)
