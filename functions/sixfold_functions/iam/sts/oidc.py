@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sixfold import base64url
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.shared.policy import condition_keys
+from sixfold_functions.shared.policy.document import reject_duplicates
 
 if TYPE_CHECKING:  # joserfc needs 3 MB, and a system without issuers never uses it
     from joserfc.jwk import ECKey, OKPKey, RSAKey
@@ -245,11 +246,6 @@ def _decode(segment: str) -> bytes:
 
 
 def _parse_object(data: bytes, part: str) -> dict[str, Any]:
-    def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        members = dict(pairs)
-        if len(members) != len(pairs):
-            raise ValueError("duplicate name")
-        return members
 
     def reject(constant: str) -> Any:
         raise ValueError(f"{constant} is not valid JSON")

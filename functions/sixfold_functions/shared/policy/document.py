@@ -223,7 +223,7 @@ def parse_iam_policy(text: str) -> Policy:
 def parse(text: str) -> Policy:
     """Parses a policy document of any kind. Raises MalformedPolicyError."""
     try:
-        document = json.loads(text, object_pairs_hook=_reject_duplicates)
+        document = json.loads(text, object_pairs_hook=reject_duplicates)
     except (ValueError, RecursionError) as error:
         raise MalformedPolicyError(f"the policy is not valid JSON: {error}") from error
     if not isinstance(document, dict) or set(document) - {"Version", "Id", "Statement"}:
@@ -242,7 +242,8 @@ def parse(text: str) -> Policy:
     return policy
 
 
-def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """An `object_pairs_hook` for `json.loads`. Raises ValueError if an object has a key twice."""
     members = dict(pairs)
     if len(members) != len(pairs):
         raise ValueError("an object contains the same key twice; remove one")
@@ -377,6 +378,11 @@ def _check_can_apply(number: int, statement: Statement) -> None:
     for resource in statement.resources:
         if expected := _find_expected_resource_format(resource):
             raise malformed_error(number, f"Resource is {resource!r}, expected {expected}")
+    check_condition_keys(number, statement)
+
+
+def check_condition_keys(number: int, statement: Statement) -> None:
+    """Raises MalformedPolicyError if a condition or a variable of a statement has an unknown key."""
     for key in (*(condition.key for condition in statement.conditions), *(statement.variables or ())):
         if problem := condition_keys.find_permission_key_problem(key):
             raise malformed_error(number, problem)

@@ -100,9 +100,7 @@ def _check_principals(number: int, statement: Statement) -> None:
     _check_actions(number, statement, ASSUME)
     for principal in statement.principals:
         _check_principal(number, statement, principal)
-    for key in (*(condition.key for condition in statement.conditions), *(statement.variables or ())):
-        if problem := condition_keys.find_permission_key_problem(key):
-            raise malformed_error(number, problem)
+    document.check_condition_keys(number, statement)
 
 
 def _check_principal(number: int, statement: Statement, principal: Principal) -> None:
