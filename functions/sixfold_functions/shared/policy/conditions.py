@@ -15,7 +15,8 @@ import functools
 import ipaddress
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal, InvalidOperation
-from typing import NamedTuple
+from operator import eq, ge, gt, le, lt
+from typing import Any, NamedTuple
 
 from sixfold_functions.shared.policy import arns, condition_keys, wildcards
 from sixfold_functions.shared.policy.wildcards import matches
@@ -34,27 +35,18 @@ class Operator(NamedTuple):
     negated: bool = False
 
 
-def _parse_number(text: str) -> Decimal:
+def _parse_number(text: str) -> Decimal | None:
     try:
         number = Decimal(text)
     except InvalidOperation:
-        return Decimal("NaN")
-    return number if number.is_finite() else Decimal("NaN")
-
-
-def _build_numeric_test(compare: Callable[[Decimal, Decimal], bool]) -> Test:
-    def test(value: str, expected: str) -> bool:
-        left = _parse_number(value)
-        right = _parse_number(expected)
-        return not (left.is_nan() or right.is_nan()) and compare(left, right)
-
-    return test
+        return None
+    return number if number.is_finite() else None
 
 
 def _parse_time(text: str) -> float | None:
     """Converts an ISO 8601 time (UTC if it has no time zone), or Unix seconds, to Unix seconds."""
     number = _parse_number(text)
-    if not number.is_nan():
+    if number is not None:
         return float(number)
     try:
         timestamp = datetime.datetime.fromisoformat(text)
@@ -63,10 +55,12 @@ def _parse_time(text: str) -> float | None:
         return None
 
 
-def _build_date_test(compare: Callable[[float, float], bool]) -> Test:
+def _build_comparison(parse: Callable[[str], Decimal | float | None], compare: Callable[[Any, Any], bool]) -> Test:
+    """Returns a test that compares two parsed values. It is false if one of them is invalid."""
+
     def test(value: str, expected: str) -> bool:
-        left = _parse_time(value)
-        right = _parse_time(expected)
+        left = parse(value)
+        right = parse(expected)
         return left is not None and right is not None and compare(left, right)
 
     return test
@@ -102,10 +96,6 @@ def _matches_arn(value: str, expected: str) -> bool:
     return left is not None and right is not None and all(map(matches, left, right))
 
 
-def _equals(value: str, expected: str) -> bool:
-    return value == expected
-
-
 def _equals_ignore_case(value: str, expected: str) -> bool:
     return value.casefold() == expected.casefold()
 
@@ -115,8 +105,8 @@ def _is_same_bool(value: str, expected: str) -> bool:
 
 
 OPERATORS: Mapping[str, Operator] = {
-    "StringEquals": Operator(_equals),
-    "StringNotEquals": Operator(_equals, negated=True),
+    "StringEquals": Operator(eq),
+    "StringNotEquals": Operator(eq, negated=True),
     "StringEqualsIgnoreCase": Operator(_equals_ignore_case),
     "StringNotEqualsIgnoreCase": Operator(_equals_ignore_case, negated=True),
     "StringLike": Operator(matches),
@@ -128,22 +118,22 @@ OPERATORS: Mapping[str, Operator] = {
     "ArnNotLike": Operator(_matches_arn, negated=True),
     "IpAddress": Operator(_is_in_network),
     "NotIpAddress": Operator(_is_in_network, negated=True),
-    "DateEquals": Operator(_build_date_test(lambda left, right: left == right)),
-    "DateNotEquals": Operator(_build_date_test(lambda left, right: left == right), negated=True),
-    "DateLessThan": Operator(_build_date_test(lambda left, right: left < right)),
-    "DateLessThanEquals": Operator(_build_date_test(lambda left, right: left <= right)),
-    "DateGreaterThan": Operator(_build_date_test(lambda left, right: left > right)),
-    "DateGreaterThanEquals": Operator(_build_date_test(lambda left, right: left >= right)),
-    "NumericEquals": Operator(_build_numeric_test(lambda left, right: left == right)),
-    "NumericNotEquals": Operator(_build_numeric_test(lambda left, right: left == right), negated=True),
-    "NumericLessThan": Operator(_build_numeric_test(lambda left, right: left < right)),
-    "NumericLessThanEquals": Operator(_build_numeric_test(lambda left, right: left <= right)),
-    "NumericGreaterThan": Operator(_build_numeric_test(lambda left, right: left > right)),
-    "NumericGreaterThanEquals": Operator(_build_numeric_test(lambda left, right: left >= right)),
+    "DateEquals": Operator(_build_comparison(_parse_time, eq)),
+    "DateNotEquals": Operator(_build_comparison(_parse_time, eq), negated=True),
+    "DateLessThan": Operator(_build_comparison(_parse_time, lt)),
+    "DateLessThanEquals": Operator(_build_comparison(_parse_time, le)),
+    "DateGreaterThan": Operator(_build_comparison(_parse_time, gt)),
+    "DateGreaterThanEquals": Operator(_build_comparison(_parse_time, ge)),
+    "NumericEquals": Operator(_build_comparison(_parse_number, eq)),
+    "NumericNotEquals": Operator(_build_comparison(_parse_number, eq), negated=True),
+    "NumericLessThan": Operator(_build_comparison(_parse_number, lt)),
+    "NumericLessThanEquals": Operator(_build_comparison(_parse_number, le)),
+    "NumericGreaterThan": Operator(_build_comparison(_parse_number, gt)),
+    "NumericGreaterThanEquals": Operator(_build_comparison(_parse_number, ge)),
 }
 
 _FORMS: Sequence[tuple[str, str, Callable[[str], bool]]] = (
-    ("Numeric", "a number", lambda text: not _parse_number(text).is_nan()),
+    ("Numeric", "a number", lambda text: _parse_number(text) is not None),
     ("Bool", "true or false", lambda text: text.lower() in ("true", "false")),
     ("Null", "true or false", lambda text: text.lower() in ("true", "false")),
     ("Date", "a time such as 2026-01-31T12:00:00Z", lambda text: _parse_time(text) is not None),
