@@ -172,7 +172,8 @@ def parse_response(operation: OperationModel, status: int, body: bytes) -> dict[
 
 
 def select_codec(path: str, headers: Mapping[str, str], body: bytes) -> tuple[endpoint.Codec, endpoint.RequestTarget]:
-    return next((codec, target) for codec in endpoint.CODECS if (target := codec.target(path, headers, body)))
+    codec = endpoint.select_codec(headers)
+    return codec, codec.target(path, headers, body)
 
 
 SCALARS = {

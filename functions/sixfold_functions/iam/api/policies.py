@@ -281,7 +281,7 @@ def create_version(request: OperationRequest) -> OperationResult:
 
 
 def _check_version(text: str) -> None:
-    """Raises AwsError if the `SubjectVersion` of a policy document is not 2012-10-17, as managed policies require."""
+    """Raises AwsError if the `Version` of a policy document is not 2012-10-17, as managed policies require."""
     if json.loads(text).get("Version") != document.VERSION:
         raise AwsError("MalformedPolicyDocument", f"Policy document must be version {document.VERSION} or greater.")
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from botocore.model import OperationModel, ServiceModel
 
 # Codecs of AWS's wire formats. Another format needs another codec.
-# The JSON protocol has the operation in `X-Amz-Target`, the query protocol in the form (`Action`, `SubjectVersion`). Sources:
+# The JSON protocol has the operation in `X-Amz-Target`, the query protocol in the form (`Action`, `Version`). Sources:
 # Smithy's awsJson1_1 and awsQuery protocols.
 
 CBOR_PATH = "/service/{service}/operation/{operation}"
@@ -64,11 +64,8 @@ class Codec(Protocol):
     unknown: str
     """Error code for unknown operations."""
 
-    def target(self, path: str, headers: Mapping[str, str], body: bytes) -> RequestTarget | None:
-        """Reads which service and operation a request names. Raises AwsError if the request is invalid.
-
-        Returns None if the request uses another protocol.
-        """
+    def target(self, path: str, headers: Mapping[str, str], body: bytes) -> RequestTarget:
+        """Reads which service and operation a request names. Raises AwsError if the request is invalid."""
         ...
 
     def parse_parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
@@ -93,12 +90,9 @@ class Json11:
     unscoped = "InvalidSignatureException"
     unknown = "UnknownOperationException"
 
-    def target(self, path: str, headers: Mapping[str, str], body: bytes) -> RequestTarget | None:
-        """Reads the service and the operation from the header X-Amz-Target; None if the header is missing."""
-        target = headers.get("x-amz-target")
-        if target is None:
-            return None
-        prefix, _, operation = target.rpartition(".")
+    def target(self, path: str, headers: Mapping[str, str], body: bytes) -> RequestTarget:
+        """Reads the service and the operation from the header X-Amz-Target."""
+        prefix, _, operation = headers["x-amz-target"].rpartition(".")
         return RequestTarget(Address("json", prefix), operation, body)
 
     def parse_parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
@@ -119,10 +113,8 @@ class RpcV2Cbor(Json11):
 
     media_type = "application/cbor"
 
-    def target(self, path: str, headers: Mapping[str, str], body: bytes) -> RequestTarget | None:
-        """Reads the service and the operation from the path; None if no header names this protocol."""
-        if headers.get(_PROTOCOL_HEADER) != _CBOR_PROTOCOL:
-            return None
+    def target(self, path: str, headers: Mapping[str, str], body: bytes) -> RequestTarget:
+        """Reads the service and the operation from the path."""
         match = _CBOR_PATH.fullmatch(path)
         if match is None:
             raise AwsError(self.unknown, f"Expected the path {CBOR_PATH}", status=404)
@@ -154,8 +146,8 @@ class Query:
     unscoped = "SignatureDoesNotMatch"
     unknown = "InvalidAction"
 
-    def target(self, path: str, headers: Mapping[str, str], body: bytes) -> RequestTarget | None:
-        """Reads the API version and the operation from the form fields `SubjectVersion` and `Action`."""
+    def target(self, path: str, headers: Mapping[str, str], body: bytes) -> RequestTarget:
+        """Reads the API version and the operation from the form fields `Version` and `Action`."""
         kind = headers.get("content-type", "").partition(";")[0].strip().lower()
         fields = parser.parse_form(body) if kind == FORM else {}
         return RequestTarget(Address("query", fields.get("Version", "")), fields.get("Action", ""), fields)
@@ -182,16 +174,16 @@ QUERY_CODES: Mapping[str, str] = {
 }
 """Error codes of the query protocol for invalid signatures. AWS, "Common Errors" of the STS and KMS API references."""
 
-CODECS: tuple[Codec, ...] = (RpcV2Cbor(), Json11(), Query())
-"""All codecs in the order in which they are tried."""
+_CBOR_CODEC = RpcV2Cbor()
+_JSON_CODEC = Json11()
+_QUERY_CODEC = Query()
 
 
 def select_codec(headers: Mapping[str, str]) -> Codec:
     """Chooses the protocol of a request by its headers alone."""
-    cbor_codec, json_codec, query_codec = CODECS
     if headers.get(_PROTOCOL_HEADER) == _CBOR_PROTOCOL:
-        return cbor_codec
-    return json_codec if "x-amz-target" in headers else query_codec
+        return _CBOR_CODEC
+    return _JSON_CODEC if "x-amz-target" in headers else _QUERY_CODEC
 
 
 BODY_BYTES_MAX = 256 * 1024
@@ -289,7 +281,7 @@ class AwsEndpoint:
         try:
             try:
                 body = await read()
-                codec, target = _parse_target(request.path, request.headers, body)
+                target = codec.target(request.path, request.headers, body)
                 operation = target.operation[:NAME_CHARS_MAX]
                 model = self._models.find(target.address)
                 if model is not None:
@@ -375,14 +367,6 @@ def _encode_problem(headers: Mapping[str, str], problem: Problem) -> Response:
     if isinstance(codec, Query):
         code = QUERY_CODES.get(code, code)
     return _encode_error(codec, AwsError(code, str(problem), status=problem.status), None, str(uuid.uuid4()))
-
-
-def _parse_target(path: str, headers: Mapping[str, str], body: bytes) -> tuple[Codec, RequestTarget]:
-    for codec in CODECS:
-        target = codec.target(path, headers, body)
-        if target is not None:
-            return codec, target
-    raise AssertionError("the last codec takes every request")
 
 
 async def _read_body(request: Request, bytes_max: int) -> bytes:
