@@ -23,6 +23,10 @@ async def test_each_service_has_the_address_of_its_model(shared: RunningGateway)
         model = models.load_model(aws_service.name)
         if model.metadata["protocol"] in ("json", "query"):
             assert models.get_address(model) in aws_service.addresses, aws_service.name
+        if any(address.protocol == "query" for address in aws_service.addresses):
+            shapes = [model.shape_for(name) for name in model.shape_names]
+            members = [member for shape in shapes for member in getattr(shape, "members", {}).values()]
+            assert not any(shape.serialization.get("flattened") for shape in (*shapes, *members)), aws_service.name
 
 
 def test_each_operation_of_lambda_has_the_method_and_the_path_of_its_model() -> None:

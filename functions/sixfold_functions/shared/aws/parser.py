@@ -199,7 +199,10 @@ def parse_form(body: bytes) -> dict[str, str]:
 
 
 def parse_query(shape: StructureShape | None, fields: Mapping[str, str]) -> dict[str, Any]:
-    """Converts a form's fields to parameters. Raises AwsError (MalformedInput, MalformedQueryString)."""
+    """Converts a form's fields to parameters. Raises AwsError (MalformedInput, MalformedQueryString).
+
+    Flattened lists and maps are not supported, because no served API has them.
+    """
     if shape is None:
         return {}
     root = _Branch()
@@ -241,11 +244,7 @@ class _Branch:
 def _query_structure(shape: StructureShape, branch: _Branch) -> dict[str, Any]:
     structure = {}
     for name, member in shape.members.items():
-        flat = member.type_name == "list" and member.serialization.get("flattened")
-        wire_name = str(member.serialization.get("name", name))
-        if flat and member.type_name == "list":
-            wire_name = str(member.member.serialization.get("name", wire_name))
-        child = branch.branches.get(wire_name)
+        child = branch.branches.get(str(member.serialization.get("name", name)))
         if child is not None:
             structure[name] = _query_value(member, child)
     return structure
@@ -255,12 +254,10 @@ def _query_value(shape: Shape, branch: _Branch) -> Any:
     if shape.type_name == "structure":
         return _query_structure(shape, branch)
     if shape.type_name == "list":
-        if not shape.serialization.get("flattened"):
-            branch = branch.branches.get(str(shape.member.serialization.get("name", "member")), _Branch())
+        branch = branch.branches.get(str(shape.member.serialization.get("name", "member")), _Branch())
         return [_query_value(shape.member, element) for element in branch.list_items()]
     if shape.type_name == "map":
-        if not shape.serialization.get("flattened"):
-            branch = branch.branches.get("entry", _Branch())
+        branch = branch.branches.get("entry", _Branch())
         key, value = (
             str(member_shape.serialization.get("name", name))
             for member_shape, name in ((shape.key, "key"), (shape.value, "value"))

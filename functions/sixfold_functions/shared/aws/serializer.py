@@ -10,7 +10,7 @@ import base64
 import datetime
 import functools
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 from xml.sax.saxutils import escape
 
@@ -19,7 +19,7 @@ import msgspec
 from sixfold.gateway.aws.errors import AwsError
 
 if TYPE_CHECKING:
-    from botocore.model import MapShape, OperationModel, ServiceModel, Shape, StructureShape
+    from botocore.model import OperationModel, ServiceModel, Shape, StructureShape
 
 _NO_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
@@ -119,48 +119,29 @@ def serialize_query_error(error: AwsError, model: ServiceModel | None, status: i
 
 
 def _encode_xml_structure(shape: StructureShape, value: Mapping[str, Any]) -> str:
-    members = shape.members
     return "".join(
-        part
+        _encode_xml_element(shape.members[name], name, member_value)
         for name, member_value in value.items()
         if member_value is not None
-        for part in _encode_xml_member(members[name], str(members[name].serialization.get("name", name)), member_value)
     )
 
 
-def _encode_xml_member(shape: Shape, name: str, value: Any) -> Iterator[str]:
-    """Encodes one field of an AWS structure as XML. A flattened list becomes one element for each entry."""
-    if shape.type_name == "list" and shape.serialization.get("flattened"):
-        tag = str(shape.member.serialization.get("name", name))
-        for element in value:
-            yield f"<{tag}>{_encode_xml_value(shape.member, element)}</{tag}>"
-    elif shape.type_name == "map" and shape.serialization.get("flattened"):
-        for entry in _encode_xml_entries(shape, value):
-            yield f"<{name}>{entry}</{name}>"
-    else:
-        yield f"<{name}>{_encode_xml_value(shape, value)}</{name}>"
-
-
-def _encode_xml_entries(shape: MapShape, value: Mapping[str, Any]) -> Iterator[str]:
-    key_name, value_name = (
-        str(member_shape.serialization.get("name", name))
-        for member_shape, name in ((shape.key, "key"), (shape.value, "value"))
-    )
-    for key, member_value in value.items():
-        yield (
-            f"<{key_name}>{_encode_xml_value(shape.key, key)}</{key_name}>"
-            f"<{value_name}>{_encode_xml_value(shape.value, member_value)}</{value_name}>"
-        )
+def _encode_xml_element(shape: Shape, default_name: str, value: Any) -> str:
+    name = shape.serialization.get("name", default_name)
+    return f"<{name}>{_encode_xml_value(shape, value)}</{name}>"
 
 
 def _encode_xml_value(shape: Shape, value: Any) -> str:
     if shape.type_name == "structure":
         return _encode_xml_structure(shape, value)
     if shape.type_name == "list":
-        name = str(shape.member.serialization.get("name", "member"))
-        return "".join(f"<{name}>{_encode_xml_value(shape.member, element)}</{name}>" for element in value)
+        return "".join(_encode_xml_element(shape.member, "member", element) for element in value)
     if shape.type_name == "map":
-        return "".join(f"<entry>{entry}</entry>" for entry in _encode_xml_entries(shape, value))
+        entries = (
+            _encode_xml_element(shape.key, "key", key) + _encode_xml_element(shape.value, "value", member_value)
+            for key, member_value in value.items()
+        )
+        return "".join(f"<entry>{entry}</entry>" for entry in entries)
     if shape.type_name == "blob":
         return base64.b64encode(value).decode("ascii")
     if shape.type_name == "timestamp":
