@@ -80,54 +80,41 @@ class ObjectsStore:
 
     def __init__(self, store: ObjectStore, url: str) -> None:
         self._store = store
-        self._url = url
-
-    @property
-    def url(self) -> str:
-        return self._url
+        self.url = url
 
     def names(self, prefix: str = "") -> list[ObjectInfo]:
-        import obstore
-
         with self._translate_errors("list", prefix):
-            rows = itertools.chain.from_iterable(obstore.list(self._store, prefix=prefix or None))
+            rows = itertools.chain.from_iterable(self._store.list(prefix=prefix or None))
             return sorted(ObjectInfo(row["path"], row["size"]) for row in rows)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        import obstore
-
         with self._translate_errors("read", name):
             if size is None:
-                return bytes(obstore.get(self._store, name).bytes())[start:]
-            return bytes(obstore.get_range(self._store, name, start=start, length=size))
+                return bytes(self._store.get(name).bytes())[start:]
+            return bytes(self._store.get_range(name, start=start, length=size))
 
     def create(self, name: str, data: bytes) -> bool:
-        import obstore
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
         with self._translate_errors("write", name):
             try:
-                obstore.put(self._store, name, data, mode="create", use_multipart=False)
+                self._store.put(name, data, mode="create", use_multipart=False)
             except (AlreadyExistsError, PreconditionError):
                 return False
             return True
 
     def replace(self, name: str, data: bytes) -> None:
-        import obstore
-
         with self._translate_errors("write", name):
-            obstore.put(self._store, name, data, use_multipart=False)
+            self._store.put(name, data, use_multipart=False)
 
     def delete(self, name: str) -> None:
-        import obstore
-
         with self._translate_errors("delete", name), contextlib.suppress(FileNotFoundError):
-            obstore.delete(self._store, name)
+            self._store.delete(name)
 
     def _translate_errors(self, verb: str, name: str) -> contextlib.AbstractContextManager[None]:
         from obstore.exceptions import BaseError
 
-        return _translate_errors(self._url, verb, name, BaseError)
+        return _translate_errors(self.url, verb, name, BaseError)
 
 
 @contextlib.contextmanager
@@ -166,17 +153,13 @@ class DirectoryStore:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._url = directory.as_uri()
+        self.url = directory.as_uri()
         self._directory = directory
         self._count = itertools.count()
         self._has_existed = False
 
-    @property
-    def url(self) -> str:
-        return self._url
-
     def names(self, prefix: str = "") -> list[ObjectInfo]:
-        with _translate_errors(self._url, "list", prefix):
+        with _translate_errors(self.url, "list", prefix):
             self._has_existed = self._has_existed or self._directory.is_dir()
             return sorted(self._list_objects(self._locate(prefix)))
 
@@ -194,7 +177,7 @@ class DirectoryStore:
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         if not self._directory.is_dir():
             raise ObjectMissingError(f"{self.url} has no object {name}: the directory does not exist")
-        with _translate_errors(self._url, "read", name), self._locate(name).open("rb") as file:
+        with _translate_errors(self.url, "read", name), self._locate(name).open("rb") as file:
             available_bytes = os.fstat(file.fileno()).st_size - start
             if size is not None and available_bytes <= 0:  # as in other stores
                 raise ValueError(f"it ends before the offset {start}")
@@ -203,11 +186,11 @@ class DirectoryStore:
 
     def delete(self, name: str) -> None:
         if self._directory.is_dir():
-            with _translate_errors(self._url, "delete", name):
+            with _translate_errors(self.url, "delete", name):
                 self._locate(name).unlink(missing_ok=True)
 
     def create(self, name: str, data: bytes) -> bool:
-        with _translate_errors(self._url, "write", name), self._write_temporary(name, data) as (temporary, path):
+        with _translate_errors(self.url, "write", name), self._write_temporary(name, data) as (temporary, path):
             try:
                 os.link(temporary, path)
             except FileExistsError:
@@ -216,7 +199,7 @@ class DirectoryStore:
             return True
 
     def replace(self, name: str, data: bytes) -> None:
-        with _translate_errors(self._url, "write", name), self._write_temporary(name, data) as (temporary, path):
+        with _translate_errors(self.url, "write", name), self._write_temporary(name, data) as (temporary, path):
             temporary.replace(path)
             platform.sync_path(path.parent)
 
@@ -231,7 +214,7 @@ class DirectoryStore:
         path = self._locate(name)
         for missing in reversed([parent for parent in path.parents if not parent.exists()]):
             if missing == self._directory and self._has_existed:
-                raise StoreError(f"{self._url}: the directory is gone; mount it again, or create it if it is lost")
+                raise StoreError(f"{self.url}: the directory is gone; mount it again, or create it if it is lost")
             missing.mkdir(exist_ok=True, mode=0o700)
             platform.sync_path(missing.parent)
         self._has_existed = True
@@ -294,10 +277,7 @@ class PrefixedStore:
     def __init__(self, store: Store, directory: str) -> None:
         self._store = store
         self._directory = directory.rstrip("/") + "/"
-
-    @property
-    def url(self) -> str:
-        return self._store.url
+        self.url = store.url
 
     def names(self, prefix: str = "") -> list[ObjectInfo]:
         objects = self._store.names(self._directory + prefix)
