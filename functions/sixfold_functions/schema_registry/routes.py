@@ -31,11 +31,6 @@ from sixfold_functions.schema_registry.topics import SCHEMA_BYTES_MAX, TOPIC
 T = TypeVar("T")
 
 
-def paginate(items: Sequence[T], offset: int, limit: int) -> list[T]:
-    """Returns at most `limit` items from `offset` on. A negative limit means no limit."""
-    return list(items[offset : offset + limit] if limit >= 0 else items[offset:])
-
-
 def list_subjects(state: RegistryState, prefix: str, *, deleted: bool, deleted_only: bool) -> list[str]:
     """Returns the names of the subjects that start with `prefix`.
 
@@ -44,20 +39,6 @@ def list_subjects(state: RegistryState, prefix: str, *, deleted: bool, deleted_o
     active = set(state.names())
     names = [name for name in state.names(deleted=deleted or deleted_only) if not deleted_only or name not in active]
     return [name for name in names if name.startswith(prefix)]
-
-
-def list_versions(state: RegistryState, subject: str, *, deleted: bool, deleted_only: bool) -> list[int]:
-    """Returns the version numbers of a subject. Raises RejectedError if there are none.
-
-    With `deleted`, includes soft-deleted versions. With `deleted_only`, returns only these.
-    """
-    subject_versions = state.versions(subject, deleted=deleted or deleted_only)
-    numbers = [
-        subject_version.version for subject_version in subject_versions if subject_version.deleted or not deleted_only
-    ]
-    if not numbers:
-        raise errors.subject_not_found_error(subject)
-    return numbers
 
 
 def format_version(state: RegistryState, subject: str, subject_version: SubjectVersion) -> dict[str, Any]:
@@ -69,21 +50,6 @@ def format_version(state: RegistryState, subject: str, subject_version: SubjectV
         **format_schema(schema),
         **({"deleted": True} if subject_version.deleted else {}),
     }
-
-
-def look_up_version(
-    state: RegistryState, subject: str, candidate: subject_rules.RegisterRequest, *, deleted: bool
-) -> dict[str, Any]:
-    """Returns the response for the version of a subject that has the schema `candidate`.
-
-    Raises RejectedError if there is none.
-    """
-    if not state.versions(subject, deleted=deleted):
-        raise errors.subject_not_found_error(subject)
-    subject_version = subject_rules.find(state, subject, candidate, deleted=deleted)
-    if subject_version is None:
-        raise errors.schema_not_found_error()
-    return format_version(state, subject, subject_version)
 
 
 def get_by_id(state: RegistryState, schema_id: str) -> SchemaRegistered:
@@ -112,57 +78,6 @@ def format_schema(registered: SchemaRegistered) -> dict[str, Any]:
         "schema": registered.schema,
         **({"references": registered.references} if registered.references else {}),
     }
-
-
-def list_all_versions(state: RegistryState, prefix: str, *, deleted: bool, latest: bool) -> list[dict[str, Any]]:
-    """Returns all versions of the subjects that start with `prefix`; with `latest`, only the latest of each."""
-    versions = []
-    for name in list_subjects(state, prefix, deleted=deleted, deleted_only=False):
-        numbers = state.versions(name, deleted=deleted)
-        versions += [
-            format_version(state, name, subject_version) for subject_version in (numbers[-1:] if latest else numbers)
-        ]
-    return versions
-
-
-def check_compatibility(
-    state: RegistryState,
-    subject: str,
-    candidate: subject_rules.RegisterRequest,
-    against: Sequence[SubjectVersion] | None,
-    *,
-    verbose: bool,
-) -> dict[str, Any]:
-    """Returns whether the schema `candidate` is compatible as the next version of a subject.
-
-    `against` has the versions to compare it with; if it is None, the compatibility level determines them. With
-    `verbose`, the response also has the reasons if it is not compatible.
-    """
-    violations = subject_rules.find_violations(state, subject, candidate, against)
-    return {
-        "is_compatible": not violations,
-        **({"messages": violations} if verbose else {}),
-    }
-
-
-def get_level(state: RegistryState, subject: str, *, default: bool) -> dict[str, Any]:
-    """Returns the compatibility level that is set for a subject.
-
-    If none is set, raises RejectedError, or returns the global level if `default` is true.
-    """
-    if subject != GLOBAL and not default and not subject_rules.get_own_setting(state, subject, "compatibility"):
-        raise errors.no_compatibility_error(subject)
-    return {"compatibilityLevel": state.resolve_level(subject).value}
-
-
-def get_mode(state: RegistryState, subject: str, *, default: bool) -> dict[str, Any]:
-    """Returns the mode that is set for a subject.
-
-    If none is set, raises RejectedError, or returns the global mode if `default` is true.
-    """
-    if subject != GLOBAL and not default and not subject_rules.get_own_setting(state, subject, "mode"):
-        raise errors.no_mode_error(subject)
-    return {"mode": state.mode(subject)}
 
 
 # Requests and responses.
@@ -199,6 +114,12 @@ class ApiRequest:
         except ValueError:
             raise RejectedError(400, f"{name}: expected a number, found {text!r}") from None
 
+    def paginate(self, items: Sequence[T]) -> list[T]:
+        """Returns the items that the query parameters `offset` and `limit` select. A negative limit means no limit."""
+        offset = max(0, self.get_number("offset", 0))
+        limit = self.get_number("limit", -1)
+        return list(items[offset : offset + limit] if limit >= 0 else items[offset:])
+
 
 Handler = Callable[[ApiRequest], Awaitable[Any]]
 
@@ -216,6 +137,15 @@ def create_endpoint(handlers: Mapping[str, Handler]) -> Callable[[Request], Awai
         except RejectedError as rejected:
             return _build_response({"error_code": rejected.code, "message": str(rejected)}, rejected.status)
         return body if isinstance(body, Response) else _build_response(body, 200)
+
+    return handle
+
+
+def _respond_with(body: Any) -> Handler:
+    """Returns the handler of a request whose response is always `body`."""
+
+    async def handle(_request: ApiRequest) -> Any:
+        return body
 
     return handle
 
@@ -268,7 +198,7 @@ class _Api:
         """Returns the handlers by path and method."""
         subject = "/subjects/{subject:path}"
         return {
-            "/": {"GET": self.root},
+            "/": {"GET": _respond_with({})},
             "/subjects": {"GET": self.list_subjects},
             f"{subject}/versions/{{version}}/schema": {"GET": self.get_version_schema},
             f"{subject}/versions/{{version}}/referencedby": {"GET": self.list_referenced_by},
@@ -276,15 +206,15 @@ class _Api:
             f"{subject}/versions": {"GET": self.versions, "POST": self.register},
             subject: {"POST": self.lookup, "DELETE": self.delete_subject},
             "/schemas": {"GET": self.schemas},
-            "/schemas/types": {"GET": self.types},
+            "/schemas/types": {"GET": _respond_with(subject_rules.SCHEMA_TYPES)},
             "/schemas/ids/{id}": {"GET": self.get_schema},
             "/schemas/ids/{id}/schema": {"GET": self.get_schema_text},
             "/schemas/ids/{id}/subjects": {"GET": self.list_schema_subjects},
             "/schemas/ids/{id}/versions": {"GET": self.list_schema_versions},
             "/schemas/guids/{guid}": {"GET": self.get_schema_by_guid},
             "/schemas/guids/{guid}/ids": {"GET": self.list_ids_by_guid},
-            f"/compatibility{subject}/versions/{{version}}": {"POST": self.check_against_version},
-            f"/compatibility{subject}/versions": {"POST": self.check_against_subject},
+            f"/compatibility{subject}/versions/{{version}}": {"POST": self.check_compatibility},
+            f"/compatibility{subject}/versions": {"POST": self.check_compatibility},
             "/config": {"GET": self.get_compatibility_level, "PUT": self.set_level, "DELETE": self.unset_level},
             "/config/{subject:path}": {
                 "GET": self.get_compatibility_level,
@@ -293,25 +223,14 @@ class _Api:
             },
             "/mode": {"GET": self.mode, "PUT": self.set_mode, "DELETE": self.unset_mode},
             "/mode/{subject:path}": {"GET": self.mode, "PUT": self.set_mode, "DELETE": self.unset_mode},
-            "/contexts": {"GET": self.list_contexts},
-            "/v1/metadata/id": {"GET": self.get_metadata_id},
-            "/v1/metadata/version": {"GET": self.get_metadata_version},
+            "/contexts": {"GET": _respond_with(["."])},
+            "/v1/metadata/id": {
+                "GET": _respond_with(
+                    {"id": "sixfold", "scope": {"path": [], "clusters": {"schema-registry-cluster": "sixfold"}}}
+                )
+            },
+            "/v1/metadata/version": {"GET": _respond_with({"version": API_VERSION, "commitId": ""})},
         }
-
-    async def root(self, _request: ApiRequest) -> Any:
-        return {}
-
-    async def types(self, _request: ApiRequest) -> Any:
-        return subject_rules.SCHEMA_TYPES
-
-    async def list_contexts(self, _request: ApiRequest) -> Any:
-        return ["."]
-
-    async def get_metadata_id(self, _request: ApiRequest) -> Any:
-        return {"id": "sixfold", "scope": {"path": [], "clusters": {"schema-registry-cluster": "sixfold"}}}
-
-    async def get_metadata_version(self, _request: ApiRequest) -> Any:
-        return {"version": API_VERSION, "commitId": ""}
 
     async def list_subjects(self, request: ApiRequest) -> Any:
         names = list_subjects(
@@ -320,16 +239,18 @@ class _Api:
             deleted=request.get_flag("deleted"),
             deleted_only=request.get_flag("deletedOnly", "deleted_only"),
         )
-        return paginate(names, max(0, request.get_number("offset", 0)), request.get_number("limit", -1))
+        return request.paginate(names)
 
     async def versions(self, request: ApiRequest) -> Any:
-        numbers = list_versions(
-            await self.store.read(),
-            request.get_path_param("subject"),
-            deleted=request.get_flag("deleted"),
-            deleted_only=request.get_flag("deletedOnly", "deleted_only"),
-        )
-        return paginate(numbers, max(0, request.get_number("offset", 0)), request.get_number("limit", -1))
+        """Lists the version numbers of a subject. `deleted` includes soft-deleted ones; `deletedOnly` lists only these."""
+        state = await self.store.read()
+        subject = request.get_path_param("subject")
+        deleted_only = request.get_flag("deletedOnly", "deleted_only")
+        versions = state.versions(subject, deleted=request.get_flag("deleted") or deleted_only)
+        numbers = [version.version for version in versions if version.deleted or not deleted_only]
+        if not numbers:
+            raise errors.subject_not_found_error(subject)
+        return request.paginate(numbers)
 
     async def version(self, request: ApiRequest) -> Any:
         state = await self.store.read()
@@ -356,9 +277,17 @@ class _Api:
         )
 
     async def lookup(self, request: ApiRequest) -> Any:
+        """Returns the version of a subject that has the request's schema."""
         state = await self.store.read()
         candidate = subject_rules.parse_schema(state, request.body)
-        return look_up_version(state, request.get_path_param("subject"), candidate, deleted=request.get_flag("deleted"))
+        subject = request.get_path_param("subject")
+        deleted = request.get_flag("deleted")
+        if not state.versions(subject, deleted=deleted):
+            raise errors.subject_not_found_error(subject)
+        subject_version = subject_rules.find(state, subject, candidate, deleted=deleted)
+        if subject_version is None:
+            raise errors.schema_not_found_error()
+        return format_version(state, subject, subject_version)
 
     async def delete_subject(self, request: ApiRequest) -> Any:
         subject = request.get_path_param("subject")
@@ -376,13 +305,16 @@ class _Api:
         )
 
     async def schemas(self, request: ApiRequest) -> Any:
-        versions = list_all_versions(
-            await self.store.read(),
-            request.get_text("subjectPrefix").removeprefix(":*:"),
-            deleted=request.get_flag("deleted"),
-            latest=request.get_flag("latestOnly"),
-        )
-        return paginate(versions, max(0, request.get_number("offset", 0)), request.get_number("limit", -1))
+        """Lists all versions of the subjects with a prefix; with `latestOnly`, only the latest of each."""
+        state = await self.store.read()
+        prefix = request.get_text("subjectPrefix").removeprefix(":*:")
+        deleted = request.get_flag("deleted")
+        responses = []
+        for name in list_subjects(state, prefix, deleted=deleted, deleted_only=False):
+            versions = state.versions(name, deleted=deleted)
+            selected = versions[-1:] if request.get_flag("latestOnly") else versions
+            responses += [format_version(state, name, version) for version in selected]
+        return request.paginate(responses)
 
     async def get_schema(self, request: ApiRequest) -> Any:
         return format_schema(get_by_id(await self.store.read(), request.get_path_param("id")))
@@ -407,24 +339,27 @@ class _Api:
         registered = get_by_guid(await self.store.read(), request.get_path_param("guid"))
         return [{"context": ".", "id": registered.schema_id}]
 
-    async def check_against_version(self, request: ApiRequest) -> Any:
+    async def check_compatibility(self, request: ApiRequest) -> Any:
+        """Returns whether a schema is compatible as the next version of a subject; with `verbose`, also why not.
+
+        Without a version in the path, the compatibility level determines the versions to compare it with.
+        """
         state = await self.store.read()
         candidate = subject_rules.parse_schema(state, request.body)
         subject = request.get_path_param("subject")
-        against = [subject_rules.get_version(state, subject, request.get_path_param("version"))]
-        return check_compatibility(state, subject, candidate, against, verbose=request.get_flag("verbose"))
-
-    async def check_against_subject(self, request: ApiRequest) -> Any:
-        state = await self.store.read()
-        candidate = subject_rules.parse_schema(state, request.body)
-        return check_compatibility(
-            state, request.get_path_param("subject"), candidate, None, verbose=request.get_flag("verbose")
-        )
+        version = request.get_path_param("version")
+        against = [subject_rules.get_version(state, subject, version)] if version else None
+        violations = subject_rules.find_violations(state, subject, candidate, against)
+        return {"is_compatible": not violations, **({"messages": violations} if request.get_flag("verbose") else {})}
 
     async def get_compatibility_level(self, request: ApiRequest) -> Any:
-        return get_level(
-            await self.store.read(), request.get_path_param("subject"), default=request.get_flag("defaultToGlobal")
-        )
+        """Returns the compatibility level of a subject. If it has none, `defaultToGlobal` selects the global one."""
+        state = await self.store.read()
+        subject = request.get_path_param("subject")
+        needs_own = subject != GLOBAL and not request.get_flag("defaultToGlobal")
+        if needs_own and not subject_rules.get_own_setting(state, subject, "compatibility"):
+            raise errors.no_compatibility_error(subject)
+        return {"compatibilityLevel": state.resolve_level(subject).value}
 
     async def set_level(self, request: ApiRequest) -> Any:
         subject_rules.check_settings(request.body, _NO_OTHER_SETTINGS)
@@ -437,9 +372,13 @@ class _Api:
         return await self.store.write(lambda state, now: subject_rules.unset_level(state, subject, now))
 
     async def mode(self, request: ApiRequest) -> Any:
-        return get_mode(
-            await self.store.read(), request.get_path_param("subject"), default=request.get_flag("defaultToGlobal")
-        )
+        """Returns the mode of a subject. If it has none, `defaultToGlobal` selects the global one."""
+        state = await self.store.read()
+        subject = request.get_path_param("subject")
+        needs_own = subject != GLOBAL and not request.get_flag("defaultToGlobal")
+        if needs_own and not subject_rules.get_own_setting(state, subject, "mode"):
+            raise errors.no_mode_error(subject)
+        return {"mode": state.mode(subject)}
 
     async def set_mode(self, request: ApiRequest) -> Any:
         subject = request.get_path_param("subject") or GLOBAL
