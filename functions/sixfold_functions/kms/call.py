@@ -124,3 +124,9 @@ class Outcome:
     changes: Sequence[Change] = ()
     source_arn: str = ""
     """For ReEncrypt, the ARN of the key that decrypted the input."""
+
+
+def build_outcome(key: KeyChanged, **members: Any) -> Outcome:
+    """Returns the result of an operation that has used `key`. Its response has `members`, and the ARN as `KeyId`."""
+    arn = key_store.format_key_arn(key)
+    return Outcome({**members, "KeyId": arn}, arn)

@@ -8,7 +8,7 @@ from typing import Any
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_material, key_store, key_types
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext, encryption_context
 from sixfold_functions.kms.crypto.ciphertext import InvalidBlobError, parse
 from sixfold_functions.kms.errors import validation_error
@@ -25,7 +25,7 @@ def encrypt(call: Call) -> Outcome:
     algorithm = authorization.check_algorithm(key, call.get("EncryptionAlgorithm") or key_types.SYMMETRIC)
     sealed = _encrypt(call, key, algorithm, call.get("Plaintext", b""), _get_context(call, key))
     authorization.check_dry_run(call)
-    return _build_outcome(key, CiphertextBlob=sealed, EncryptionAlgorithm=algorithm)
+    return build_outcome(key, CiphertextBlob=sealed, EncryptionAlgorithm=algorithm)
 
 
 def decrypt(call: Call) -> Outcome:
@@ -35,7 +35,7 @@ def decrypt(call: Call) -> Outcome:
     """
     key, plaintext, algorithm = decrypt_blob(call, "Decrypt", "KeyId", "EncryptionAlgorithm", "EncryptionContext")
     authorization.check_dry_run(call)
-    return _build_outcome(
+    return build_outcome(
         key,
         Plaintext=plaintext,
         EncryptionAlgorithm=algorithm,
@@ -187,8 +187,8 @@ def generate_data_key(call: Call) -> Outcome:
     sealed = _encrypt(call, key, key_types.SYMMETRIC, plaintext, context)
     authorization.check_dry_run(call)
     if call.operation.endswith("WithoutPlaintext"):
-        return _build_outcome(key, CiphertextBlob=sealed, **_format_current_material_field(key))
-    return _build_outcome(key, CiphertextBlob=sealed, Plaintext=plaintext, **_format_current_material_field(key))
+        return build_outcome(key, CiphertextBlob=sealed, **_format_current_material_field(key))
+    return build_outcome(key, CiphertextBlob=sealed, Plaintext=plaintext, **_format_current_material_field(key))
 
 
 def _out_of_bounds_error(size: int) -> AwsError:
@@ -208,11 +208,6 @@ def generate_random(call: Call) -> Outcome:
     if call.get("CustomKeyStoreId"):
         raise custom_key_stores.not_found_error()
     return Outcome({"Plaintext": call.service.entropy(size)})
-
-
-def _build_outcome(key: KeyChanged, **result: Any) -> Outcome:
-    arn = key_store.format_key_arn(key)
-    return Outcome({**result, "KeyId": arn}, arn)
 
 
 def _get_context(call: Call, key: KeyChanged) -> Mapping[str, str]:
@@ -268,16 +263,14 @@ def generate_pair(call: Call) -> Outcome:
     material = key_material.unwrap_material(call, key)
     authorization.check_dry_run(call)
     private = call.service.generate(spec)
-    arn = key_store.format_key_arn(key)
     response: dict[str, Any] = {
         "PrivateKeyCiphertextBlob": ciphertext.seal(
             material, bytes.fromhex(key.current_version), private, context, call.service.entropy
         ),
         "PublicKey": asymmetric.derive_public_key(private),
-        "KeyId": arn,
         "KeyPairSpec": spec,
         **_format_current_material_field(key),
     }
     if not call.operation.endswith("WithoutPlaintext"):
         response["PrivateKeyPlaintext"] = private
-    return Outcome(response, arn)
+    return build_outcome(key, **response)

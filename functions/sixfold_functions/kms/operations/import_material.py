@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types, multi_region
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.key_store import MaterialInfo
@@ -134,13 +134,12 @@ def get_parameters(call: Call) -> Outcome:
     private = service.generate(spec)
     until_ms = service.now_ms + TOKEN_MS
     parameters = ImportParameters(algorithm, until_ms, private)
-    response = {
-        "KeyId": arn,
-        "ImportToken": create_token(service.domain, arn, parameters, service.entropy),
-        "PublicKey": asymmetric.derive_public_key(private),
-        "ParametersValidTo": keys.to_datetime(until_ms),
-    }
-    return Outcome(response, arn)
+    return build_outcome(
+        key,
+        ImportToken=create_token(service.domain, arn, parameters, service.entropy),
+        PublicKey=asymmetric.derive_public_key(private),
+        ParametersValidTo=keys.to_datetime(until_ms),
+    )
 
 
 def import_material(call: Call) -> Outcome:

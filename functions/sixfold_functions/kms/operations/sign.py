@@ -6,7 +6,7 @@ import hmac
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.kms import authorization, key_material, key_store, key_types
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.errors import validation_error
 
@@ -23,9 +23,7 @@ def derive_shared_secret(call: Call) -> Outcome:
     except asymmetric.InvalidInputError as error:
         raise validation_error(str(error)) from error
     authorization.check_dry_run(call)
-    arn = key_store.format_key_arn(key)
-    response = {"KeyId": arn, "SharedSecret": secret, "KeyAgreementAlgorithm": algorithm, "KeyOrigin": key.origin}
-    return Outcome(response, arn)
+    return build_outcome(key, SharedSecret=secret, KeyAgreementAlgorithm=algorithm, KeyOrigin=key.origin)
 
 
 def encapsulate(call: Call) -> Outcome:
@@ -34,14 +32,7 @@ def encapsulate(call: Call) -> Outcome:
     algorithm = authorization.check_algorithm(key, call.get("EncapsulationAlgorithm") or "")
     authorization.check_dry_run(call)
     secret, sealed = asymmetric.encapsulate(key.public_key)
-    arn = key_store.format_key_arn(key)
-    response = {
-        "KeyId": arn,
-        "SharedSecret": secret,
-        "SharedSecretCiphertextBlob": sealed,
-        "EncapsulationAlgorithm": algorithm,
-    }
-    return Outcome(response, arn)
+    return build_outcome(key, SharedSecret=secret, SharedSecretCiphertextBlob=sealed, EncapsulationAlgorithm=algorithm)
 
 
 def decapsulate(call: Call) -> Outcome:
@@ -57,8 +48,7 @@ def decapsulate(call: Call) -> Outcome:
     except asymmetric.DecryptionError:
         raise AwsError("InvalidCiphertextException") from None
     authorization.check_dry_run(call)
-    arn = key_store.format_key_arn(key)
-    return Outcome({"KeyId": arn, "SharedSecret": secret, "EncapsulationAlgorithm": algorithm}, arn)
+    return build_outcome(key, SharedSecret=secret, EncapsulationAlgorithm=algorithm)
 
 
 def sign(call: Call) -> Outcome:
@@ -71,8 +61,7 @@ def sign(call: Call) -> Outcome:
     except asymmetric.InvalidInputError as error:
         raise validation_error(str(error)) from error
     authorization.check_dry_run(call)
-    arn = key_store.format_key_arn(key)
-    return Outcome({"KeyId": arn, "Signature": signature, "SigningAlgorithm": algorithm}, arn)
+    return build_outcome(key, Signature=signature, SigningAlgorithm=algorithm)
 
 
 def verify(call: Call) -> Outcome:
@@ -88,8 +77,7 @@ def verify(call: Call) -> Outcome:
     if not valid:
         raise AwsError("KMSInvalidSignatureException")
     authorization.check_dry_run(call)
-    arn = key_store.format_key_arn(key)
-    return Outcome({"KeyId": arn, "SignatureValid": True, "SigningAlgorithm": algorithm}, arn)
+    return build_outcome(key, SignatureValid=True, SigningAlgorithm=algorithm)
 
 
 def generate_mac(call: Call) -> Outcome:
@@ -98,8 +86,7 @@ def generate_mac(call: Call) -> Outcome:
     algorithm = authorization.check_algorithm(key, call.get("MacAlgorithm") or "")
     code = asymmetric.compute_mac(key_material.unwrap_material(call, key), algorithm, call.get("Message", b""))
     authorization.check_dry_run(call)
-    arn = key_store.format_key_arn(key)
-    return Outcome({"KeyId": arn, "Mac": code, "MacAlgorithm": algorithm}, arn)
+    return build_outcome(key, Mac=code, MacAlgorithm=algorithm)
 
 
 def verify_mac(call: Call) -> Outcome:
@@ -110,8 +97,7 @@ def verify_mac(call: Call) -> Outcome:
     if not hmac.compare_digest(code, call.get("Mac", b"")):
         raise AwsError("KMSInvalidMacException")
     authorization.check_dry_run(call)
-    arn = key_store.format_key_arn(key)
-    return Outcome({"KeyId": arn, "MacValid": True, "MacAlgorithm": algorithm}, arn)
+    return build_outcome(key, MacValid=True, MacAlgorithm=algorithm)
 
 
 def get_public_key(call: Call) -> Outcome:
@@ -122,13 +108,12 @@ def get_public_key(call: Call) -> Outcome:
             "UnsupportedOperationException",
             f"{key_store.format_key_arn(key)} is not an asymmetric key, so it has no public key.",
         )
-    arn = key_store.format_key_arn(key)
-    response = {
-        "KeyId": arn,
-        "PublicKey": key.public_key,
-        "CustomerMasterKeySpec": key.spec,
-        "KeySpec": key.spec,
-        "KeyUsage": key.usage,
-    }
-    response[key_types.MEMBERS[key.usage]] = list(key_types.SPECS[key.spec].usages[key.usage])
-    return Outcome(response, arn)
+    algorithms = {key_types.MEMBERS[key.usage]: list(key_types.SPECS[key.spec].usages[key.usage])}
+    return build_outcome(
+        key,
+        PublicKey=key.public_key,
+        CustomerMasterKeySpec=key.spec,
+        KeySpec=key.spec,
+        KeyUsage=key.usage,
+        **algorithms,
+    )
