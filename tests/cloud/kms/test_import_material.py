@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives import hashes, keywrap, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from tests.cloud.kms.test_operations import DAY_MS, DOMAIN, NOW_MS, Kms
 
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
@@ -203,6 +204,5 @@ def test_recorded_import_cannot_be_decrypted_after_its_domain_key_is_destroyed()
     later = DOMAIN._replace(key=b"e" * 32, epoch=2)
     with pytest.raises(ciphertext.InvalidBlobError):
         key_store.unwrap(later, stored_key, stored_key.current_version)
-    with pytest.raises(import_material.TokenError) as caught:
+    with pytest.raises(AwsError, match="ExpiredImportTokenException"):
         import_material.decrypt_token(later, arn, recorded["ImportToken"], NOW_MS)
-    assert caught.value.expired

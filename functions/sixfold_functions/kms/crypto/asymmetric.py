@@ -19,6 +19,8 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, mldsa, mlkem, padding, rsa, utils
 
+from sixfold_functions.kms.errors import incorrect_material_error, invalid_ciphertext_error, validation_error
+
 LOADED_MAX = 256
 """Number of loaded private keys in the cache. An RSA key of 4,096 bits needs about 10 KB."""
 MU_BYTES = 64
@@ -46,14 +48,6 @@ _HASHES: Mapping[str, hashes.HashAlgorithm] = {
 }
 
 
-class InvalidInputError(ValueError):
-    """The input is not valid for the key or the algorithm, for example a digest of the wrong length."""
-
-
-class DecryptionError(ValueError):
-    """Decryption failed. No reason is given, so that an attacker learns nothing."""
-
-
 def generate(spec: str) -> bytes:
     """Generates a private key (PKCS#8). RSA keys take 50 ms to 1 s, so do not call it in an event loop."""
     if spec.startswith("RSA_"):
@@ -74,14 +68,14 @@ def encode_private_key(key: Any) -> bytes:
 
 
 def validate_private_key(private: bytes) -> tuple[str, bytes]:
-    """Validates an imported private key. Returns (key spec, PKCS#8 bytes). Raises InvalidInputError.
+    """Validates an imported private key. Returns (key spec, PKCS#8 bytes). Raises AwsError.
 
     For RSA keys, this takes up to a second, so do not call it in an event loop.
     """
     try:
         key: Any = serialization.load_der_private_key(private, None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise InvalidInputError("expected an unencrypted private key in PKCS #8 (DER)") from error
+        raise incorrect_material_error("expected an unencrypted private key in PKCS #8 (DER)") from error
     if isinstance(key, rsa.RSAPrivateKey):
         return f"RSA_{key.key_size}", encode_private_key(key)
     if isinstance(key, ec.EllipticCurvePrivateKey):
@@ -89,7 +83,7 @@ def validate_private_key(private: bytes) -> tuple[str, bytes]:
     else:
         specs = [spec for spec, kind in _KEY_CLASSES.items() if isinstance(key, kind)]
     if not specs:
-        raise InvalidInputError("the type of the private key is not supported")
+        raise incorrect_material_error("the type of the private key is not supported")
     return specs[0], encode_private_key(key)
 
 
@@ -126,7 +120,7 @@ class PrivateKeyCache:
 
 
 def sign(key: Any, algorithm: str, message: bytes, kind: str) -> bytes:
-    """Signs `message` with the private key `key`. Raises InvalidInputError.
+    """Signs `message` with the private key `key`. Raises AwsError.
 
     `kind` says what `message` holds: the message itself ("RAW"), its hash ("DIGEST"), or the hash that ML-DSA calls the
     message representative ("EXTERNAL_MU").
@@ -145,7 +139,7 @@ def sign(key: Any, algorithm: str, message: bytes, kind: str) -> bytes:
 
 
 def verify(public: bytes, algorithm: str, message: bytes, kind: str, signature: bytes) -> bool:
-    """Returns whether a signature is valid. Raises InvalidInputError."""
+    """Returns whether a signature is valid. Raises AwsError."""
     key: Any = serialization.load_der_public_key(public)
     try:
         if algorithm == "ML_DSA_SHAKE_256":
@@ -171,12 +165,12 @@ def verify(public: bytes, algorithm: str, message: bytes, kind: str, signature: 
 
 def _check_kind(algorithm: str, kind: str, kinds: tuple[str, ...]) -> None:
     if kind not in kinds:
-        raise InvalidInputError(f"Message type {kind} is incompatible with algorithm {algorithm}.")
+        raise validation_error(f"Message type {kind} is incompatible with algorithm {algorithm}.")
 
 
 def _check_size(algorithm: str, message: bytes, size: int) -> bytes:
     if len(message) != size:
-        raise InvalidInputError(f"Digest is invalid length for algorithm {algorithm}.")
+        raise validation_error(f"Digest is invalid length for algorithm {algorithm}.")
     return message
 
 
@@ -197,23 +191,23 @@ def _select_scheme(
 
 
 def encrypt(public: bytes, spec: str, algorithm: str, plaintext: bytes) -> bytes:
-    """Encrypts with RSAES-OAEP. Raises InvalidInputError if `plaintext` is too long for the key."""
+    """Encrypts with RSAES-OAEP. Raises AwsError if `plaintext` is too long for the key."""
     key: Any = serialization.load_der_public_key(public)
     scheme = _build_oaep_padding(algorithm)
     size_max = key.key_size // 8 - 2 * scheme.algorithm.digest_size - 2
     if len(plaintext) > size_max:
-        raise InvalidInputError(
+        raise validation_error(
             f"Algorithm {algorithm} and key spec {spec} cannot encrypt data larger than {size_max} bytes."
         )
     return bytes(key.encrypt(plaintext, scheme))
 
 
 def decrypt(key: Any, algorithm: str, ciphertext: bytes) -> bytes:
-    """Decrypts an RSA-OAEP ciphertext with the private key `key`. Raises DecryptionError if the decryption fails."""
+    """Decrypts an RSA-OAEP ciphertext with the private key `key`. Raises AwsError if the decryption fails."""
     try:
         return bytes(key.decrypt(ciphertext, _build_oaep_padding(algorithm)))
     except ValueError:
-        raise DecryptionError from None
+        raise invalid_ciphertext_error() from None
 
 
 def _build_oaep_padding(algorithm: str) -> padding.OAEP:
@@ -222,13 +216,13 @@ def _build_oaep_padding(algorithm: str) -> padding.OAEP:
 
 
 def derive_shared_secret(key: ec.EllipticCurvePrivateKey, public: bytes) -> bytes:
-    """Returns the ECDH shared secret of a private and a public key. Raises InvalidInputError if the curves differ."""
+    """Returns the ECDH shared secret of a private and a public key. Raises AwsError if the curves differ."""
     try:
         other = serialization.load_der_public_key(public)
     except (ValueError, UnsupportedAlgorithm):
         other = None
     if not isinstance(other, ec.EllipticCurvePublicKey) or other.curve.name != key.curve.name:
-        raise InvalidInputError(f"PublicKey: expected a DER public key on the key's own curve, {key.curve.name}.")
+        raise validation_error(f"PublicKey: expected a DER public key on the key's own curve, {key.curve.name}.")
     return key.exchange(ec.ECDH(), other)
 
 
@@ -240,14 +234,14 @@ def encapsulate(public: bytes) -> tuple[bytes, bytes]:
 
 
 def decapsulate(key: Any, ciphertext: bytes) -> bytes:
-    """Returns the ML-KEM shared secret in `ciphertext`. Raises DecryptionError if the ciphertext has the wrong length.
+    """Returns the ML-KEM shared secret in `ciphertext`. Raises AwsError if the ciphertext has the wrong length.
 
     Any other invalid ciphertext results in a random-looking secret (implicit rejection).
     """
     try:
         return bytes(key.decapsulate(ciphertext))
     except ValueError:
-        raise DecryptionError from None
+        raise invalid_ciphertext_error() from None
 
 
 # HMAC keys. Source: AWS KMS Developer Guide, "HMAC keys in AWS KMS".

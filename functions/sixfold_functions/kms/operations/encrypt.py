@@ -11,7 +11,7 @@ from sixfold_functions.kms import authorization, key_material, key_store, key_ty
 from sixfold_functions.kms.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext, encryption_context
 from sixfold_functions.kms.crypto.ciphertext import InvalidBlobError, parse
-from sixfold_functions.kms.errors import validation_error
+from sixfold_functions.kms.errors import invalid_ciphertext_error, validation_error
 from sixfold_functions.kms.operations import custom_key_stores, keys
 
 DATA_KEY_BYTES_MAX = 1024
@@ -82,15 +82,12 @@ def decrypt_blob(
         key = authorization.get_usable_key(call, key_types.ENCRYPT, key_ref=key_ref, action=action)
         algorithm = authorization.check_algorithm(key, call.get(algorithm_name) or key_types.SYMMETRIC)
         _get_context(call, key)  # rejects a context, to which the ciphertext cannot be bound
-        try:
-            private = call.service.loader.load(key_material.unwrap_material(call, key))
-            return key, asymmetric.decrypt(private, algorithm, ciphertext), algorithm
-        except asymmetric.DecryptionError:
-            raise AwsError("InvalidCiphertextException") from None
+        private = call.service.loader.load(key_material.unwrap_material(call, key))
+        return key, asymmetric.decrypt(private, algorithm, ciphertext), algorithm
     try:
         header, _ = parse(ciphertext)
     except InvalidBlobError:
-        raise AwsError("InvalidCiphertextException") from None
+        raise invalid_ciphertext_error() from None
     owner = call.region.find_by_version(header.version_id)
     if owner is None and any(
         region.find_by_version(header.version_id) for region in call.service.key_store.list_regions()
@@ -105,7 +102,7 @@ def decrypt_blob(
                 "The key ID in the request does not identify a CMK that can perform this operation.",
             )
     if owner is None:
-        raise AwsError("InvalidCiphertextException")
+        raise invalid_ciphertext_error()
     key = authorization.authorize(call, authorization.find(call, key_ref or owner.key_id), action)
     authorization.check_state(call.operation, key)
     authorization.check_usage(call.operation, key, key_types.ENCRYPT)
@@ -113,7 +110,7 @@ def decrypt_blob(
     try:
         plaintext = cipher.unseal(ciphertext, call.get(context_name) or {})
     except InvalidBlobError:
-        raise AwsError("InvalidCiphertextException") from None
+        raise invalid_ciphertext_error() from None
     return key, plaintext, key_types.SYMMETRIC
 
 
@@ -236,10 +233,7 @@ def _encrypt(call: Call, key: KeyChanged, algorithm: str, plaintext: bytes, cont
     if not 0 < len(plaintext) <= PLAINTEXT_BYTES_MAX:
         raise validation_error(f"plaintext: expected 1 to {PLAINTEXT_BYTES_MAX} bytes, found {len(plaintext)}")
     if algorithm != key_types.SYMMETRIC:
-        try:
-            return asymmetric.encrypt(key.public_key, key.spec, algorithm, plaintext)
-        except asymmetric.InvalidInputError as error:
-            raise validation_error(str(error)) from error
+        return asymmetric.encrypt(key.public_key, key.spec, algorithm, plaintext)
     version = bytes.fromhex(key.current_version)
     return key_material.get_cipher(call, key).seal(version, plaintext, context, call.service.entropy)
 

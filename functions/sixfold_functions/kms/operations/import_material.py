@@ -17,7 +17,7 @@ from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types, multi_region
 from sixfold_functions.kms.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
-from sixfold_functions.kms.errors import validation_error
+from sixfold_functions.kms.errors import incorrect_material_error, invalid_ciphertext_error, validation_error
 from sixfold_functions.kms.key_store import MaterialInfo
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.shared.root_key.file_format import DomainKeys
@@ -37,14 +37,6 @@ TOKEN_MS = 24 * 3600 * 1000
 AES_KEY_BYTES = 32
 
 
-class TokenError(ValueError):
-    """An import token is invalid, belongs to another key or has expired."""
-
-    def __init__(self, *, expired: bool) -> None:
-        super().__init__("the import token has expired" if expired else "the import token is not valid for this key")
-        self.expired = expired
-
-
 class ImportParameters(msgspec.Struct, frozen=True, array_like=True):
     """Content of an import token: the algorithm and private key that decrypt imported material, and the expiry."""
 
@@ -62,20 +54,27 @@ def create_token(domain: DomainKeys, arn: str, parameters: ImportParameters, ent
 
 
 def decrypt_token(domain: DomainKeys, arn: str, token: bytes, now_ms: int) -> ImportParameters:
-    """Decrypts an import token for the KMS key `arn`. Raises TokenError if it is invalid or has expired."""
+    """Decrypts an import token for the KMS key `arn`. Raises AwsError if it is invalid or has expired."""
     try:
         parameters = msgspec.msgpack.decode(
             key_store.unwrap_bytes(domain, token, _build_context(arn)), type=ImportParameters
         )
     except ciphertext.InvalidBlobError:
-        raise TokenError(expired=0 < key_store.parse_epoch(token) < min([domain.epoch, *domain.older])) from None
+        raise _token_error(expired=0 < key_store.parse_epoch(token) < min([domain.epoch, *domain.older])) from None
     if parameters.until_ms <= now_ms:
-        raise TokenError(expired=True)
+        raise _token_error(expired=True)
     return parameters
 
 
+def _token_error(*, expired: bool) -> AwsError:
+    advice = "call GetParametersForImport again"
+    if expired:
+        return AwsError("ExpiredImportTokenException", f"the import token has expired; {advice}")
+    return AwsError("InvalidImportTokenException", f"the import token is not valid for this key; {advice}")
+
+
 def unwrap_material(parameters: ImportParameters, loader: asymmetric.PrivateKeyCache, encrypted: bytes) -> bytes:
-    """Decrypts imported key material with the private key in `parameters`. Raises asymmetric.DecryptionError on failure."""
+    """Decrypts imported key material with the private key in `parameters`. Raises AwsError on failure."""
     private = loader.load(parameters.private)
     scheme, _, digest = parameters.algorithm.rpartition("_SHA_")
     if scheme == "RSAES_OAEP":
@@ -83,11 +82,11 @@ def unwrap_material(parameters: ImportParameters, loader: asymmetric.PrivateKeyC
     size = private.key_size // 8
     key = asymmetric.decrypt(private, f"RSAES_OAEP_SHA_{digest}", encrypted[:size])
     if len(key) != AES_KEY_BYTES:
-        raise asymmetric.DecryptionError
+        raise invalid_ciphertext_error()
     try:
         return keywrap.aes_key_unwrap_with_padding(key, encrypted[size:])
     except (keywrap.InvalidUnwrap, ValueError):
-        raise asymmetric.DecryptionError from None
+        raise invalid_ciphertext_error() from None
 
 
 def _build_context(arn: str) -> dict[str, str]:
@@ -189,32 +188,17 @@ def _decrypt_material(call: Call, key: KeyChanged) -> bytes:
     """Decrypts and validates the key material of an ImportKeyMaterial request. Raises AwsError."""
     service = call.service
     arn = key_store.format_key_arn(key)
-    try:
-        parameters = decrypt_token(service.domain, arn, call.get("ImportToken", b""), service.now_ms)
-        material = unwrap_material(parameters, service.loader, call.get("EncryptedKeyMaterial", b""))
-    except TokenError as error:
-        code = "ExpiredImportTokenException" if error.expired else "InvalidImportTokenException"
-        raise AwsError(code, f"{error}; call GetParametersForImport again") from error
-    except asymmetric.DecryptionError:
-        raise AwsError("InvalidCiphertextException") from None
+    parameters = decrypt_token(service.domain, arn, call.get("ImportToken", b""), service.now_ms)
+    material = unwrap_material(parameters, service.loader, call.get("EncryptedKeyMaterial", b""))
     if not key_types.SPECS[key.spec].asymmetric:
         size = ciphertext.KEY_BYTES if key.spec == key_types.SYMMETRIC else asymmetric.get_key_size_bytes(key.spec)
         if len(material) != size:
-            raise _incorrect_material_error(
-                f"expected {size} bytes for a key of spec {key.spec}, found {len(material)}"
-            )
+            raise incorrect_material_error(f"expected {size} bytes for a key of spec {key.spec}, found {len(material)}")
         return material
-    try:
-        spec, private = service.validate_private_key(material)
-    except asymmetric.InvalidInputError as error:
-        raise _incorrect_material_error(str(error)) from error
+    spec, private = service.validate_private_key(material)
     if spec != key.spec:
-        raise _incorrect_material_error(f"expected a private key of spec {key.spec}, found {spec}")
+        raise incorrect_material_error(f"expected a private key of spec {key.spec}, found {spec}")
     return private
-
-
-def _incorrect_material_error(message: str) -> AwsError:
-    return AwsError("IncorrectKeyMaterialException", f"The key material cannot be imported: {message}")
 
 
 def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
@@ -232,7 +216,7 @@ def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
     if is_new and material_id:
         raise validation_error(f"KeyMaterialId cannot be specified if ImportType is {NEW}")
     if material_id and material_id != keys.to_material_id(version):
-        raise _incorrect_material_error("it does not match KeyMaterialId")
+        raise incorrect_material_error("it does not match KeyMaterialId")
     if is_new == (version in key.version_metadata):
         raise AwsError(
             "IncorrectKeyMaterialException",

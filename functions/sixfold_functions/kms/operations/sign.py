@@ -8,7 +8,6 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.kms import authorization, key_material, key_store, key_types
 from sixfold_functions.kms.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric
-from sixfold_functions.kms.errors import validation_error
 
 # Shared secrets: key agreement (ECDH) and key encapsulation (ML-KEM, FIPS 203).
 
@@ -18,10 +17,7 @@ def derive_shared_secret(call: Call) -> Outcome:
     key = authorization.get_usable_key(call, key_types.AGREE)
     algorithm = authorization.check_algorithm(key, call.get("KeyAgreementAlgorithm") or "")
     private = call.service.loader.load(key_material.unwrap_material(call, key))
-    try:
-        secret = asymmetric.derive_shared_secret(private, call.get("PublicKey", b""))
-    except asymmetric.InvalidInputError as error:
-        raise validation_error(str(error)) from error
+    secret = asymmetric.derive_shared_secret(private, call.get("PublicKey", b""))
     authorization.check_dry_run(call)
     return build_outcome(key, SharedSecret=secret, KeyAgreementAlgorithm=algorithm, KeyOrigin=key.origin)
 
@@ -43,10 +39,7 @@ def decapsulate(call: Call) -> Outcome:
     key = authorization.get_usable_key(call, key_types.ENCAPSULATE)
     algorithm = authorization.check_algorithm(key, call.get("EncapsulationAlgorithm") or "")
     private = call.service.loader.load(key_material.unwrap_material(call, key))
-    try:
-        secret = asymmetric.decapsulate(private, call.get("SharedSecretCiphertextBlob", b""))
-    except asymmetric.DecryptionError:
-        raise AwsError("InvalidCiphertextException") from None
+    secret = asymmetric.decapsulate(private, call.get("SharedSecretCiphertextBlob", b""))
     authorization.check_dry_run(call)
     return build_outcome(key, SharedSecret=secret, EncapsulationAlgorithm=algorithm)
 
@@ -56,10 +49,7 @@ def sign(call: Call) -> Outcome:
     key = authorization.get_usable_key(call, key_types.SIGN)
     algorithm = authorization.check_algorithm(key, call.get("SigningAlgorithm") or "")
     private = call.service.loader.load(key_material.unwrap_material(call, key))
-    try:
-        signature = asymmetric.sign(private, algorithm, call.get("Message", b""), call.get("MessageType") or "RAW")
-    except asymmetric.InvalidInputError as error:
-        raise validation_error(str(error)) from error
+    signature = asymmetric.sign(private, algorithm, call.get("Message", b""), call.get("MessageType") or "RAW")
     authorization.check_dry_run(call)
     return build_outcome(key, Signature=signature, SigningAlgorithm=algorithm)
 
@@ -70,10 +60,7 @@ def verify(call: Call) -> Outcome:
     algorithm = authorization.check_algorithm(key, call.get("SigningAlgorithm") or "")
     message = call.get("Message", b"")
     kind = call.get("MessageType") or "RAW"
-    try:
-        valid = asymmetric.verify(key.public_key, algorithm, message, kind, call.get("Signature", b""))
-    except asymmetric.InvalidInputError as error:
-        raise validation_error(str(error)) from error
+    valid = asymmetric.verify(key.public_key, algorithm, message, kind, call.get("Signature", b""))
     if not valid:
         raise AwsError("KMSInvalidSignatureException")
     authorization.check_dry_run(call)
