@@ -47,6 +47,9 @@ _HASHES: Mapping[str, hashes.HashAlgorithm] = {
     "SHA_512": hashes.SHA512(),
 }
 
+_MESSAGE_KINDS = {"ML_DSA_SHAKE_256": ("RAW", "EXTERNAL_MU"), "ED25519_SHA_512": ("RAW",)}
+"""The signature algorithms that have a hash of their own, with the kinds of messages that they accept."""
+
 
 def generate(spec: str) -> bytes:
     """Generates a private key (PKCS#8). RSA keys take 50 ms to 1 s, so do not call it in an event loop."""
@@ -125,69 +128,49 @@ def sign(key: Any, algorithm: str, message: bytes, kind: str) -> bytes:
     `kind` says what `message` holds: the message itself ("RAW"), its hash ("DIGEST"), or the hash that ML-DSA calls the
     message representative ("EXTERNAL_MU").
     """
-    if algorithm == "ML_DSA_SHAKE_256":
-        _check_kind(algorithm, kind, ("RAW", "EXTERNAL_MU"))
-        return bytes(key.sign(message) if kind == "RAW" else key.sign_mu(_check_size(algorithm, message, MU_BYTES)))
-    if algorithm == "ED25519_SHA_512":
-        _check_kind(algorithm, kind, ("RAW",))
-        return bytes(key.sign(message))
-    _check_kind(algorithm, kind, ("RAW", "DIGEST"))
-    scheme, hashed = _select_scheme(algorithm, message, kind)
-    if scheme is None:
-        return bytes(key.sign(message, ec.ECDSA(hashed)))
-    return bytes(key.sign(message, scheme, hashed))
+    arguments = _build_signature_arguments(algorithm, message, kind)
+    return bytes(key.sign_mu(message) if kind == "EXTERNAL_MU" else key.sign(message, *arguments))
 
 
 def verify(public: bytes, algorithm: str, message: bytes, kind: str, signature: bytes) -> bool:
     """Returns whether a signature is valid. Raises AwsError."""
     key: Any = serialization.load_der_public_key(public)
+    arguments = _build_signature_arguments(algorithm, message, kind)
     try:
-        if algorithm == "ML_DSA_SHAKE_256":
-            _check_kind(algorithm, kind, ("RAW", "EXTERNAL_MU"))
-            if kind == "RAW":
-                key.verify(signature, message)
-            else:
-                key.verify_mu(signature, _check_size(algorithm, message, MU_BYTES))
-        elif algorithm == "ED25519_SHA_512":
-            _check_kind(algorithm, kind, ("RAW",))
-            key.verify(signature, message)
+        if kind == "EXTERNAL_MU":
+            key.verify_mu(signature, message)
         else:
-            _check_kind(algorithm, kind, ("RAW", "DIGEST"))
-            scheme, hashed = _select_scheme(algorithm, message, kind)
-            if scheme is None:
-                key.verify(signature, message, ec.ECDSA(hashed))
-            else:
-                key.verify(signature, message, scheme, hashed)
+            key.verify(signature, message, *arguments)
     except InvalidSignature:
         return False
     return True
 
 
-def _check_kind(algorithm: str, kind: str, kinds: tuple[str, ...]) -> None:
-    if kind not in kinds:
-        raise validation_error(f"Message type {kind} is incompatible with algorithm {algorithm}.")
-
-
-def _check_size(algorithm: str, message: bytes, size: int) -> bytes:
+def _check_size(algorithm: str, message: bytes, size: int) -> None:
     if len(message) != size:
         raise validation_error(f"Digest is invalid length for algorithm {algorithm}.")
-    return message
 
 
-def _select_scheme(
-    algorithm: str, message: bytes, kind: str
-) -> tuple[padding.AsymmetricPadding | None, hashes.HashAlgorithm | utils.Prehashed]:
-    scheme, _, digest = algorithm.partition("_SHA_")
-    hashed = _HASHES[f"SHA_{digest}"]
-    paddings: Mapping[str, padding.AsymmetricPadding | None] = {
-        "ECDSA": None,
+def _build_signature_arguments(algorithm: str, message: bytes, kind: str) -> tuple[object, ...]:
+    """Checks a message, and returns the padding and the hash that follow it in a key's `sign` and `verify`."""
+    if kind not in _MESSAGE_KINDS.get(algorithm, ("RAW", "DIGEST")):
+        raise validation_error(f"Message type {kind} is incompatible with algorithm {algorithm}.")
+    if kind == "EXTERNAL_MU":
+        _check_size(algorithm, message, MU_BYTES)
+    if algorithm in _MESSAGE_KINDS:
+        return ()
+    scheme, _, digest_bits = algorithm.partition("_SHA_")
+    hashed = _HASHES[f"SHA_{digest_bits}"]
+    if kind == "DIGEST":
+        _check_size(algorithm, message, hashed.digest_size)
+    digest = hashed if kind == "RAW" else utils.Prehashed(hashed)
+    if scheme == "ECDSA":
+        return (ec.ECDSA(digest),)
+    paddings = {
         "RSASSA_PKCS1_V1_5": padding.PKCS1v15(),
         "RSASSA_PSS": padding.PSS(padding.MGF1(hashed), hashed.digest_size),
     }
-    if kind == "RAW":
-        return paddings[scheme], hashed
-    _check_size(algorithm, message, hashed.digest_size)
-    return paddings[scheme], utils.Prehashed(hashed)
+    return paddings[scheme], digest
 
 
 def encrypt(public: bytes, spec: str, algorithm: str, plaintext: bytes) -> bytes:
