@@ -13,13 +13,14 @@ Cryptographic Details; Campagna and Gueron, "Key Management Systems at the Cloud
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.kdf.kbkdf import KBKDFHMAC, CounterLocation, Mode
 
 from sixfold_functions.kms.crypto import encryption_context
 
@@ -40,9 +41,6 @@ LABEL = b"sixfold kms blob v1"
 _HEADER_PREFIX = bytes((VERSION, SUITE_AES_256_GCM))
 _DERIVED_BYTES = 48
 _DERIVED_BITS = (8 * _DERIVED_BYTES).to_bytes(4, "big")
-_BLOCK_BYTES = 64
-"""Block size of SHA-256."""
-_INNER, _OUTER = (bytes(byte ^ pad for byte in range(256)) for pad in (0x36, 0x5C))
 
 
 class InvalidBlobError(ValueError):
@@ -73,33 +71,20 @@ def parse(blob: bytes) -> tuple[Header, bytes]:
     return Header(blob[2:18], blob[18:34], blob[34:50], blob[50:62]), blob[HEADER_BYTES:]
 
 
-class Mac:
-    """Computes HMAC-SHA256 of many messages with one key. The key is hashed only once, which saves time."""
-
-    __slots__ = ("_inner", "_outer")
-
-    def __init__(self, key: bytes) -> None:
-        block = (hashlib.sha256(key).digest() if len(key) > _BLOCK_BYTES else key).ljust(_BLOCK_BYTES, b"\0")
-        self._inner = hashlib.sha256(block.translate(_INNER))
-        self._outer = hashlib.sha256(block.translate(_OUTER))
-
-    def digest(self, message: bytes) -> bytes:
-        """Returns the HMAC of `message`."""
-        inner = self._inner.copy()
-        outer = self._outer.copy()
-        inner.update(message)
-        outer.update(inner.digest())
-        return outer.digest()
-
-
 def kbkdf(key: bytes, fixed: bytes, length: int) -> bytes:
     """Derives `length` bytes from `key` (SP 800-108, counter mode, HMAC-SHA256)."""
-    return _kbkdf(Mac(key), fixed, length)
-
-
-def _kbkdf(mac: Mac, fixed: bytes, length: int) -> bytes:
-    blocks = range(1, -(-length // 32) + 1)
-    return b"".join([mac.digest(counter.to_bytes(4, "big") + fixed) for counter in blocks])[:length]
+    kdf = KBKDFHMAC(
+        hashes.SHA256(),
+        Mode.CounterMode,
+        length,
+        rlen=4,
+        llen=None,
+        location=CounterLocation.BeforeFixed,
+        label=None,
+        context=None,
+        fixed=fixed,
+    )
+    return kdf.derive(key)
 
 
 def encrypt_gcm(key: bytes, iv: bytes, plaintext: bytes, aad: bytes) -> bytes:
@@ -118,19 +103,19 @@ def decrypt_gcm(key: bytes, iv: bytes, sealed: bytes, aad: bytes) -> bytes:
 class Key:
     """Encrypts and decrypts ciphertext blobs with one version of a symmetric KMS key."""
 
-    __slots__ = ("_mac",)
+    __slots__ = ("_key",)
 
     def __init__(self, key: bytes) -> None:
         if len(key) != KEY_BYTES:
             raise ValueError(f"expected a key of {KEY_BYTES} bytes, found {len(key)}")
-        self._mac = Mac(key)
+        self._key = key
 
     def _derive(self, salt: bytes) -> tuple[bytes, bytes]:
         """Derives (AES key, key commitment) for one blob from the blob's random `salt`.
 
         The commitment is stored in the blob, so that no other key can decrypt it.
         """
-        output = _kbkdf(self._mac, b"%b\0%b%b" % (LABEL, salt, _DERIVED_BITS), _DERIVED_BYTES)
+        output = kbkdf(self._key, b"%b\0%b%b" % (LABEL, salt, _DERIVED_BITS), _DERIVED_BYTES)
         return output[:KEY_BYTES], output[KEY_BYTES:]
 
     def seal(self, version_id: bytes, plaintext: bytes, context: Mapping[str, str], entropy: Entropy) -> bytes:
