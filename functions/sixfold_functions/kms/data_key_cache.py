@@ -10,7 +10,6 @@ import asyncio
 import bisect
 import collections
 import concurrent.futures
-import dataclasses
 import threading
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass, field
@@ -59,19 +58,6 @@ class Limits:
             )
 
 
-@dataclass
-class Counts:
-    """Statistics of the cache since its creation."""
-
-    hits: int = 0
-    misses: int = 0
-    """Requests to KMS. Calls that waited for a running request count as hits."""
-    dropped_uses: int = 0
-    dropped_bytes: int = 0
-    dropped_age: int = 0
-    dropped_room: int = 0
-
-
 class DataKeySource(Protocol):
     """Interface of the KMS client from which the cache gets its data keys."""
 
@@ -106,12 +92,6 @@ class DataKeyCache:
         self._entries: collections.OrderedDict[Hashable, _Entry] = collections.OrderedDict()
         self._by_age: collections.deque[tuple[float, Hashable, _Entry]] = collections.deque()
         self._in_flight: dict[Hashable, concurrent.futures.Future[Exception | None]] = {}
-        self._counts = Counts()
-
-    def get_counts(self) -> Counts:
-        """Returns a copy of the cache's statistics: hits, misses and dropped keys."""
-        with self._lock:
-            return dataclasses.replace(self._counts)
 
     def __len__(self) -> int:
         """Returns the number of data keys, after removing expired ones."""
@@ -133,19 +113,17 @@ class DataKeyCache:
         Errors of the KMS client `keys` are passed on.
         """
         if size_bytes > self._limits.bytes_max:  # the limit does not allow even one use
-            with self._lock:
-                self._counts.misses += 1
             return await keys.generate_data_key(key_id, context)
         name = ("encrypt", keys.caller, key_id, encryption_context.encode(context))
 
         def use(entry: _Entry) -> bool:
             if entry.bytes + size_bytes > self._limits.bytes_max:
-                self._drop(name, "dropped_bytes")
+                self._entries.pop(name, None)
                 return False
             entry.uses += 1
             entry.bytes += size_bytes
             if entry.uses >= self._limits.uses_max:
-                self._drop(name, "dropped_uses")
+                self._entries.pop(name, None)
             return True
 
         return await self._get_or_fetch(name, use, lambda: keys.generate_data_key(key_id, context))
@@ -172,13 +150,11 @@ class DataKeyCache:
                 if entry is not None and use(entry):
                     if name in self._entries:
                         self._entries.move_to_end(name)
-                    self._counts.hits += 1
                     return entry.key
                 pending = self._in_flight.get(name)
                 if pending is None:
                     future = self._in_flight[name] = concurrent.futures.Future()
                     future.set_running_or_notify_cancel()  # so that a cancelled waiter does not cancel it
-                    self._counts.misses += 1
             if pending is not None:
                 if error := await asyncio.wrap_future(pending):
                     raise error
@@ -209,7 +185,6 @@ class DataKeyCache:
                 use(entry)
                 while len(self._entries) > self._limits.entries_max:
                     self._entries.popitem(last=False)
-                    self._counts.dropped_room += 1
             return key
         except Exception as error:
             failure = error
@@ -219,16 +194,12 @@ class DataKeyCache:
                 del self._in_flight[name]
             future.set_result(failure)
 
-    def _drop(self, name: Hashable, reason: str) -> None:
-        if self._entries.pop(name, None) is not None:
-            setattr(self._counts, reason, getattr(self._counts, reason) + 1)
-
     def _drop_expired(self) -> None:
         now_s = self._clock.monotonic()
         while self._by_age and self._by_age[0][0] <= now_s:
             _, name, entry = self._by_age.popleft()
             if self._entries.get(name) is entry:
-                self._drop(name, "dropped_age")
+                self._entries.pop(name, None)
         # Entries that were removed for another reason stay in this queue until they expire. Remove them earlier if
         # there are too many.
         if len(self._by_age) > 2 * len(self._entries) + 64:

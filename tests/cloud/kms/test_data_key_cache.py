@@ -61,8 +61,7 @@ async def test_a_data_key_encrypts_as_many_messages_as_it_may() -> None:
     keys = [await cache.get_encryption_key(service, KEY, CONTEXT, 10) for _ in range(3)]
     assert (len({data_key.plaintext for data_key in keys}), service.generated, len(cache)) == (1, 1, 0)
     assert (await cache.get_encryption_key(service, KEY, CONTEXT, 10)).plaintext != keys[0].plaintext
-    counts = cache.get_counts()
-    assert (counts.hits, counts.misses, counts.dropped_uses) == (2, 2, 1)
+    assert service.generated == 2
 
 
 async def test_the_key_of_a_slow_request_expires_before_keys_that_arrived_earlier() -> None:
@@ -93,7 +92,7 @@ async def test_a_data_key_encrypts_as_many_bytes_as_it_may() -> None:
     uncached = await cache.get_encryption_key(service, KEY, CONTEXT, 101)
     assert uncached not in (first, second)
     assert await cache.get_encryption_key(service, KEY, CONTEXT, 1) == second
-    assert (cache.get_counts().dropped_bytes, service.generated) == (1, 3)
+    assert service.generated == 3
 
 
 async def test_a_data_key_that_is_too_old_neither_encrypts_nor_decrypts() -> None:
@@ -110,7 +109,7 @@ async def test_a_data_key_that_is_too_old_neither_encrypts_nor_decrypts() -> Non
     assert len(cache) == 0
     assert await cache.get_encryption_key(service, KEY, CONTEXT, 1) != key
     await cache.get_decryption_key(service, key.ciphertext_blob, CONTEXT)
-    assert (service.generated, service.decrypted, cache.get_counts().dropped_age) == (2, 2, 2)
+    assert (service.generated, service.decrypted) == (2, 2)
 
 
 async def test_callers_keys_and_contexts_share_nothing() -> None:
@@ -186,7 +185,7 @@ async def test_least_recently_used_key_is_evicted() -> None:
     await cache.get_encryption_key(service, "3", CONTEXT, 1)
     assert await cache.get_encryption_key(service, "1", CONTEXT, 1) == first_key
     await cache.get_encryption_key(service, "2", CONTEXT, 1)
-    assert (service.generated, len(cache), cache.get_counts().dropped_room) == (4, 2, 2)
+    assert (service.generated, len(cache)) == (4, 2)
     cache.clear()
     assert len(cache) == 0
     assert "plaintext" not in repr(first_key)
