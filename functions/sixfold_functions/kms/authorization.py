@@ -237,9 +237,9 @@ CONTEXT_OPERATIONS = frozenset({"Encrypt", "Decrypt", "ReEncryptFrom", "ReEncryp
 
 def check_state(operation: str, key: KeyChanged) -> None:
     """Raises AwsError if the operation is not allowed in the key's state."""
-    rejection = key_types.get_rejection(operation, key_types.parse_state(key.state), key_store.format_key_arn(key))
+    rejection = key_types.get_rejection(operation, key.state)
     if rejection is not None:
-        raise AwsError(rejection.code, rejection.message)
+        raise rejection.to_error(arn=key_store.format_key_arn(key))
 
 
 def check_usage(operation: str, key: KeyChanged, usage: str) -> None:

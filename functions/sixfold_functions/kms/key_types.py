@@ -6,9 +6,10 @@ of AWS KMS keys", the table and its notes.
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
+
+from sixfold_functions.shared.aws.tags import ErrorTemplate
 
 # Key specs with their usages and algorithms, as in AWS's table.
 # Not supported: SM2, `ED25519_PH_SHA_512` and ML_KEM_512, because no trusted library has them, and custom key stores.
@@ -38,7 +39,6 @@ class KeySpec(NamedTuple):
     name: str
     usages: Mapping[str, Sequence[str]]
     """Algorithms by key usage. The usage of a key cannot be changed."""
-    multi_region: bool = True
 
     @property
     def asymmetric(self) -> bool:
@@ -72,39 +72,24 @@ MEMBERS: Mapping[str, str] = {
 """Field of a key's metadata that lists its algorithms, by key usage."""
 
 
-class KeyState(enum.Enum):
-    """Key states, named as in AWS's API."""
-
-    ENABLED = "Enabled"
-    DISABLED = "Disabled"
-    PENDING_DELETION = "PendingDeletion"
-    PENDING_IMPORT = "PendingImport"
-    UNAVAILABLE = "Unavailable"
-    CREATING = "Creating"
-    UPDATING = "Updating"
-
-
-class Rejection(NamedTuple):
-    """The error of an operation that a key's state does not allow. `{arn}` in the message stands for the key's ARN."""
-
-    code: str
-    message: str
+KEY_STATES = ("Enabled", "Disabled", "PendingDeletion", "PendingImport", "Unavailable", "Creating", "Updating")
+"""Key states, named as in AWS's API."""
 
 
 OK = None
-_DISABLED = Rejection("DisabledException", "{arn} is disabled.")
-_DELETED = Rejection("KMSInvalidStateException", "{arn} is pending deletion.")
-_NOT_DELETED = Rejection("KMSInvalidStateException", "{arn} is not pending deletion.")
-_IMPORT = Rejection("KMSInvalidStateException", "{arn} is pending import.")
-_EXTERNAL = Rejection(
+_DISABLED = ErrorTemplate("DisabledException", "{arn} is disabled.")
+_DELETED = ErrorTemplate("KMSInvalidStateException", "{arn} is pending deletion.")
+_NOT_DELETED = ErrorTemplate("KMSInvalidStateException", "{arn} is not pending deletion.")
+_IMPORT = ErrorTemplate("KMSInvalidStateException", "{arn} is pending import.")
+_EXTERNAL = ErrorTemplate(
     "UnsupportedOperationException", "{arn} origin is EXTERNAL which is not valid for this operation."
 )
-_UNAVAILABLE = Rejection("KMSInvalidStateException", "{arn} is unavailable.")
-_CREATING = Rejection("KMSInvalidStateException", "{arn} is creating.")
-_UPDATING = Rejection("KMSInvalidStateException", "{arn} is updating.")
+_UNAVAILABLE = ErrorTemplate("KMSInvalidStateException", "{arn} is unavailable.")
+_CREATING = ErrorTemplate("KMSInvalidStateException", "{arn} is creating.")
+_UPDATING = ErrorTemplate("KMSInvalidStateException", "{arn} is updating.")
 
-StateRow = tuple[Rejection | None, ...]
-"""Error of an operation for each key state, in the order of `KeyState`; None if the state allows the operation."""
+StateRow = tuple[ErrorTemplate | None, ...]
+"""Error of an operation for each key state, in the order of `KEY_STATES`; None if the state allows the operation."""
 
 _ANY: StateRow = (OK,) * 7
 _USE: StateRow = (OK, _DISABLED, _DELETED, _IMPORT, _UNAVAILABLE, _CREATING, OK)
@@ -162,15 +147,10 @@ STATE_TABLE: Mapping[str, StateRow] = {
 }
 
 
-_COLUMNS = {state: column for column, state in enumerate(KeyState)}
+def get_rejection(operation: str, state: str) -> ErrorTemplate | None:
+    """Returns the error of `operation` for a key in `state`, or None if the operation is allowed.
 
-
-def parse_state(state: str) -> KeyState:
-    """Converts the name of a key state to a State. `PendingReplicaDeletion` counts as `PendingDeletion`."""
-    return KeyState.PENDING_DELETION if state == "PendingReplicaDeletion" else KeyState(state)
-
-
-def get_rejection(operation: str, state: KeyState, arn: str) -> Rejection | None:
-    """Returns the error of `operation` for a key in `state`, or None if the operation is allowed."""
-    rejection = STATE_TABLE[operation][_COLUMNS[state]]
-    return None if rejection is None else rejection._replace(message=rejection.message.format(arn=arn))
+    `{arn}` in its message stands for the key's ARN. `PendingReplicaDeletion` counts as `PendingDeletion`.
+    """
+    column = KEY_STATES.index("PendingDeletion" if state == "PendingReplicaDeletion" else state)
+    return STATE_TABLE[operation][column]
