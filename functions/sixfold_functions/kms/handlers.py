@@ -30,7 +30,7 @@ from sixfold_events.types.kms import (
     KmsCallsRecorded,
 )
 from sixfold_events.types.system import ScheduleFired
-from sixfold_functions.kms import aws_json, epochs, maintenance, serving, signed_requests, uncommitted_changes
+from sixfold_functions.kms import aws_json, epochs, serving, signed_requests, uncommitted_changes
 from sixfold_functions.kms.audit import archiver, chains, checkpoints, entries, records, role_uses, trees
 from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.engine import AuthenticatedSession, check_partition, open_engine
@@ -112,7 +112,9 @@ async def run_maintenance(tick: ScheduleFired, ctx: Context) -> None:
     try:
         stale_count = await engine.rotate_domain_key()
         for number in range(1 + stale_count // epochs.REWRAPS_MAX):
-            ctx.emit(maintenance.build_request(f"{signed_requests.MAINTENANCE}-{tick.at_ms}-{number}", engine))
+            request_id = f"{signed_requests.MAINTENANCE}-{tick.at_ms}-{number}"
+            request = signed_requests.build_request(request_id, signed_requests.MAINTENANCE)
+            ctx.emit(engine.sign_request(request, engine.create_operator_session("kms.maintenance")))
     except (AwsError, RootKeyError) as rejection:
         raise TemporaryError(f"key maintenance is postponed: {rejection}", delay_s=60.0) from rejection
 

@@ -155,7 +155,7 @@ class KeyService:
     async def _perform_change(self, call: Call, engine: KeyEngine) -> Mapping[str, Any]:
         parameters = aws_json.encode_parameters(call.operation, call.parameters)
         try:
-            request = build_request(call.request_id, call.operation, _get_region(call), parameters)
+            request = signed_requests.build_request(call.request_id, call.operation, _get_region(call), parameters)
             if call.invocation_id:
                 request = msgspec.structs.replace(request, idempotency_key=call.derive_idempotency_key())
             reply = await self._send_request(request, _authenticate(call, engine), engine)
@@ -214,23 +214,6 @@ class KeyService:
             raise AwsError(
                 "KMSInternalException", "The call was rejected because it cannot be recorded; try again"
             ) from failure
-
-
-def build_request(
-    request_id: str, operation: str, region: str = key_store.REGION, parameters: bytes = b""
-) -> KeyRequested:
-    """Creates the unsigned request event for a KMS operation that changes keys, aliases or grants."""
-    return KeyRequested(
-        request_id=request_id,
-        partition_key=signed_requests.ADMIN_PARTITION_KEY,
-        operation=operation,
-        access_key_id="",
-        session_token="",
-        signed_at_ms=0,
-        signature=b"",
-        region=region,
-        parameters=parameters,
-    )
 
 
 def _get_region(call: Call) -> str:

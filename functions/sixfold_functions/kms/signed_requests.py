@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged, KeyReplied, KeyRequested
-from sixfold_functions.kms import authorization, epochs, multi_region
+from sixfold_functions.kms import authorization, epochs, key_store, multi_region
 from sixfold_functions.kms.call import Call, Caller, Change, OperationContext, Outcome
 from sixfold_functions.kms.crypto import encryption_context
 from sixfold_functions.kms.errors import validation_error
@@ -146,6 +146,23 @@ def is_mutating(operation: str) -> bool:
 def build_partition_key(operation: str, access_key_id: str) -> str:
     """Returns the record key of a request, which determines its partition."""
     return ADMIN_PARTITION_KEY if is_mutating(operation) else access_key_id
+
+
+def build_request(
+    request_id: str, operation: str, region: str = key_store.REGION, parameters: bytes = b""
+) -> KeyRequested:
+    """Creates the unsigned request event for a KMS operation that changes keys, aliases or grants."""
+    return KeyRequested(
+        request_id=request_id,
+        partition_key=ADMIN_PARTITION_KEY,
+        operation=operation,
+        access_key_id="",
+        session_token="",
+        signed_at_ms=0,
+        signature=b"",
+        region=region,
+        parameters=parameters,
+    )
 
 
 def check_signature(request: KeyRequested, caller: Caller) -> None:

@@ -24,7 +24,7 @@ from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.client import KeyRequestClient
 from sixfold_functions.kms.engine import open_engine
 from sixfold_functions.kms.operations import lifecycle, table
-from sixfold_functions.kms.routes import build_request
+from sixfold_functions.kms.signed_requests import build_request
 
 PATH = "/moto-api/reset"
 DELETE_ALL_KEYS = "DeleteAllKeys"

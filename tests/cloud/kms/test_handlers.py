@@ -21,7 +21,7 @@ from sixfold.bus.base import BusUnavailableError
 from sixfold.publisher import Publisher, create_record
 from sixfold_events.types.kms import AliasChanged, KeyReplied, KeyRequested
 from sixfold_functions.iam.client import Credentials
-from sixfold_functions.kms import routes, signed_requests, topics
+from sixfold_functions.kms import signed_requests, topics
 from sixfold_functions.kms.client import KmsClient, KmsError, ReplyTimeoutError, open_vault
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.engine import open_engine
@@ -207,7 +207,7 @@ async def test_a_change_that_is_not_committed_is_seen_only_by_later_requests_of_
     engine = await system.process.resources.get(open_engine)
     key_id = (await system.create_key("alias/committed")).rpartition("/")[2]
     alias = AliasChanged(entry="alias/dropped", alias="alias/dropped", key_id=key_id, changed_at_ms=0, created_at_ms=0)
-    request = routes.build_request("1", "DeleteAlias")
+    request = signed_requests.build_request("1", "DeleteAlias")
     caller = engine.build_caller(engine.create_operator_session("test"))
     assert (await engine.perform(request, {"AliasName": alias.alias}, caller, [alias])).changes
     assert alias.alias not in engine.key_store.get_region("local").aliases
