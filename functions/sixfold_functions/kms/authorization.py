@@ -126,11 +126,7 @@ def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
     if not is_cached and (verdict := _find_denial(call, lookup, action, build_conditions(call, lookup))) is not None:
         # The ARN of the key would show that the alias exists.
         resource = key_store.format_arn_prefix(call.region.name) + lookup.alias if lookup.alias else lookup.arn
-        raise AwsError(
-            "AccessDeniedException",
-            f"User: {call.caller.arn} is not authorized to perform: kms:{action} on resource: {resource} "
-            f"{verdict.format_rejection(f'kms:{action}')}",
-        )
+        raise _access_denied_error(call, f"kms:{action}", resource, verdict)
     if lookup.key is None:
         if lookup.alias:
             raise AwsError("NotFoundException", f"Alias {lookup.arn} is not found.")
@@ -149,11 +145,7 @@ def authorize_retirement(call: Call, lookup: KeyLookup, *, is_named_in_grant: bo
     action = "kms:RetireGrant"
     verdict = _evaluate_policies(call, lookup, action, build_conditions(call, lookup))
     if verdict.explicit or not (verdict.allowed or is_named_in_grant):
-        raise AwsError(
-            "AccessDeniedException",
-            f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {lookup.arn} "
-            f"{verdict.format_rejection(action)}",
-        )
+        raise _access_denied_error(call, action, lookup.arn, verdict)
     permissions.report_allowed(action, lookup.arn)
 
 
@@ -167,12 +159,16 @@ def authorize_without_key(call: Call, resource: str = "*", extra_context: Contex
     context = {"kms:CallerAccount": (key_store.ACCOUNT,), **tag_condition_keys(call), **(extra_context or {})}
     context |= request_condition_keys(call.operation, call.parameters)
     if not (verdict := call.caller.authorize(action, resource, context)).allowed:
-        raise AwsError(
-            "AccessDeniedException",
-            f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {resource} "
-            f"{verdict.format_rejection(action)}",
-        )
+        raise _access_denied_error(call, action, resource, verdict)
     permissions.report_allowed(action, resource)
+
+
+def _access_denied_error(call: Call, action: str, resource: str, verdict: Verdict) -> AwsError:
+    return AwsError(
+        "AccessDeniedException",
+        f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {resource} "
+        f"{verdict.format_rejection(action)}",
+    )
 
 
 def _find_denial(call: Call, lookup: KeyLookup, action: str, context: Context) -> Verdict | None:
@@ -245,10 +241,15 @@ def check_state(operation: str, key: KeyChanged) -> None:
 def check_usage(operation: str, key: KeyChanged, usage: str) -> None:
     """Raises AwsError if the key's usage is not `usage`."""
     if key.usage != usage:
-        raise AwsError(
-            "InvalidKeyUsageException",
-            f"{key_store.format_key_arn(key)} key usage is {key.usage} which is not valid for {operation}.",
-        )
+        raise invalid_usage_error(operation, key)
+
+
+def invalid_usage_error(operation: str, key: KeyChanged) -> AwsError:
+    """Creates the error for a key of the wrong kind."""
+    return AwsError(
+        "InvalidKeyUsageException",
+        f"{key_store.format_key_arn(key)} key usage is {key.usage} which is not valid for {operation}.",
+    )
 
 
 def check_dry_run(call: Call) -> None:

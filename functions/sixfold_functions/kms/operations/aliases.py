@@ -8,6 +8,8 @@ Source: AWS KMS Developer Guide, "Controlling access to aliases".
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import AliasChanged
 from sixfold_functions.kms import authorization, key_store
@@ -97,14 +99,7 @@ def update_alias(call: Call) -> Outcome:
         raise AwsError("ValidationException", "An alias can only be moved to a key of the same type and usage")
     if key.key_id != existing.key_id:
         _check_limit(call, key.key_id)
-    changed = AliasChanged(
-        entry=existing.entry,
-        alias=alias,
-        key_id=key.key_id,
-        changed_at_ms=call.service.now_ms,
-        created_at_ms=existing.created_at_ms,
-        region=call.region.name,
-    )
+    changed = replace(existing, key_id=key.key_id, changed_at_ms=call.service.now_ms)
     return Outcome({}, key_store.format_key_arn(key), (changed,))
 
 
@@ -112,14 +107,7 @@ def delete_alias(call: Call) -> Outcome:
     """Handles DeleteAlias. The key is not deleted."""
     existing = _get_alias(call, validate_alias(call.get("AliasName", "")))
     key = authorization.get_usable_key(call, key_ref=existing.key_id)
-    deletion = AliasChanged(
-        entry=existing.entry,
-        alias=existing.alias,
-        key_id="",
-        changed_at_ms=call.service.now_ms,
-        created_at_ms=existing.created_at_ms,
-        region=call.region.name,
-    )
+    deletion = replace(existing, key_id="", changed_at_ms=call.service.now_ms)
     return Outcome({}, key_store.format_key_arn(key), (deletion,))
 
 

@@ -166,12 +166,7 @@ def _find_encrypting_key(call: Call) -> KeyChanged | None:
 
 def generate_data_key(call: Call) -> Outcome:
     """Handles GenerateDataKey and GenerateDataKeyWithoutPlaintext."""
-    key = authorization.get_usable_key(call, key_types.ENCRYPT)
-    if key.spec != key_types.SYMMETRIC:
-        raise AwsError(
-            "InvalidKeyUsageException",
-            f"{key_store.format_key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
-        )
+    key = _get_symmetric_key(call)
     size = call.get("NumberOfBytes")
     spec = call.get("KeySpec")
     if (size is None) == (spec is None):
@@ -186,6 +181,14 @@ def generate_data_key(call: Call) -> Outcome:
     if call.operation.endswith("WithoutPlaintext"):
         return build_outcome(key, CiphertextBlob=sealed, **_format_current_material_field(key))
     return build_outcome(key, CiphertextBlob=sealed, Plaintext=plaintext, **_format_current_material_field(key))
+
+
+def _get_symmetric_key(call: Call) -> KeyChanged:
+    """Returns the KMS key that the request names. Raises AwsError unless it is a usable symmetric encryption key."""
+    key = authorization.get_usable_key(call, key_types.ENCRYPT)
+    if key.spec != key_types.SYMMETRIC:
+        raise authorization.invalid_usage_error(call.operation, key)
+    return key
 
 
 def _out_of_bounds_error(size: int) -> AwsError:
@@ -243,12 +246,7 @@ def _encrypt(call: Call, key: KeyChanged, algorithm: str, plaintext: bytes, cont
 
 def generate_pair(call: Call) -> Outcome:
     """Handles GenerateDataKeyPair and GenerateDataKeyPairWithoutPlaintext."""
-    key = authorization.get_usable_key(call, key_types.ENCRYPT)
-    if key.spec != key_types.SYMMETRIC:
-        raise AwsError(
-            "InvalidKeyUsageException",
-            f"{key_store.format_key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
-        )
+    key = _get_symmetric_key(call)
     spec = call.get("KeyPairSpec", "")
     if spec not in key_types.SPECS:
         raise AwsError("UnsupportedOperationException", f"Key pair spec {spec} is not supported here.")

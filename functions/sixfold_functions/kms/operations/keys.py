@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.call import Call, Context, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.multi_region import PRIMARY
@@ -180,9 +180,7 @@ def create_key(call: Call) -> Outcome:
     origin = call.get("Origin", "AWS_KMS")
     multi_region = PRIMARY if call.get("MultiRegion") else ""
     spec_context = condition_keys.build_spec_condition_keys(spec.name, usage, origin, multi_region)
-    for operation in ("CreateKey", *(("TagResource",) if call.get("Tags") else ())):
-        resource = f"{key_store.format_arn_prefix(call.region.name)}key/*"
-        authorization.authorize_without_key(call._replace(operation=operation), resource, spec_context)
+    authorize_creation(call, spec_context)
     if origin not in ("AWS_KMS", "EXTERNAL") or call.get("CustomKeyStoreId") or call.get("XksKeyId"):
         raise AwsError("UnsupportedOperationException", "Custom key stores are not supported.")
     foreign_root_ids = service.key_store.list_root_ids() - {service.domain.root_id}
@@ -215,6 +213,13 @@ def create_key(call: Call) -> Outcome:
     if origin == "AWS_KMS":
         key = with_material(call, key, _generate_material(call, spec), "")
     return Outcome({"KeyMetadata": format_metadata(key)}, key_store.format_key_arn(key), (key,))
+
+
+def authorize_creation(call: Call, spec_context: Context) -> None:
+    """Raises AwsError unless the caller may create a key in the call's region, and give it the request's tags."""
+    resource = f"{key_store.format_arn_prefix(call.region.name)}key/*"
+    for operation in ("CreateKey", *(("TagResource",) if call.get("Tags") else ())):
+        authorization.authorize_without_key(call._replace(operation=operation), resource, spec_context)
 
 
 def with_material(call: Call, key: KeyChanged, material: bytes, kind: str) -> KeyChanged:

@@ -12,7 +12,13 @@ from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, condition_keys, key_store, multi_region
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.errors import validation_error
-from sixfold_functions.kms.operations.keys import check_description, format_metadata, parse_tags, validate_policy
+from sixfold_functions.kms.operations.keys import (
+    authorize_creation,
+    check_description,
+    format_metadata,
+    parse_tags,
+    validate_policy,
+)
 
 
 def _get_primary_key(call: Call) -> KeyChanged:
@@ -39,10 +45,7 @@ def replicate(call: Call) -> Outcome:
     arn = f"{key_store.format_arn_prefix(region)}key/{key.key_id}"
     tags = parse_tags(call.get("Tags") or ())
     spec_context = condition_keys.build_spec_condition_keys(key.spec, key.usage, key.origin, multi_region.REPLICA)
-    for operation in ("CreateKey", *(("TagResource",) if tags else ())):
-        authorization.authorize_without_key(
-            replica_call._replace(operation=operation), f"{key_store.format_arn_prefix(region)}key/*", spec_context
-        )
+    authorize_creation(replica_call, spec_context)
     if region == key.region or key.key_id in replica_call.region.keys:
         raise AwsError("AlreadyExistsException", f"{arn} already exists")
     policy = call.get("Policy") or ""
