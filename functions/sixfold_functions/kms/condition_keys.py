@@ -12,7 +12,6 @@ import datetime
 from collections.abc import Mapping
 from typing import Any
 
-from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store, key_types
 from sixfold_functions.kms.call import Call
 from sixfold_functions.kms.key_store import KeyLookup
@@ -105,11 +104,6 @@ def build_spec_condition_keys(spec: str, usage: str, origin: str, multi_region: 
     return context | ({"kms:MultiRegionKeyType": (multi_region,)} if multi_region else {})
 
 
-def build_key_condition_keys(key: KeyChanged) -> Values:
-    """Returns the properties of a KMS key that policy conditions can test: spec, usage, origin and multi-Region."""
-    return build_spec_condition_keys(key.spec, key.usage, key.origin, key.multi_region)
-
-
 def build_conditions(call: Call, lookup: KeyLookup) -> dict[str, tuple[str, ...]]:
     """Returns the values that policy conditions can test for a request on a KMS key, by condition key."""
     pairs = call.get("EncryptionContext") or {}
@@ -118,10 +112,11 @@ def build_conditions(call: Call, lookup: KeyLookup) -> dict[str, tuple[str, ...]
     context["kms:CallerAccount"] = (key_store.ACCOUNT,)
     if lookup.alias:
         context["kms:RequestAlias"] = (lookup.alias,)
-    if lookup.key:
-        context["kms:ResourceAliases"] = call.region.list_aliases(lookup.key.key_id)
-        context |= {f"{RESOURCE_TAG}{name}": (value,) for name, value in lookup.key.tags.items()}
-        context |= build_key_condition_keys(lookup.key)
+    key = lookup.key
+    if key:
+        context["kms:ResourceAliases"] = call.region.list_aliases(key.key_id)
+        context |= {f"{RESOURCE_TAG}{name}": (value,) for name, value in key.tags.items()}
+        context |= build_spec_condition_keys(key.spec, key.usage, key.origin, key.multi_region)
     if call.operation in TAG_OPERATIONS:
         context |= tag_condition_keys(call)
     return context | request_condition_keys(call.operation, call.parameters)

@@ -74,7 +74,7 @@ def rewrap(key: KeyChanged, domain: DomainKeys, entropy: Callable[[int], bytes])
         else wrapped
         for version, wrapped in key.versions.items()
     }
-    return key_store.with_versions(key, versions)
+    return msgspec.structs.replace(key, versions=versions)
 
 
 BOUND_HOURS = 24

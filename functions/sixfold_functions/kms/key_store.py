@@ -307,11 +307,6 @@ def parse_epoch(wrapped: bytes) -> int:
         return 0
 
 
-def with_versions(key: KeyChanged, versions: dict[str, bytes]) -> KeyChanged:
-    """Returns a copy of `key` with `versions`, which maps version ids to encrypted key material."""
-    return msgspec.structs.replace(key, versions=versions)
-
-
 def _build_context(key_id: str, version: str) -> dict[str, str]:
     return {"sixfold:key": key_id, "sixfold:version": version}
 

@@ -13,11 +13,11 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged
+from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store
+from sixfold_functions.kms.call import Change
 from sixfold_functions.kms.key_store import KeyStore, MaterialInfo
 
-Change = KeyChanged | AliasChanged | GrantChanged
 PRIMARY = "PRIMARY"
 REPLICA = "REPLICA"
 PENDING_REPLICA_DELETION = "PendingReplicaDeletion"

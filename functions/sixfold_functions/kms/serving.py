@@ -17,6 +17,7 @@ from sixfold_events.types.kms import (
 )
 from sixfold_functions.kms import aws_json, signed_requests, uncommitted_changes
 from sixfold_functions.kms.audit import chains, records
+from sixfold_functions.kms.audit.records import TEXT_CHARS_MAX
 from sixfold_functions.kms.call import Caller, Outcome
 from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine
 from sixfold_functions.kms.uncommitted_changes import STATE
@@ -87,17 +88,21 @@ def build_audit_record(
     key_arn: str = "",
     error: tuple[str, str] | None = None,
 ) -> dict[str, Any]:
-    """Builds the audit record of a request. `error` has the code and the message of a rejection."""
-    return records.from_request(
-        request,
-        parameters,
-        caller,
+    """Builds the audit record of a request. `error` has the code and the message of a rejection.
+
+    `caller` is None if the session is invalid.
+    """
+    origin = records.Origin(
         event_id=chains.derive_event_id(ctx),
+        request_id=request.request_id[:TEXT_CHARS_MAX],
         time_ms=clocks.now_ms(ctx.clock),
+        region=request.region[:TEXT_CHARS_MAX],
         source_ip=authenticated.caller.source_ip if authenticated and caller else "",
-        key_arn=key_arn,
-        error=error,
     )
+    record = records.from_call(request.operation, parameters, caller, origin, key_arn=key_arn, error=error)
+    if caller is None:
+        record["userIdentity"] = {"type": "Unknown", "accessKeyId": request.access_key_id[:TEXT_CHARS_MAX]}
+    return record
 
 
 def build_reply(

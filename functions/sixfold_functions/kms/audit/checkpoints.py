@@ -13,7 +13,7 @@ import binascii
 import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import merkle
 from sixfold_functions.kms.audit.entries import Problem, is_consistent
+from sixfold_functions.shared.root_key.file_format import KeySet
 
 # Format of signed notes: a text, an empty line and signatures. The text of a checkpoint has three lines: origin, size,
 # root.
@@ -172,17 +173,6 @@ def _decode_base64(text: str) -> bytes:
 PURPOSE = "audit checkpoints 1"
 
 
-class RootKey(Protocol):
-    """Interface of the system's root key, from which the key that signs checkpoints is derived."""
-
-    @property
-    def id(self) -> str:
-        """Id of the root key."""
-
-    def derive(self, purpose: str) -> bytes:
-        """Derives the 32-byte key for a purpose."""
-
-
 class VerifiedCheckpoint(NamedTuple):
     """A checkpoint whose signature was verified."""
 
@@ -199,7 +189,7 @@ class VerificationReport(NamedTuple):
     """The tree of each chain after the last entry."""
 
 
-def derive_signer(root: RootKey) -> Signer:
+def derive_signer(root: KeySet) -> Signer:
     """Returns the signer of checkpoints. Its key is derived from the root key for this purpose only."""
     return Signer(f"sixfold.audit/{root.id}", root.derive(PURPOSE))
 

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_events.types.kms import KeyRequested
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.crypto import encryption_context
@@ -33,28 +32,6 @@ class Origin(NamedTuple):
     region: str = key_store.REGION
     source_ip: str = ""
     user_agent: str = ""
-
-
-def from_request(
-    request: KeyRequested,
-    parameters: Mapping[str, Any],
-    caller: Caller | None,
-    *,
-    event_id: str,
-    time_ms: int,
-    source_ip: str = "",
-    key_arn: str = "",
-    error: tuple[str, str] | None = None,
-) -> dict[str, Any]:
-    """Creates the CloudTrail record of a KMS request that arrived as an event.
-
-    `caller` is None if the session is invalid. `error` is (code, message).
-    """
-    origin = Origin(event_id, request.request_id[:TEXT_CHARS_MAX], time_ms, request.region[:TEXT_CHARS_MAX], source_ip)
-    record = from_call(request.operation, parameters, caller, origin, key_arn=key_arn, error=error)
-    if caller is None:
-        record["userIdentity"] = {"type": "Unknown", "accessKeyId": request.access_key_id[:TEXT_CHARS_MAX]}
-    return record
 
 
 def from_call(

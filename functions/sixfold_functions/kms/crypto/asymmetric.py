@@ -102,10 +102,9 @@ def derive_public_key(private: bytes) -> bytes:
 class PrivateKeyCache:
     """Cache of loaded private keys. The least recently used are removed first."""
 
-    def __init__(self, loaded_max: int = LOADED_MAX, loaded: OrderedDict[bytes, Any] | None = None) -> None:
+    def __init__(self, loaded: OrderedDict[bytes, Any] | None = None) -> None:
         """Creates a cache. It keeps its keys in `loaded`, if that is given."""
         self._loaded: OrderedDict[bytes, Any] = OrderedDict() if loaded is None else loaded
-        self._loaded_max = loaded_max
 
     def load(self, private: bytes) -> Any:
         """Loads a private key without validation.
@@ -116,7 +115,7 @@ class PrivateKeyCache:
         key = self._loaded.pop(name, None)
         if key is None:
             key = serialization.load_der_private_key(private, None, unsafe_skip_rsa_key_validation=True)
-            if len(self._loaded) >= self._loaded_max:
+            if len(self._loaded) >= LOADED_MAX:
                 self._loaded.popitem(last=False)
         self._loaded[name] = key
         return key
