@@ -149,7 +149,9 @@ async def data_key(
     Example:  sixfold kms data-key --key alias/payments --context topic=payments --show
     """
     async with _kms(ctx, role, token_file, region) as kms:
-        generated_key = await kms.generate_data_key(key, _parse_context(context), number_of_bytes=number_of_bytes)
+        generated_key = await kms.generate_data_key(
+            key, parse_pairs("--context", context), number_of_bytes=number_of_bytes
+        )
     if blob:
         _write(blob, generated_key.ciphertext_blob)
     if out:
@@ -180,7 +182,7 @@ async def decrypt(
     Example:  sixfold kms decrypt blob.bin --context topic=payments --show
     """
     ciphertext = _read_blob(blob)
-    encryption_context = _parse_context(context)
+    encryption_context = parse_pairs("--context", context)
     async with _kms(ctx, role, token_file, region) as kms:
         plaintext = await kms.decrypt(ciphertext, encryption_context, key_id=key)
     if out:
@@ -215,14 +217,15 @@ async def _load_key_store(process: Process) -> key_store.KeyStore:
     return await process.view("kms.keys", key_store.KeyStore)
 
 
-def _parse_context(pairs: list[str] | None) -> dict[str, str]:
-    context: dict[str, str] = {}
-    for pair in pairs or ():
+def parse_pairs(option: str, arguments: list[str] | None) -> dict[str, str]:
+    """Parses the values of an option that is repeated as NAME=VALUE. Raises UsageError."""
+    pairs: dict[str, str] = {}
+    for pair in arguments or ():
         name, separator, value = pair.partition("=")
-        if not separator or not name or name in context:
-            raise errors.UsageError(f"--context is {pair!r}; expected NAME=VALUE, and each name only once")
-        context[name] = value
-    return context
+        if not separator or not name or name in pairs:
+            raise errors.UsageError(f"{option} is {pair!r}; expected NAME=VALUE, and each name only once")
+        pairs[name] = value
+    return pairs
 
 
 def _read_blob(text: str) -> bytes:

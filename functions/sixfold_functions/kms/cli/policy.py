@@ -22,6 +22,7 @@ from sixfold.process import Process
 from sixfold_functions.iam import client as identity
 from sixfold_functions.kms import authorization, condition_keys, key_store
 from sixfold_functions.kms.call import Call, Caller, OperationContext
+from sixfold_functions.kms.cli.keys import parse_pairs
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.policy import explain as policy_explain
@@ -273,7 +274,7 @@ async def explain(
     now_s = process.clock.now()
     try:
         session = identity.build_session(
-            directory, principal, now_s, tags=_parse_pairs("--tag", tag), policies=session_policies
+            directory, principal, now_s, tags=parse_pairs("--tag", tag), policies=session_policies
         )
         explanation = explain_call(
             directory,
@@ -283,9 +284,9 @@ async def explain(
             resource,
             {
                 to_canonical_name(name): (value,) if value else ()
-                for name, value in _parse_pairs("--condition", condition).items()
+                for name, value in parse_pairs("--condition", condition).items()
             },
-            _parse_pairs("--context", context),
+            parse_pairs("--context", context),
             region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
             now_s=now_s,
         )
@@ -326,16 +327,6 @@ def _read_policy(path: Path) -> str:
     except MalformedPolicyError as error:
         raise errors.UsageError(f"the session policy {path}: {error}") from error
     return text
-
-
-def _parse_pairs(option: str, arguments: list[str] | None) -> dict[str, str]:
-    pairs: dict[str, str] = {}
-    for pair in arguments or ():
-        name, separator, value = pair.partition("=")
-        if not separator or not name or name in pairs:
-            raise errors.UsageError(f"{option} is {pair!r}; expected NAME=VALUE, and each name only once")
-        pairs[name] = value
-    return pairs
 
 
 def _format_decision(explanation: Explanation) -> tuple[str, str]:
