@@ -120,20 +120,28 @@ def case(request: pytest.FixtureRequest, tmp_path: Path) -> SealCase:
     return KINDS[request.param](tmp_path)
 
 
+def is_sealed(seal: Seal) -> bool:
+    try:
+        seal.get_shared_secret()
+    except SealedError:
+        return True
+    return False
+
+
 def test_what_a_seal_wraps_another_process_unwraps_once_it_is_open(case: SealCase) -> None:
     wrapped = case.seal.wrap(CONTENT, AAD)
     assert wrapped != case.seal.wrap(CONTENT, AAD)
     assert CONTENT[:16] not in wrapped
     reloaded = case.reload()
-    assert reloaded.status().sealed
+    assert is_sealed(reloaded)
     reloaded.open(case.secret)
     reloaded.open(case.secret)
-    assert not reloaded.status().sealed
+    assert not is_sealed(reloaded)
     assert reloaded.unwrap(wrapped, AAD) == CONTENT
     elsewhere = case.reload()
     elsewhere.open(UnsealSecret(shared_secret=reloaded.get_shared_secret()))
     assert elsewhere.unwrap(reloaded.wrap(b"!", AAD), AAD) == b"!"
-    text = f"{reloaded!r} {reloaded.status()} {case.secret!r}"
+    text = f"{reloaded!r} {case.secret!r}"
     assert [secret for secret in (PASSPHRASE, PIN, reloaded.get_shared_secret().hex()) if secret in text] == []
 
 
@@ -150,7 +158,7 @@ def test_closed_seal_rejects_immediately(case: SealCase) -> None:
     if case.insufficient is not None:
         with pytest.raises(SealedError):
             reloaded.open(case.insufficient)
-        assert reloaded.status().sealed
+        assert is_sealed(reloaded)
 
 
 def test_wrong_secret_opens_nothing(case: SealCase) -> None:
@@ -162,7 +170,7 @@ def test_wrong_secret_opens_nothing(case: SealCase) -> None:
     try:
         reloaded.open(case.wrong)
     except RootKeyError:
-        assert reloaded.status().sealed
+        assert is_sealed(reloaded)
         return
     with pytest.raises(RootKeyError, match="the file was changed"):
         reloaded.unwrap(wrapped, AAD)
@@ -209,7 +217,7 @@ def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
         misconfigured = TokenSeal.from_parameters({**seal.parameters(), **changes})
         with pytest.raises(RootKeyError, match=problem):
             misconfigured.open(UnsealSecret(pin=PIN))
-        assert misconfigured.status().sealed
+        assert is_sealed(misconfigured)
     with pytest.raises(RootKeyError, match="PIN is wrong"):
         TokenSeal.from_parameters(seal.parameters()).open(UnsealSecret(pin="000000"))
     seal.destroy_key()

@@ -30,7 +30,6 @@ from sixfold_functions.shared.root_key.seals.seal import (
     RootKeyError,
     Seal,
     SealedError,
-    SealStatus,
     TokenUnavailableError,
     UnsealSecret,
 )
@@ -126,10 +125,6 @@ class TokenSeal(Seal):
     def destroy_key(self) -> None:
         """Deletes the root key in the PKCS #11 token."""
         self._call_token("destroy")
-
-    def status(self) -> SealStatus:
-        """Returns the state of the seal."""
-        return SealStatus(kind=self.kind, sealed=self._pin is None, waits_for=self.waits_for)
 
     def _call_token(self, operation: str, **data: bytes) -> bytes:
         login = hashlib.sha256(msgspec.json.encode([self.parameters(), self.get_shared_secret()])).digest()

@@ -11,7 +11,7 @@ A new seal object is closed. All kinds of seals fulfil these rules, which are te
 - `parameters` returns the parameters that must be stored in the root key file. Only those of a key file contain the
   key.
 - `shared_secret` returns a secret with which other processes of the same user can open the seal.
-- `status` never contains a secret.
+- `repr` never contains a secret.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -73,14 +72,6 @@ class UnsealSecret:
         return "UnsealSecret(…)"
 
 
-class SealStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The status of the mechanism that protects the root key (the "seal"). It contains no secrets."""
-
-    kind: str
-    sealed: bool
-    waits_for: str = ""
-
-
 class Seal(ABC):
     """A way to protect the root key, for example a passphrase or a hardware token.
 
@@ -116,10 +107,6 @@ class Seal(ABC):
     @abstractmethod
     def get_shared_secret(self) -> bytes:
         """Returns the secret with which other processes can unlock the root key. Raises SealedError."""
-
-    @abstractmethod
-    def status(self) -> SealStatus:
-        """Returns the status of this seal, the mechanism that protects the root key."""
 
     def destroy_key(self) -> None:  # noqa: B027 (most kinds store no key elsewhere)
         """Deletes a root key that is no longer used, if it is stored outside of this process."""
@@ -164,10 +151,6 @@ class KeySeal(Seal):
             return AESGCM(key).decrypt(wrapped[:IV_BYTES], wrapped[IV_BYTES:], aad)
         except (InvalidTag, ValueError) as error:
             raise RootKeyError(f"wrong {self.waits_for or 'key'}, or the file was changed") from error
-
-    def status(self) -> SealStatus:
-        """Returns how the root key is protected, whether it is sealed (locked), and which secret unlocks it."""
-        return SealStatus(kind=self.kind, sealed=self._key is None, waits_for=self.waits_for)
 
 
 def b64encode(data: bytes) -> str:
