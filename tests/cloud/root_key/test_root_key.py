@@ -16,6 +16,7 @@ from tests.support import disks
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.shared.root_key import root_key, vault
+from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 
 CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
 PASSPHRASE = "correct horse battery"
@@ -78,7 +79,7 @@ def test_a_passphrase_opens_what_it_sealed(tmp_path: Path, monkeypatch: pytest.M
         root_key.create(tmp_path, passphrase="short", cost=CHEAP)
     path = root_key.create(tmp_path, passphrase=PASSPHRASE, cost=CHEAP)
     before = path.read_bytes()
-    root = root_key.open_root(tmp_path, passphrase=PASSPHRASE)
+    root = root_key.decrypt_file(tmp_path, root_key.load(tmp_path), UnsealSecret(passphrase=PASSPHRASE))
     with pytest.raises(root_key.RootKeyError, match="sixfold kms unseal"):
         open_or_create(tmp_path)
     file = tmp_path / "passphrase"
@@ -112,7 +113,7 @@ def test_a_changed_file_does_not_open(tmp_path: Path, changes: dict[str, Any]) -
     path = root_key.create(tmp_path, passphrase=PASSPHRASE, cost=CHEAP)
     path.write_text(json.dumps({**json.loads(path.read_text()), **changes}))
     with pytest.raises(root_key.RootKeyError):
-        root_key.open_root(tmp_path, passphrase=PASSPHRASE)
+        root_key.decrypt_file(tmp_path, root_key.load(tmp_path), UnsealSecret(passphrase=PASSPHRASE))
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"\xff\xfe", b'{"format":"sixfold-root-v1","seal":"none"}'])

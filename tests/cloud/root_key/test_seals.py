@@ -46,7 +46,6 @@ class SealCase:
 
 def _key_file(tmp_path: Path) -> SealCase:
     seal = KeyFileSeal.new()
-    seal.open(UnsealSecret())
     return SealCase(seal, UnsealSecret(), None, None)
 
 

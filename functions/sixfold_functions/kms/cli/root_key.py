@@ -132,8 +132,7 @@ async def rotate_root(
     """
     data_dir = base.get_settings(ctx).data_dir
     with root_key.lock_file(data_dir):
-        document = root_key.load(data_dir)
-        root = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
+        document, root = root_key.open_file(data_dir)
         old = document.seal
         new_kind = kind or old.kind
         if new_kind in INTERACTIVE_KINDS:

@@ -30,7 +30,7 @@ from sixfold.files.state_file import StateFile
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.shared.root_key.file_format import KeySet, PlaintextHeader
 from sixfold_functions.shared.root_key.seals.key_file import KeyFileSeal
-from sixfold_functions.shared.root_key.seals.seal import RootKeyError, UnsealSecret
+from sixfold_functions.shared.root_key.seals.seal import RootKeyError
 
 FRESH_MS = 5 * 60 * 1000
 """Maximum difference between the time of a request and the clock of the home zone."""
@@ -107,8 +107,7 @@ def build_reply(data_dir: Path, secret: bytes, body: bytes, now_ms: int) -> byte
         raise RejectedError(f"the clocks of the zones differ by {abs(now_ms - request_body.at_ms) // 1000} s; set them")
     root_key.ensure(data_dir)
     with root_key.lock_file(data_dir):  # the key set must not change between the note and the reply
-        document = root_key.load(data_dir)
-        root = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
+        document, root = root_key.open_file(data_dir)
         path = _get_zones_dir(data_dir) / request_body.zone
         if not path.exists() or _read_zone_state(data_dir, request_body.zone).fingerprint != request_body.fingerprint:
             private_files.make_directory(path.parent)
@@ -156,8 +155,7 @@ def make_original(data_dir: Path, root: KeySet, clear: PlaintextHeader, other_zo
     `root` and `clear` are those of the former home zone. They replace this zone's copy, unless the copy is newer.
     """
     with root_key.lock_file(data_dir):
-        document = root_key.load(data_dir)
-        local = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
+        document, local = root_key.open_file(data_dir)
         if local != root and _is_successor(root, local):
             root_key.reseal(
                 data_dir, root, msgspec.structs.replace(clear, rotated_ms=document.clear.rotated_ms), document.seal
@@ -203,9 +201,7 @@ def store(data_dir: Path, secret: bytes, request: SyncRequest, body: bytes) -> b
 
 def _create(data_dir: Path, reply: _Reply) -> bool:
     _reject_sealed(reply, "init")
-    seal = KeyFileSeal.new()
-    seal.open(UnsealSecret())
-    root_key.reseal(data_dir, reply.root, reply.clear, seal)
+    root_key.reseal(data_dir, reply.root, reply.clear, KeyFileSeal.new())
     return True
 
 
@@ -220,8 +216,7 @@ def _reject_sealed(reply: _Reply, command: str) -> None:
 
 def _update(data_dir: Path, reply: _Reply) -> bool:
     path = root_key.get_file_path(data_dir)
-    document = root_key.load(data_dir)
-    local = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
+    document, local = root_key.open_file(data_dir)
     if local == reply.root:
         return False
     if document.seal.kind == KeyFileSeal.kind:

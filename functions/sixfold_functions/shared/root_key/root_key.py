@@ -104,7 +104,6 @@ def create(
         seal = PassphraseSeal.new(passphrase, cost)
     elif seal is None:
         seal = KeyFileSeal.new()
-        seal.open(UnsealSecret())
     with translate_file_errors():
         private_files.make_directory(path.parent)
         if not private_files.write_new(path, file_format.encode_initial(seal)):
@@ -136,17 +135,20 @@ def ensure(data_dir: Path) -> None:
     )
 
 
-def open_root(data_dir: Path, *, passphrase: str | None = None, secret: UnsealSecret | None = None) -> KeySet:
-    """Reads the root key file and returns its decrypted secrets.
+def open_root(data_dir: Path) -> KeySet:
+    """Reads the root key file and returns its decrypted secrets. Raises the errors of `open_file`."""
+    _, root = open_file(data_dir)
+    return root
 
-    The file is unlocked with `passphrase`, or with `secret`, which can also hold a PIN. If neither is
-    given, the unlocking secret comes from the environment or from `sixfold kms unseal`. Raises SealedError if that
-    secret is missing, and RootKeyError for all other problems.
+
+def open_file(data_dir: Path) -> tuple[RootKeyFile, KeySet]:
+    """Returns the parsed root key file and its decrypted secrets.
+
+    The unlocking secret comes from the environment or from `sixfold kms unseal`. Raises SealedError if that secret is
+    missing, and RootKeyError for all other problems.
     """
     document = load(data_dir)
-    if passphrase is not None:
-        secret = UnsealSecret(passphrase=passphrase)
-    return decrypt_file(data_dir, document, secret or unseal_secret(data_dir))
+    return document, decrypt_file(data_dir, document, unseal_secret(data_dir))
 
 
 def decrypt_file(data_dir: Path, document: RootKeyFile, secret: UnsealSecret) -> KeySet:
@@ -213,15 +215,14 @@ def load(data_dir: Path) -> RootKeyFile:
         raise RootKeyError(f"{path} is not a valid root key file: {error}; restore it from its backup") from error
 
 
-def edit(data_dir: Path, change: Edit, secret: UnsealSecret | None = None) -> PlaintextHeader:
+def edit(data_dir: Path, change: Edit) -> PlaintextHeader:
     """Updates the root key file: calls the function `change` with the file's content, and stores the result.
 
-    Returns the unencrypted part of the new content. `secret` is the secret that unlocks the file; the file's
-    protection does not change. A lock prevents changes by other processes. Raises RootKeyError.
+    Returns the unencrypted part of the new content. The file's protection does not change. A lock prevents
+    changes by other processes. Raises RootKeyError.
     """
     with lock_file(data_dir):
-        document = load(data_dir)
-        root = decrypt_file(data_dir, document, secret or unseal_secret(data_dir))
+        document, root = open_file(data_dir)
         new_root, clear = change(root, document.clear)
         if (new_root, clear) != (root, document.clear):
             reseal(data_dir, new_root, clear, document.seal)

@@ -95,8 +95,10 @@ class KeyFileSeal(KeySeal):
 
     @classmethod
     def new(cls) -> Self:
-        """Creates a seal, the object that protects the root key, with a new random root key."""
-        return cls(secrets.token_bytes(KEY_BYTES))
+        """Creates an unlocked seal, the object that protects the root key, with a new random root key."""
+        new_seal = cls(secrets.token_bytes(KEY_BYTES))
+        new_seal.open(UnsealSecret())
+        return new_seal
 
     @classmethod
     def from_parameters(cls, parameters: Mapping[str, str]) -> Self:
@@ -113,6 +115,4 @@ class KeyFileSeal(KeySeal):
 
     def rotate(self, secret: UnsealSecret) -> KeyFileSeal:
         """Returns a new seal (the protection of the root key) with a new random key. The seal is already unlocked."""
-        new_seal = self.new()
-        new_seal.open(UnsealSecret())
-        return new_seal
+        return self.new()
