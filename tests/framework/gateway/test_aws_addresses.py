@@ -7,6 +7,7 @@ from tests.framework.gateway.conftest import RunningGateway
 
 from sixfold import capability
 from sixfold.catalog import load_catalog
+from sixfold.gateway.aws.service import Address
 from sixfold.gateway.routes import Gateway
 from sixfold_functions.aws_lambda.bindings import BINDINGS
 from sixfold_functions.shared.aws import models
@@ -21,8 +22,10 @@ async def test_each_service_has_the_address_of_its_model(shared: RunningGateway)
     assert {"iam", "kms", "sts"} <= {aws_service.name for aws_service in gateway.aws}
     for aws_service in gateway.aws:
         model = models.load_model(aws_service.name)
-        if model.metadata["protocol"] in ("json", "query"):
-            assert models.get_address(model) in aws_service.addresses, aws_service.name
+        protocol = model.metadata["protocol"]
+        if protocol in ("json", "query"):
+            version = model.metadata["targetPrefix" if protocol == "json" else "apiVersion"]
+            assert Address(protocol, version) in aws_service.addresses, aws_service.name
         if any(address.protocol == "query" for address in aws_service.addresses):
             shapes = [model.shape_for(name) for name in model.shape_names]
             members = [member for shape in shapes for member in getattr(shape, "members", {}).values()]

@@ -13,7 +13,7 @@ from starlette.responses import Response
 from sixfold.auth.credentials import Principal
 from sixfold.gateway import Route, permissions
 from sixfold.gateway.app import mount
-from sixfold.gateway.aws.service import Call, Service
+from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold_functions.shared.aws.endpoint import AwsEndpoint, AwsRequest
 
 ACTION = "sts:GetCallerIdentity"
@@ -48,7 +48,17 @@ async def test_an_operation_without_a_decision_fails(allowed: list[tuple[str, st
     async def read() -> bytes:
         return b"Action=GetCallerIdentity&Version=2011-06-15"
 
-    endpoint = AwsEndpoint([Service("sts", {"GetCallerIdentity": handle}, {"GetCallerIdentity": PERMISSION})], [])
+    endpoint = AwsEndpoint(
+        [
+            Service(
+                "sts",
+                {"GetCallerIdentity": handle},
+                {"GetCallerIdentity": PERMISSION},
+                (Address("query", "2011-06-15"),),
+            )
+        ],
+        [],
+    )
     headers = {"content-type": "application/x-www-form-urlencoded"}
     response = await endpoint.dispatch(AwsRequest(headers, Principal("user", "ann"), "", "", ""), read)
     assert (response.status_code, SECRET.encode() in response.body) == (status, status == 200)
@@ -61,4 +71,4 @@ def test_a_route_or_operation_without_a_declaration_is_rejected() -> None:
     with pytest.raises(ValueError, match="declares no permission"):
         Route(path="/", endpoint=handle, allow=("user",))
     with pytest.raises(ValueError, match="found none for AssumeRole"):
-        AwsEndpoint([Service("sts", {"AssumeRole": handle}, {})], [])
+        AwsEndpoint([Service("sts", {"AssumeRole": handle}, {}, ())], [])

@@ -237,8 +237,7 @@ class AwsEndpoint:
                 )
         self._services = {aws_service.name: aws_service for aws_service in services}
         self._models = models.ServiceModels(
-            [aws_service.name for aws_service in services if not aws_service.addresses],
-            {address: aws_service.name for aws_service in services for address in aws_service.addresses},
+            {address: aws_service.name for aws_service in services for address in aws_service.addresses}
         )
         self._recorders = recorders
         self._alternatives = alternatives or {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from sixfold.gateway.aws.errors import AwsError
@@ -71,21 +71,12 @@ def check_scope(model: ServiceModel, signed_for: str, code: str = "InvalidSignat
         )
 
 
-def get_address(model: ServiceModel) -> Address:
-    """Returns the protocol and the target prefix or API version that identify an AWS service in requests."""
-    protocol = str(model.metadata["protocol"])
-    return Address(protocol, str(model.metadata["targetPrefix" if protocol == "json" else "apiVersion"]))
-
-
 class ServiceModels:
     """Finds the AWS service and the operation that a request to the gateway names."""
 
-    def __init__(self, names: Iterable[str], addresses: Mapping[Address, str] | None = None) -> None:
-        """Loads botocore's models of the AWS services listed in `names`.
-
-        `addresses` names further services, whose models are loaded at first use.
-        """
-        self._names = {**{get_address(load_model(name)): name for name in names}, **(addresses or {})}
+    def __init__(self, names: Mapping[Address, str]) -> None:
+        """`names` has the name of the service at each address. Its model is loaded at first use."""
+        self._names = names
         self._operations: dict[tuple[Address, str], OperationModel] = {}
         """Cached operations."""
 

@@ -67,12 +67,12 @@ class Service(NamedTuple):
     are answered as unknown."""
     declarations: Mapping[str, permissions.Declaration]
     """The permission that each operation needs."""
+    addresses: tuple[Address, ...]
+    """How requests name the service. With them, its model takes no memory until the first call."""
     unsigned_operations: frozenset[str] = frozenset()
     """Operations that need no signature, because their calls contain their own proof of identity."""
     presigned: frozenset[str] = frozenset()
     """Operations that can be called by a presigned URL. Others cannot, because proxies and logs may see the URL."""
-    addresses: tuple[Address, ...] = ()
-    """How requests name the service. If given, its model takes no memory until the first call."""
     validates: bool = False
     """Whether the handlers check the parameters against the model themselves, because AWS has special error codes."""
     allows_large_bodies: bool = False
