@@ -15,7 +15,7 @@ import msgspec
 
 from sixfold import errors
 from sixfold_functions.mysql.replication import protocol
-from sixfold_functions.mysql.replication.protocol import quote
+from sixfold_functions.mysql.replication.protocol import quote, quote_name
 
 ADMIN = "admin"
 """The user of applications. It cannot turn the binlog or semi-synchronous commits off."""
@@ -113,11 +113,6 @@ def check_role(role: str, schema: str) -> None:
         )
     if schema != ALL_SCHEMAS:
         check_schema(schema)
-
-
-def quote_name(name: str) -> str:
-    """Returns `name` as an SQL identifier."""
-    return "`" + name.replace("`", "``") + "`"
 
 
 def to_pattern(schema: str) -> str:

@@ -20,7 +20,7 @@ import dataclasses
 import re
 from typing import NamedTuple
 
-from sixfold_functions.mysql.comparison.catalog import match_name, quote_name
+from sixfold_functions.mysql.comparison.catalog import match_name
 from sixfold_functions.mysql.comparison.ddl import Ddl, Risk
 from sixfold_functions.mysql.errors import DatabaseError, SqlError
 from sixfold_functions.mysql.replication import binlog, protocol
@@ -211,7 +211,7 @@ class BulkInsertGuard:
             if not definitions:
                 continue
             history = " FOR SYSTEM_TIME ALL" if definitions[0]["kind"] == "SYSTEM VERSIONED" else ""
-            source = quote_name(*name) + history
+            source = protocol.quote_name(*name) + history
             rows = await self._count_rows(source, max(counts.remaining, 0), "READ UNCOMMITTED")
             if rows is not None and rows < counts.remaining:
                 return f"expected at least {counts.remaining} rows in a table, found {rows}"

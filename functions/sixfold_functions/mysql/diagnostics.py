@@ -204,13 +204,13 @@ def _has_time_zone_column(columns: list[dict[str, str]]) -> bool:
         if column["data_type"] == "timestamp" or has_dependent_source or _converts_time_zone(expression, timestamps):
             if column["extra"].startswith("STORED"):
                 return True
-            dependent_names.append(catalog.quote_name(column["column_name"]))
+            dependent_names.append(protocol.quote_name(column["column_name"]))
     return False
 
 
 def _converts_time_zone(expression: str, timestamp_columns: Iterable[str]) -> bool:
     """Whether `expression` converts between a TIMESTAMP and a local time. MariaDB rejects other uses of the session."""
-    for name in map(catalog.quote_name, timestamp_columns):
+    for name in map(protocol.quote_name, timestamp_columns):
         for independent_use in (f"unix_timestamp({name})", f"{name} is null", f"{name} is not null"):
             expression = expression.replace(independent_use, "")
         if name in expression:
@@ -225,7 +225,7 @@ async def _filter_by_definition(admin: protocol.Connection, tables: list[dict[st
         schema = table["table_schema"]
         name = table["table_name"]
         with contextlib.suppress(SqlError):  # it has been dropped
-            _, definition, *_ = await admin.values(f"SHOW CREATE TABLE {catalog.quote_name(schema, name)}")
+            _, definition, *_ = await admin.values(f"SHOW CREATE TABLE {protocol.quote_name(schema, name)}")
             if text in definition:
                 names.append(f"{schema}.{name}")
     return sorted(names)

@@ -43,11 +43,11 @@ async def repair(admin: protocol.Connection) -> None:
 
 
 async def _repair_table(admin: protocol.Connection, table: dict[str, str]) -> None:
-    name = catalog.quote_name(table["table_schema"], table["table_name"])
+    name = protocol.quote_name(table["table_schema"], table["table_name"])
     parts = [part for part in await admin.query(f"SHOW INDEX FROM {name}") if part["Index_type"] == "FULLTEXT"]
     if not parts:  # the index was dropped
         return
-    columns = [catalog.quote_name(part["Column_name"]) for part in parts if part["Key_name"] == parts[0]["Key_name"]]
+    columns = [protocol.quote_name(part["Column_name"]) for part in parts if part["Key_name"] == parts[0]["Key_name"]]
     # A search makes InnoDB find the highest number before a row is deleted.
     await admin.query(f"SELECT 1 FROM {name} WHERE MATCH ({', '.join(columns)}) AGAINST ('sixfold') LIMIT 1")  # noqa: S608 (quoted)
     await admin.execute(

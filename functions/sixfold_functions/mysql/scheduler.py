@@ -16,7 +16,7 @@ import contextlib
 
 from sixfold import clock as clocks
 from sixfold_functions.mysql.errors import SqlError
-from sixfold_functions.mysql.replication.protocol import Connection, quote
+from sixfold_functions.mysql.replication.protocol import Connection, quote, quote_name
 
 POLL_S = 0.25
 CREATE_TABLE = (
@@ -40,15 +40,11 @@ async def _load_copies(connection: Connection) -> Copies:
     return {(row["db"], row["name"]): (row["modified"], row["status"]) for row in rows}
 
 
-def _quote_name(name: str) -> str:
-    return "`" + name.replace("`", "``") + "`"
-
-
 async def _set_status(connection: Connection, event: dict[str, str], status: str) -> None:
     """Changes only the status of `event`. An UPDATE alone would not reach the scheduler's queue."""
     user, _, host = event["definer"].rpartition("@")
     definer = f"{quote(user)}@{quote(host)}" if host else quote(user)  # a role has no host
-    name = f"{_quote_name(event['db'])}.{_quote_name(event['name'])}"
+    name = quote_name(event["db"], event["name"])
     columns = ", ".join(f"{column}={quote(event[column])}" for column in _KEPT_COLUMNS)
     await connection.execute(
         f"ALTER DEFINER={definer} EVENT {name} {_CLAUSES[status]}",

@@ -25,7 +25,7 @@ import structlog
 from sixfold_functions.mysql import diagnostics
 from sixfold_functions.mysql.comparison import catalog
 from sixfold_functions.mysql.errors import SqlError
-from sixfold_functions.mysql.replication.protocol import Connection, quote
+from sixfold_functions.mysql.replication.protocol import Connection, quote, quote_name
 
 SKIPPED_CACHES = 100
 SKIPPED_VALUES_MIN = 1000
@@ -160,7 +160,7 @@ async def _load_saved(connection: Connection) -> dict[str, Position]:
 
 async def _list_names(connection: Connection) -> list[str]:
     rows = await connection.query(_LIST_SEQUENCES)
-    return [catalog.quote_name(row["table_schema"], row["table_name"]) for row in rows]
+    return [quote_name(row["table_schema"], row["table_name"]) for row in rows]
 
 
 async def _read(connection: Connection, name: str) -> Sequence:
@@ -255,8 +255,8 @@ async def _read_columns(connection: Connection, path: str) -> list[Column]:
         if bits := _INTEGER_BITS.get(row["data_type"]):
             sequence = row["column_default"].removeprefix("nextval(").removesuffix(")")
             minimum = 0 if "unsigned" in row["column_type"] else -(2 ** (bits - 1))
-            name = catalog.quote_name(row["column_name"])
-            columns.append(Column(sequence, catalog.quote_name(schema, table), name, minimum, minimum + 2**bits - 1))
+            name = quote_name(row["column_name"])
+            columns.append(Column(sequence, quote_name(schema, table), name, minimum, minimum + 2**bits - 1))
     return columns
 
 

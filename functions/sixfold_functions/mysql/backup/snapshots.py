@@ -39,6 +39,7 @@ from sixfold_functions.mysql.replication.log import (
     TransactionLog,
     parse_header,
 )
+from sixfold_functions.mysql.replication.protocol import quote_name
 from sixfold_functions.volume import client as volumes
 
 SPARE_BYTES = 512 << 20
@@ -99,7 +100,7 @@ async def check_tables(engine: Engine) -> None:
     admin = engine.admin
     damaged = 0
     for table in await admin.query(_TABLES):
-        name = ".".join("`" + part.replace("`", "``") + "`" for part in table.values())
+        name = quote_name(*table.values())
         damaged += any(row["Msg_type"].lower() == "error" for row in await admin.query(f"CHECK TABLE {name}"))
     if damaged:
         raise DatabaseError(f"{damaged} restored tables are damaged; see {engine.directory / 'mariadb.log'}")

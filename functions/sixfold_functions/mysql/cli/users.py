@@ -224,7 +224,7 @@ async def create_schema(
     accounts.check_schema(schema)
     options = f" COLLATE {protocol.quote(collation)}" if collation else ""
     async with access.open_session(process, database) as session:
-        await session.primary.execute(f"CREATE DATABASE {accounts.quote_name(schema)}{options}")
+        await session.primary.execute(f"CREATE DATABASE {protocol.quote_name(schema)}{options}")
     return Result({"created": schema}, f"schema {schema} is created")
 
 
@@ -259,7 +259,7 @@ async def delete_schema(
             if not yes and not typer.confirm(question, err=True):
                 raise errors.UsageError("nothing was deleted")
         with Wait(f"deleting the schema {schema}"):
-            await session.primary.execute(f"DROP DATABASE {accounts.quote_name(schema)}")
+            await session.primary.execute(f"DROP DATABASE {protocol.quote_name(schema)}")
     return Result({"deleted": schema}, f"schema {schema} is deleted")
 
 

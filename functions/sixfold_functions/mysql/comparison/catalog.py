@@ -12,6 +12,7 @@ from typing import NamedTuple
 from sixfold_functions.mysql.comparison.ddl import Risk
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.replication import protocol
+from sixfold_functions.mysql.replication.protocol import quote_name
 from sixfold_functions.mysql.rows.tables import Name
 
 SESSION = "sql_mode='', time_zone='+00:00', lock_wait_timeout=1, sql_select_limit=1000000000"
@@ -30,11 +31,6 @@ def build_checksum(values: Iterable[str]) -> str:
     """Returns an aggregate expression of `values`. It ignores the order of rows, and is the sum of those of parts."""
     fields = ", ".join(f"IFNULL(CRC32({value}), '')" for value in values)
     return f"IFNULL(SUM(CAST(CONV(LEFT(MD5(CONCAT_WS(',', {fields})), 15), 16, 10) AS UNSIGNED)), 0)"
-
-
-def quote_name(*parts: str) -> str:
-    """Returns a qualified SQL identifier."""
-    return ".".join("`" + part.replace("`", "``") + "`" for part in parts)
 
 
 def _select_from(view: str, schema: str = "table_schema") -> str:

@@ -174,7 +174,7 @@ class Comparer:
         for commit in commits:
             self._ddl.append(commit)
             self._undecided_sequence = commit.sequence
-            self._undecided_tables |= {catalog.quote_name(*name): commit.sequence for name in commit.names}
+            self._undecided_tables |= {protocol.quote_name(*name): commit.sequence for name in commit.names}
         await self._save(self._good)
 
     async def _save(self, sequence: int) -> None:

@@ -177,7 +177,7 @@ class Loader:
 
     async def _use_first_schema(self) -> None:
         await self._claim(self._first_schema)
-        name = accounts.quote_name(self._first_schema)
+        name = protocol.quote_name(self._first_schema)
         (character_set,) = await self._connection.values("SELECT @@character_set_client")
         await self._connection.execute(
             "SET character_set_client=utf8mb4",

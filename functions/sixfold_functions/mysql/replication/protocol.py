@@ -279,6 +279,11 @@ def quote(text: str) -> str:
     return "'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
+def quote_name(*parts: str) -> str:
+    """Returns an SQL identifier; with several `parts`, a qualified one."""
+    return ".".join("`" + part.replace("`", "``") + "`" for part in parts)
+
+
 # Packets of a server.
 
 OK_PACKET = b"\0\0\0\x02\0\0\0"

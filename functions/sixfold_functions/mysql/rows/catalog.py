@@ -15,6 +15,7 @@ from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
+from sixfold_functions.mysql.replication.protocol import quote_name
 from sixfold_functions.mysql.rows import columns
 from sixfold_functions.mysql.rows.columns import ColumnKind, RowError
 from sixfold_functions.mysql.rows.tables import Name, Row, Table
@@ -74,17 +75,14 @@ async def open_connection(
     Raises RowError if a query on it names a table that cannot be read. Also raises DatabaseError.
     """
     try:
-        with contextlib.closing(await _connect(process, database, keys)) as primary:
+        primary, _ = await access.connect(process, database, keys)
+        with contextlib.closing(primary):
             await primary.execute(_SESSION)
             yield primary
     except SqlError as error:
         if error.code in _NO_ACCESS:
             raise RowError(f"expected a table that can be read, found {error}; check its name and grants") from error
         raise
-
-
-async def _connect(process: Process, database: DatabaseDefined, keys: Keys) -> protocol.Connection:
-    return (await access.connect(process, database, keys))[0]
 
 
 async def start_snapshot(primary: protocol.Connection) -> Gtid:
@@ -98,10 +96,6 @@ async def start_snapshot(primary: protocol.Connection) -> Gtid:
     return binlog.parse_gtid(gtid)
 
 
-def _quote_identifier(*parts: str) -> str:
-    return ".".join("`" + part.replace("`", "``") + "`" for part in parts)
-
-
 def _format_table_condition(name: Name, schema_column: str = "table_schema") -> str:
     return f"{schema_column}={protocol.quote(name[0])} AND table_name={protocol.quote(name[1])}"
 
@@ -111,7 +105,7 @@ async def read_definition(primary: protocol.Connection, name: Name) -> TableDefi
 
     Nobody can alter the table until the connection's current transaction ends.
     """
-    await primary.execute(f"SELECT 1 FROM {_quote_identifier(*name)} LIMIT 0")
+    await primary.execute(f"SELECT 1 FROM {quote_name(*name)} LIMIT 0")
     (engine_name,) = await primary.values(
         f"SELECT engine FROM information_schema.tables WHERE {_format_table_condition(name)}"
     )
@@ -130,16 +124,16 @@ async def read_definition(primary: protocol.Connection, name: Name) -> TableDefi
     columns_by_name = {row["name"]: row for row in column_rows if row not in period}
     types = {column: _resolve_type(row) for column, row in columns_by_name.items()}
     # MariaDB lists first the key that it uses as the primary one.
-    indexes = await primary.query(f"SHOW INDEX FROM {_quote_identifier(*name)}")
+    indexes = await primary.query(f"SHOW INDEX FROM {quote_name(*name)}")
     first_index_columns = [row["Column_name"] for row in indexes if row["Key_name"] == indexes[0]["Key_name"]]
     key = tuple(column for column in first_index_columns if column in columns_by_name)
     key = key if all(columns_by_name[column]["in_key"] == "PRI" for column in key) else ()
-    selected = ", ".join(expression.format(_quote_identifier(column)) for column, (_, expression) in types.items())
+    selected = ", ".join(expression.format(quote_name(column)) for column, (_, expression) in types.items())
     # Rows are read in the table's own order. That needs no sorting, and a repeated snapshot gives a row the same id.
     return TableDefinition(
         Table(tuple((column, kind) for column, (kind, _) in types.items()), key),
         [row["name"] for row in period] or ([] if _PERIOD[1] in columns_by_name else _PERIOD),
-        f"SELECT {selected} FROM {_quote_identifier(*name)} USE INDEX ()",
+        f"SELECT {selected} FROM {quote_name(*name)} USE INDEX ()",
         {column: columns_by_name[column]["charset"] for column in types if types[column] == _STORED_TEXT},
     )
 
