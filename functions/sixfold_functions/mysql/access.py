@@ -14,14 +14,13 @@ from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import accounts, client, engine, settings, topics
 from sixfold_functions.mysql.addresses import read_client_host
-from sixfold_functions.mysql.errors import ProtocolError, SqlError
+from sixfold_functions.mysql.errors import ER_ACCESS_DENIED, ProtocolError, SqlError
 from sixfold_functions.mysql.keys import Keys, unlock
 from sixfold_functions.mysql.replication import protocol
 
 PRIMARY_TIMEOUT_S = 30.0
 """How long a connection waits for a primary."""
 CONNECT_TIMEOUT_S = 15.0
-ACCESS_DENIED = 1045
 PASSWORD_VARIABLE = "MYSQL_PWD"  # noqa: S105 (the name that MariaDB's clients use)
 _SESSION = "SET NAMES utf8mb4, sql_mode='NO_AUTO_CREATE_USER', autocommit=1, sql_select_limit=18446744073709551615, lock_wait_timeout=60"
 
@@ -94,7 +93,7 @@ async def connect_as_admin(
         try:
             return *await connect(process, database, keys, accounts.ADMIN, password), password
         except SqlError as error:
-            if error.code != ACCESS_DENIED:
+            if error.code != ER_ACCESS_DENIED:
                 raise
     raise errors.UsageError(
         f"expected that {accounts.ADMIN} has the password that Sixfold made, but it was changed, for example with SET "

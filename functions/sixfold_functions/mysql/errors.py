@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from sixfold.errors import SixfoldError
 
+ER_ACCESS_DENIED = 1045
+ER_NO_SUCH_TABLE = 1146
+
 
 class DatabaseError(SixfoldError):
     """A database cannot do what was asked. The message says why."""

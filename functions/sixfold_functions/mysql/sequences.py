@@ -24,7 +24,7 @@ import structlog
 
 from sixfold_functions.mysql import diagnostics
 from sixfold_functions.mysql.comparison import catalog
-from sixfold_functions.mysql.errors import SqlError
+from sixfold_functions.mysql.errors import ER_NO_SUCH_TABLE, SqlError
 from sixfold_functions.mysql.replication.protocol import Connection, quote, quote_name
 
 SKIPPED_CACHES = 100
@@ -38,7 +38,6 @@ COLUMN_ROWS_MAX = 2000
 COLUMN_LEAD_MAX = 10**8
 """A column's value that is more steps ahead of its sequence is assumed to have another source."""
 _LOGGED_NAMES_MAX = 10
-_ER_NO_SUCH_TABLE = 1146
 _INTEGER_BITS = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64, "decimal": 64}
 _CREATE_TABLE = (
     "CREATE TABLE IF NOT EXISTS sixfold.sequences (name VARBINARY(600) PRIMARY KEY, "
@@ -151,7 +150,7 @@ async def _load_saved(connection: Connection) -> dict[str, Position]:
     try:
         rows = await connection.query("SELECT * FROM sixfold.sequences")
     except SqlError as error:
-        if error.code != _ER_NO_SUCH_TABLE:
+        if error.code != ER_NO_SUCH_TABLE:
             raise
         await connection.execute(_CREATE_TABLE)
         return {}

@@ -21,7 +21,7 @@ from sixfold.files import private_files
 from sixfold_functions.mysql.comparison import catalog, verdict
 from sixfold_functions.mysql.comparison.catalog import Table
 from sixfold_functions.mysql.comparison.ddl import Change, Ddl, DdlHistory, Risk
-from sixfold_functions.mysql.errors import DatabaseError, SqlError
+from sixfold_functions.mysql.errors import ER_NO_SUCH_TABLE, DatabaseError, SqlError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.protocol import quote
 from sixfold_functions.mysql.rows.tables import Name
@@ -47,7 +47,6 @@ CHECKPOINT_S = 1.0
 After a restart, a gap starts at the last checkpoint.
 """
 _LOCK_ERRORS = (catalog.ER_LOCK_WAIT_TIMEOUT, 1213)
-_ER_NO_SUCH_TABLE = 1146
 _SESSION = (
     (
         f"SET SESSION {catalog.SESSION}, binlog_format=STATEMENT, autocommit=0, innodb_lock_wait_timeout=0, "
@@ -678,7 +677,7 @@ async def _has_own_vector_options(session: protocol.Connection, table: Table) ->
             f"SET STATEMENT sql_quote_show_create=1 FOR SHOW CREATE TABLE {table.quoted_name}"
         )
     except SqlError as error:
-        if error.code != _ER_NO_SUCH_TABLE:
+        if error.code != ER_NO_SUCH_TABLE:
             raise
         return False
     return bool(re.search(r"VECTOR KEY .*`(distance|m)`=", definition))

@@ -15,7 +15,7 @@ import structlog
 from sixfold_functions.mysql.comparison import catalog
 from sixfold_functions.mysql.comparison.ddl import DdlHistory, Risk
 from sixfold_functions.mysql.election import DIFFERENT, PENDING, VERIFIED
-from sixfold_functions.mysql.errors import DivergedError, SqlError
+from sixfold_functions.mysql.errors import ER_NO_SUCH_TABLE, DivergedError, SqlError
 from sixfold_functions.mysql.replication import protocol
 
 CREATE_TABLES = (
@@ -34,7 +34,6 @@ CREATE_TABLES = (
     # Numbers that the primary writes. `ddl` is the transaction up to which no DDL needs a comparison any more.
     "CREATE TABLE IF NOT EXISTS sixfold.progress (name VARBINARY(20) PRIMARY KEY, value DECIMAL(65))",
 )
-ER_NO_SUCH_TABLE = 1146
 CHANGES_MAX = 200
 """A server with more changed tables does not examine them. It waits for the primary's comparison."""
 _NAMES_MAX = 10

@@ -19,7 +19,7 @@ import structlog
 
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import SixfoldError
-from sixfold_functions.mysql.errors import DatabaseError, PositionError, ProtocolError
+from sixfold_functions.mysql.errors import ER_ACCESS_DENIED, DatabaseError, PositionError, ProtocolError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.log import EventBatch, TransactionLog
@@ -31,7 +31,6 @@ REQUEST_BYTES_MAX = 16_384
 HEARTBEAT_S = 5.0
 WRITE_BYTES = 256 * 1024
 """Events are collected for one write to the socket until they have this size."""
-ER_ACCESS_DENIED = 1045
 ER_UNKNOWN_VARIABLE = 1193
 ER_CANNOT_READ_BINLOG = 1236
 _TLS_REQUEST_BYTES = 36
