@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import shutil
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -18,6 +17,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
+from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined
 from sixfold_functions.mysql import engine, topics
@@ -30,7 +30,7 @@ from sixfold_functions.mysql.replication.log import TransactionLog, parse_label
 from sixfold_functions.volume import client as volumes
 
 CYCLE_S_MAX = 12 * 3600.0
-LOCK_RETRY_S = 0.2
+POLL_S = 0.2
 GAP_TIMEOUT_S = 60.0
 """How long a cycle waits for the primary's snapshot, plus one second for each `GAP_BYTES_PER_S` of the last snapshot."""
 GAP_BYTES_PER_S = 5_000_000
@@ -118,7 +118,7 @@ async def wait_until_gaps_close(process: Process, database: DatabaseDefined, pro
                 f"status {database.name}"
             )
         progress(f"waiting for a snapshot of the primary's files, because {gaps.describe(gap)}")
-        await clock.sleep(LOCK_RETRY_S)
+        await clock.sleep(POLL_S)
     last_lsn = (await backup.window()).last_lsn
     if any(snapshot.lsn > last_lsn for snapshot in await backup.all()):
         await backup.update()
@@ -129,22 +129,13 @@ async def _open_scratch_directory(process: Process, database: DatabaseDefined) -
     """Yields a locked directory for a test restore. Afterwards, deletes the restored files but not MariaDB's log."""
     directory = topics.get_database_directory(process.data_dir, database.name) / "check"
 
-    def clear() -> None:
-        for subdirectory in list(directory.glob("*/")):
-            shutil.rmtree(subdirectory, ignore_errors=True)
-
     private_files.make_directory(directory)
-    with (directory / "lock").open("wb") as lock:
-        while True:
-            with contextlib.suppress(BlockingIOError):
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            await process.clock.sleep(LOCK_RETRY_S)
-        await asyncio.to_thread(clear)
+    async with FileLock(directory / "lock").hold(process.clock):
+        await asyncio.to_thread(snapshots.remove_subdirectories, directory)
         try:
             yield directory
         finally:
-            await asyncio.to_thread(clear)
+            await asyncio.to_thread(snapshots.remove_subdirectories, directory)
 
 
 class _Cycle:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from sixfold import clock as clocks
@@ -152,17 +151,12 @@ class PrimarySnapshots:
         """Yields an engine without files. Afterwards, kills it and deletes all but MariaDB's log."""
         engine = self._engine
         scratch = Engine(engine.programs, engine.directory / "snapshot", self._member.keys, self._process.clock)
-
-        def clear() -> None:
-            for directory in list(scratch.directory.glob("*/")):
-                shutil.rmtree(directory, ignore_errors=True)
-
-        await asyncio.to_thread(clear)
+        await asyncio.to_thread(snapshots.remove_subdirectories, scratch.directory)
         try:
             yield scratch
         finally:
             await scratch.kill()
-            await asyncio.to_thread(clear)
+            await asyncio.to_thread(snapshots.remove_subdirectories, scratch.directory)
 
     # -- before a server is re-created ----------------------------------------------------------------------------
 

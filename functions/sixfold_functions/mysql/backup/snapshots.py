@@ -119,6 +119,12 @@ def clear_directory(directory: Path) -> None:
     directory.mkdir(mode=0o700)
 
 
+def remove_subdirectories(directory: Path) -> None:
+    """Deletes the files of the temporary server in `directory`, but not MariaDB's log. Blocks."""
+    for subdirectory in list(directory.glob("*/")):
+        shutil.rmtree(subdirectory, ignore_errors=True)
+
+
 def _restore_local_copy(data_dir: Path, snapshot: volumes.Snapshot, data: Path) -> bool:
     """Copies the files of `snapshot` into the directory `data`, if a database on this machine has kept a copy of them.
 

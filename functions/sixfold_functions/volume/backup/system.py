@@ -7,14 +7,14 @@ services do when they start. So a restore survives a crash.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus.base import TopicPartition
+from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeRestored
@@ -24,7 +24,6 @@ from sixfold_functions.volume.backup import keys, relocation, restore, timeline,
 from sixfold_functions.volume.backup.archive import Archive, list_volumes
 from sixfold_functions.volume.protocol import placement
 
-LOCK_RETRY_S = 0.1
 _REQUESTS = "volume/_restores"
 
 RestoreProgress = Callable[[str, int, int], None]
@@ -244,7 +243,7 @@ async def complete_restore(process: Process, volume: str) -> None:
     path = process.data_dir / _REQUESTS / volume
     if not path.exists():
         return
-    async with _hold_lock(path.with_name(f"{volume}.lock"), process.clock):
+    async with FileLock(path.with_name(f"{volume}.lock")).hold(process.clock):
         if not path.exists():
             return  # another service was faster
         request = RESTORE_REQUEST.verify(path)
@@ -271,17 +270,3 @@ def _open_source_archive(process: Process, volume: str, request: _RestoreRequest
     store = object_store.open_store(settings.list_backup_urls(process.data_dir)[-1])
     has_moved = store.url != request.url and volume in list_volumes(store)
     return Archive(store if has_moved else object_store.open_store(request.url), volume, request.timeline)
-
-
-@contextlib.asynccontextmanager
-async def _hold_lock(path: Path, clock: clocks.Clock) -> AsyncIterator[None]:
-    while True:
-        try:
-            lock = disk.OsDisk().lock(path)
-            break
-        except BlockingIOError:
-            await clock.sleep(LOCK_RETRY_S)
-    try:
-        yield
-    finally:
-        lock.close()
