@@ -81,7 +81,7 @@ async def _run_past_gaps(
         await wait_until_gaps_close(process, database, progress)
         await asyncio.to_thread(shutil.rmtree, scratch.data, ignore_errors=True)
         try:
-            return await _Cycle(process, database, keys, scratch, progress).run()
+            return await _run_cycle(process, database, keys, scratch, progress)
         except DivergedError as error:
             is_known = any(
                 (gap.good, gap.bad) == (error.good, error.bad) for gap in await gaps.load(process, database.volume)
@@ -138,84 +138,76 @@ async def _open_scratch_directory(process: Process, database: DatabaseDefined) -
             await asyncio.to_thread(snapshots.remove_subdirectories, directory)
 
 
-class _Cycle:
-    def __init__(
-        self, process: Process, database: DatabaseDefined, keys: Keys, scratch: engine.Engine, progress: Progress
-    ) -> None:
-        self._process = process
-        self._database = database
-        self._keys = keys
-        self._engine = scratch
-        self._progress = progress
-        self._backup = volumes.Backup(process, database.volume)
-        self._damaged: list[volumes.Snapshot] = []
+async def _run_cycle(
+    process: Process, database: DatabaseDefined, keys: Keys, scratch: engine.Engine, progress: Progress
+) -> binlog.Gtid:
+    """Tests the backup: restores it into a temporary server, checks the tables, and stores a new snapshot.
 
-    async def run(self) -> binlog.Gtid:
-        """Tests the backup: restores it into a temporary server, checks the tables, and stores a new snapshot.
+    Stores no snapshot if there are no new transactions. Returns the GTID of the last restored transaction.
+    """
+    backup = volumes.Backup(process, database.volume)
+    stored_snapshots = gaps.filter_right(await gaps.load(process, database.volume), await backup.all())
+    if (end := await snapshots.read_end_position(backup)) is None:
+        raise DatabaseError(f"the backup has no transactions yet; see: sixfold mysql status {database.name}")
+    snapshots.check_free_space(scratch.directory, stored_snapshots[-1].size_bytes if stored_snapshots else 0)
+    candidates = [snapshot for snapshot in stored_snapshots if snapshot.lsn <= end.lsn]
+    progress("restoring the newest snapshot")
+    with scratch.replace_data_dir() as data:
+        base = await _unpack(backup, database, keys, candidates, data)
+        if base is None:
+            await scratch.install(data)
+    label = parse_label(base.label) if base else gaps.EMPTY
+    start = LogPosition(base.lsn if base else 0, label.gtid)
+    try:
+        await snapshots.start_scratch(scratch, database)
+        progress("applying the log")
+        await snapshots.replay(process, database.volume, keys, scratch, start, end)
+        progress("checking all tables")
+        await snapshots.check_tables(scratch)
+        await scratch.stop()
+    finally:
+        await scratch.kill()
+    if gap := gaps.find_crossed(
+        [gap for gap in await gaps.load(process, database.volume) if gap.differs], label, end.gtid.sequence
+    ):
+        raise DatabaseError(f"{gaps.describe(gap)}; the next check starts with a snapshot of the primary's files")
+    damaged = candidates[candidates.index(base) + 1 :] if base else candidates
+    for snapshot in reversed(damaged):  # the restore has just worked without them
+        with contextlib.suppress(volumes.SnapshotError):
+            await backup.delete(snapshot.lsn)
+    if end.gtid != start.gtid:
+        progress("storing the snapshot")
+        snapshots.check_free_space(
+            scratch.directory, sum(entry.size_bytes for entry in snapshots.list_entries(scratch.data)) // 2
+        )
+        base = await snapshots.save(process, database, keys, scratch, end.lsn, label._replace(gtid=end.gtid))
+    if base is not None:
+        await asyncio.to_thread(
+            snapshots.save_local_copy, topics.get_database_directory(process.data_dir, database.name), base, scratch
+        )
+    await retention.prune(process, database)
+    return end.gtid
 
-        Stores no snapshot if there are no new transactions. Returns the GTID of the last restored transaction.
-        """
-        process = self._process
-        database = self._database
-        keys = self._keys
-        scratch = self._engine
-        stored_snapshots = gaps.filter_right(await gaps.load(process, database.volume), await self._backup.all())
-        if (end := await snapshots.read_end_position(self._backup)) is None:
-            raise DatabaseError(f"the backup has no transactions yet; see: sixfold mysql status {database.name}")
-        snapshots.check_free_space(scratch.directory, stored_snapshots[-1].size_bytes if stored_snapshots else 0)
-        self._progress("restoring the newest snapshot")
-        with scratch.replace_data_dir() as data:
-            base = await self._unpack([snapshot for snapshot in stored_snapshots if snapshot.lsn <= end.lsn], data)
-        label = parse_label(base.label) if base else gaps.EMPTY
-        start = LogPosition(base.lsn if base else 0, label.gtid)
+
+async def _unpack(
+    backup: volumes.Backup, database: DatabaseDefined, keys: Keys, stored_snapshots: list[volumes.Snapshot], data: Path
+) -> volumes.Snapshot | None:
+    """Unpacks the newest undamaged snapshot in `stored_snapshots` into the directory `data`, and returns that snapshot.
+
+    If there is none, leaves `data` empty and returns None. Raises DatabaseError if the log alone cannot
+    restore the database.
+    """
+    reason = "it has no snapshot yet"
+    for snapshot in reversed(stored_snapshots):
         try:
-            await snapshots.start_scratch(scratch, database)
-            self._progress("applying the log")
-            await snapshots.replay(process, database.volume, keys, scratch, start, end)
-            self._progress("checking all tables")
-            await snapshots.check_tables(scratch)
-            await scratch.stop()
-        finally:
-            await scratch.kill()
-        if gap := gaps.find_crossed(
-            [gap for gap in await gaps.load(process, database.volume) if gap.differs], label, end.gtid.sequence
-        ):
-            raise DatabaseError(f"{gaps.describe(gap)}; the next check starts with a snapshot of the primary's files")
-        for snapshot in self._damaged:  # the restore has just worked without them
-            with contextlib.suppress(volumes.SnapshotError):
-                await self._backup.delete(snapshot.lsn)
-        if end.gtid != start.gtid:
-            self._progress("storing the snapshot")
-            snapshots.check_free_space(
-                scratch.directory, sum(entry.size_bytes for entry in snapshots.list_entries(scratch.data)) // 2
+            await snapshots.unpack(backup.read(snapshot), keys, snapshot.label, data)
+            return snapshot
+        except (snapshots.DamagedSnapshotError, volumes.ObjectDamagedError) as error:
+            reason = str(error)
+            structlog.get_logger().error(
+                "a snapshot is damaged", action="mysql.backup.damaged", database=database.name, error=reason
             )
-            base = await snapshots.save(process, database, keys, scratch, end.lsn, label._replace(gtid=end.gtid))
-        if base is not None:
-            await asyncio.to_thread(
-                snapshots.save_local_copy, topics.get_database_directory(process.data_dir, database.name), base, scratch
-            )
-        await retention.prune(process, database)
-        return end.gtid
-
-    async def _unpack(self, stored_snapshots: list[volumes.Snapshot], data: Path) -> volumes.Snapshot | None:
-        """Unpacks the newest undamaged snapshot in `stored_snapshots` into the directory `data`, and returns that snapshot.
-
-        If there is none, installs an empty server and returns None. Raises DatabaseError if the log alone cannot
-        restore the database.
-        """
-        reason = "it has no snapshot yet"
-        for snapshot in reversed(stored_snapshots):
-            try:
-                await snapshots.unpack(self._backup.read(snapshot), self._keys, snapshot.label, data)
-                return snapshot
-            except (snapshots.DamagedSnapshotError, volumes.ObjectDamagedError) as error:
-                reason = str(error)
-                structlog.get_logger().error(
-                    "a snapshot is damaged", action="mysql.backup.damaged", database=self._database.name, error=reason
-                )
-                self._damaged.append(snapshot)
-                await asyncio.to_thread(snapshots.clear_directory, data)
-        if not await snapshots.can_start_empty(self._backup):
-            raise DatabaseError(f"cannot restore {self._database.name}: {reason}")
-        await self._engine.install(data)
-        return None
+            await asyncio.to_thread(snapshots.clear_directory, data)
+    if not await snapshots.can_start_empty(backup):
+        raise DatabaseError(f"cannot restore {database.name}: {reason}")
+    return None
