@@ -172,27 +172,25 @@ def format_notes(report: DatabaseServerReported) -> str:
 
 
 async def wait_for_primary(
-    process: Process, database: DatabaseDefined, *, timeout_s: float, server: str = "", since_ms: int = 0
+    process: Process, database: DatabaseDefined, *, timeout_s: float, since_ms: int = 0
 ) -> DatabaseServerReported:
-    """Waits until the database has a primary. If `server` is given, waits until that server is the primary.
+    """Waits until the database has a primary.
 
     Status reports that the servers sent before the time `since_ms` are ignored. Raises DatabaseError after `timeout_s`
-    and the bus's `failover_s`, or as soon as all servers that could become the primary fail again and again.
+    and the bus's `failover_s`, or as soon as all servers fail again and again.
     """
     timeout_s += process.require_bus().failover_s
     deadline_s = process.clock.monotonic() + timeout_s
-    needs = f"mysql.server.{database.name}.{server}".removesuffix(".")
-    with Wait(f"waiting for the primary of {database.name}", needs=needs) as wait:
+    with Wait(f"waiting for the primary of {database.name}", needs=f"mysql.server.{database.name}") as wait:
         while True:
             servers = await load_server_reports(process, database)
-            if (primary := find_primary(servers)) and server in ("", primary.server) and primary.at_ms >= since_ms:
+            if (primary := find_primary(servers)) and primary.at_ms >= since_ms:
                 return primary
-            candidates = [report for report in servers if server in ("", report.server)]
-            if candidates and all(map(is_failing, candidates)):
-                raise failing_error(database, candidates[0])
+            if servers and all(map(is_failing, servers)):
+                raise failing_error(database, servers[0])
             if process.clock.monotonic() >= deadline_s:
                 raise DatabaseError(
-                    f"expected {server or 'a server'} to be the primary of {database.name} within {timeout_s:g} s, "
+                    f"expected a server to be the primary of {database.name} within {timeout_s:g} s, "
                     f"but {describe(servers)}. See: sixfold mysql status {database.name}"
                 )
             wait.update(describe(servers))

@@ -159,20 +159,16 @@ def open_memory_file(content: bytes) -> Iterator[int]:
         yield file.fileno()
 
 
-def create_provider(process: Process, origin: str) -> volumes.KeyProvider:
-    """Returns the object that gets a database's data key from KMS, with the same IAM role as volumes use.
+async def unlock(process: Process, database: DatabaseDefined, *, wait: bool = True) -> Keys:
+    """Asks KMS for the database's data key. With `wait`, retries while KMS is unavailable. Raises SixfoldError.
 
-    `origin` names the database for which the key was made. A restored or cloned database keeps its source's `origin`.
+    It uses the same IAM role as volumes. `database.origin` names the database for which the key was made: a restored or
+    cloned database keeps that of its source.
     """
     settings = volumes.read_settings(process.options, os.environ, process.data_dir)
-    label = f"database {origin}"
-    context = {"database": origin}
-    return volumes.KeyProvider(process.require_bus(), process.clock, settings, label=label, context=context)
-
-
-async def unlock(process: Process, database: DatabaseDefined, *, wait: bool = True) -> Keys:
-    """Asks KMS for the database's data key. With `wait`, retries while KMS is unavailable. Raises SixfoldError."""
-    kms = create_provider(process, database.origin)
+    label = f"database {database.origin}"
+    context = {"database": database.origin}
+    kms = volumes.KeyProvider(process.require_bus(), process.clock, settings, label=label, context=context)
     if not wait:
         return Keys(await kms.decrypt(database.data_key)).for_database(database)
     data_key = await volumes.wait_for_kms(process.clock, lambda: kms.decrypt(database.data_key))

@@ -11,6 +11,7 @@ import socket
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from tests.cloud.mysql.test_replication import KEYS, ROWS, event, gtid_event
@@ -101,7 +102,7 @@ async def test_a_real_stream_that_is_split_and_cut_at_random_is_stored_once_befo
         for bytes_max in [*(rng.randint(100, 1 << bits) for bits in (10, 11, 12, 12, 13, 22)), 1 << 40]:
             with contextlib.closing(await engine.connect()) as primary, pytest.raises(ProtocolError):
                 async with split_at_random(primary, rng, bytes_max) as connection:
-                    await recording.run(connection, engine.data)
+                    await recording.run(connection, engine.data, mock.AsyncMock())
 
     async def commit(statements: list[str]) -> None:
         with contextlib.closing(await engine.connect()) as client:

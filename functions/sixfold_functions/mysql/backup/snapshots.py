@@ -240,7 +240,7 @@ async def replay(
 
 
 async def catch_up_and_save(
-    process: Process, database: DatabaseDefined, keys: Keys, engine: Engine, bad: int = 0
+    process: Process, database: DatabaseDefined, keys: Keys, engine: Engine, bad: int
 ) -> volumes.Snapshot:
     """Brings the running MariaDB server `engine` up to date with the log, stops it, and stores it as a snapshot.
 

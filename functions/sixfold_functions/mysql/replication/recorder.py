@@ -134,7 +134,7 @@ class BinlogReceiver(asyncio.Protocol):
     `directory` is longer than what has arrived. The file's size only decides when to append, never what to acknowledge.
     """
 
-    def __init__(self, assembler: BinlogAssembler, directory: Path | None) -> None:
+    def __init__(self, assembler: BinlogAssembler, directory: Path) -> None:
         self._assembler = assembler
         self._directory = directory
         self._parser = protocol.PacketParser()
@@ -206,7 +206,7 @@ class BinlogReceiver(asyncio.Protocol):
 
     def _read_file_size(self) -> int:
         """Returns the size of the binlog file that the stream has reached; 0 if it is unknown."""
-        if self._directory is not None and self._file != self._assembler.file:
+        if self._file != self._assembler.file:
             self._close_file()
             self._file = self._assembler.file
             with contextlib.suppress(OSError):  # the file was purged
@@ -236,14 +236,11 @@ class Recorder:
         return 0 if started_s is None else int(1000 * (self._writer.clock.monotonic() - started_s))
 
     async def run(
-        self,
-        primary: protocol.Connection,
-        binlog_directory: Path | None = None,
-        check: Callable[[list[bytes]], Awaitable[None]] | None = None,
+        self, primary: protocol.Connection, binlog_directory: Path, check: Callable[[list[bytes]], Awaitable[None]]
     ) -> None:
         """Appends the binlog of the MariaDB server `primary` to the volume, until cancelled.
 
-        With the `binlog_directory` of a server on this machine, each commit group takes one append. `check` gets all events
+        With the sizes of the files in `binlog_directory`, each commit group takes one append. `check` gets all events
         before they are stored, and rejects them with an error.
 
         This method may be called again with another connection. It waits while the volume has no quorum. Raises
@@ -266,8 +263,7 @@ class Recorder:
                 await receiver.wait_for_group()
                 events, gtid, acknowledgement = assembler.pop_ready()
                 if events:
-                    if check is not None:
-                        await check(binlog.pop_events(bytearray(events)))
+                    await check(binlog.pop_events(bytearray(events)))
                     await self._append(encoder, events, gtid)
                 if acknowledgement and receiver.error is None:
                     primary.send(acknowledgement, first=True)
