@@ -11,15 +11,13 @@ from sixfold.bus.base import TopicPartition
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.process import Process
 from sixfold_events.types.volume import REDO_TOPIC, VolumeDurableAdvanced
-from sixfold_functions.volume.client import TOPIC_PATTERN, VolumeBackup
+from sixfold_functions.volume.client import TOPIC_PATTERN, VolumeBackup, belongs_to_database
 
 _TRACKER_PATTERN = r"volume\.tracker(\..+)?"
 _REPORTS_PATTERN = r"mysql\.servers(\.[a-z0-9-]+)?|system\.zones"
 EXCLUDED_PATTERNS = (TOPIC_PATTERN, _TRACKER_PATTERN, _REPORTS_PATTERN)
 """Patterns for the topics and groups of volumes, and for the reports of database servers and zones. They are only
 transport, and a restored volume needs them empty."""
-_DATABASE_VOLUME = re.compile(r"mysql\d*-")
-"""Matches the volumes of databases. A database encrypts its records and snapshots itself."""
 _DURABLE = VolumeDurableAdvanced.__event__.topic
 
 
@@ -29,7 +27,7 @@ def format_unencrypted_warning(names: Iterable[str]) -> list[str]:
     The warning omits volumes of databases, because a database encrypts its own data. If no other volume remains, the
     list is empty.
     """
-    joined_names = ", ".join(name for name in names if not _DATABASE_VOLUME.match(name))
+    joined_names = ", ".join(name for name in names if not belongs_to_database(name))
     warning = (
         f"records and snapshots of volume {joined_names} are not encrypted in the store; a volume is encrypted only if "
         "SIXFOLD_VOLUME_KMS_KEY is set before its first record"

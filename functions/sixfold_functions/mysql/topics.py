@@ -59,11 +59,6 @@ def get_database_directory(data_dir: Path, name: str) -> Path:
     return data_dir / "mysql" / name
 
 
-def is_volume(volume: str) -> bool:
-    """Whether the name `volume` has the form of a MySQL database volume, such as `mysql-shop`."""
-    return re.match(r"mysql\d*-", volume) is not None
-
-
 def get_schema_name(database: DatabaseDefined) -> str:
     """Returns the name of the MariaDB schema that Sixfold creates in `database` for the user `admin`."""
     return database.origin.replace("-", "_")

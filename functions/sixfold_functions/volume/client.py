@@ -77,7 +77,7 @@ from sixfold_functions.volume.node_client import (
 from sixfold_functions.volume.placement_checks import find_placement_problems
 from sixfold_functions.volume.protocol import placement, quorum, sequencer
 from sixfold_functions.volume.protocol.membership import Membership, from_event
-from sixfold_functions.volume.protocol.placement import ZONES
+from sixfold_functions.volume.protocol.placement import ZONES, belongs_to_database
 from sixfold_functions.volume.protocol.replica import ConsistencyPoint
 from sixfold_functions.volume.replica.replica import (
     RecordsDeletedError,
@@ -135,6 +135,7 @@ __all__ = [
     "WriterSettings",
     "assign_zones",
     "back_up_volumes",
+    "belongs_to_database",
     "delete_local_nodes",
     "delete_volume",
     "find_placement_problems",

@@ -38,7 +38,11 @@ def find_obsolete(times_ms: Sequence[int], now_ms: int, retention_ms: int) -> li
 async def _is_needed(process: Process, volume: str, live: Collection[str], since_ms: int) -> bool:
     """Returns whether a user may still read or restore `volume` (a cloned volume), or any volume cloned from it."""
     backup = volumes.Backup(process, volume)
-    if volume in live or not topics.is_volume(volume) or not 0 < (await backup.window()).latest_ms < since_ms:
+    if (
+        volume in live
+        or not volumes.belongs_to_database(volume)
+        or not 0 < (await backup.window()).latest_ms < since_ms
+    ):
         return True
     return any([await _is_needed(process, clone, live, since_ms) for clone in await backup.list_clones()])
 
