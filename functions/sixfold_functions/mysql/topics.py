@@ -184,16 +184,12 @@ async def load_last_reports(process: Process, name: str) -> dict[str, DatabaseSe
     bus = process.require_bus()
     partition = TopicPartition(build_servers_topic(name).name, 0)
     await bus.create_topics([build_servers_topic(name)])
-    start, end = await bus.offsets(partition)
+    ends = await reader.end_offsets(bus, [partition])
     reports: dict[str, DatabaseServerReported] = {}
-    if start < end:
-        async with bus.assign([partition]) as consumer:
-            await consumer.seek(partition, max(start, end - 8 * SERVERS_MAX))
-            async for records in reader.read_to_end(consumer, {partition: end}):
-                for record in records:
-                    event = own_events.try_decode(process.registry, record)
-                    if isinstance(event, DatabaseServerReported):
-                        reports[event.server] = event
+    for record in await reader.read_last_records(bus, ends, 8 * SERVERS_MAX):
+        event = own_events.try_decode(process.registry, record)
+        if isinstance(event, DatabaseServerReported):
+            reports[event.server] = event
     return reports
 
 

@@ -20,7 +20,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import own_events, reader
+from sixfold.bus import own_events
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.type_registry import TypeRegistry
@@ -79,12 +79,8 @@ async def load(bus: Bus, registry: TypeRegistry, volume: str) -> tuple[Membershi
     view = MembershipView(registry, volume)
     topic_partition = get_partition(volume)
     start, end = await bus.offsets(topic_partition)
-    if start < end:
-        async with bus.assign([topic_partition]) as consumer:
-            async for batch in reader.read_to_end(consumer, {topic_partition: end}):
-                for record in batch:
-                    if record.offset < end:
-                        view.on_record(record)
+    for record in await topics.read_range(bus, topic_partition, start, end):
+        view.on_record(record)
     return view, end
 
 

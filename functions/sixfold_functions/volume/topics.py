@@ -95,14 +95,17 @@ async def read_last_records(bus: Bus, topic: str, count: int) -> list[Record]:
     """The newest records of a one-partition topic, at most `count`, oldest first."""
     partition = TopicPartition(topic, 0)
     start, end = await bus.offsets(partition)
-    first = max(start, end - count)
+    return await read_range(bus, partition, max(start, end - count), end)
+
+
+async def read_range(bus: Bus, partition: TopicPartition, first: int, end: int) -> list[Record]:
+    """Returns the records of `partition` from the offset `first` up to, but without, the offset `end`."""
     records: list[Record] = []
-    if first >= end:
-        return records
-    async with bus.assign([partition]) as consumer:
-        await consumer.seek(partition, first)
-        async for batch in reader.read_to_end(consumer, {partition: end}):
-            records.extend(record for record in batch if record.offset < end)
+    if first < end:
+        async with bus.assign([partition]) as consumer:
+            await consumer.seek(partition, first)
+            async for batch in reader.read_to_end(consumer, {partition: end}):
+                records.extend(record for record in batch if record.offset < end)
     return records
 
 

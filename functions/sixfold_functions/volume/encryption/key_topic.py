@@ -10,10 +10,11 @@ from collections.abc import Iterable, Sequence
 
 from sixfold import clock as clocks
 from sixfold import publisher
-from sixfold.bus import own_events, reader
-from sixfold.bus.base import Bus, Record, TopicPartition
+from sixfold.bus import own_events
+from sixfold.bus.base import Bus, TopicPartition
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeKeyAdded
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
 
 NO_KEY = "none-"
@@ -37,11 +38,7 @@ async def read(bus: Bus, registry: TypeRegistry, volume: str) -> list[VolumeKeyA
     """
     partition = get_partition(volume)
     start, end = (await bus.written_offsets([partition]))[partition]
-    records: list[Record] = []
-    if start < end:
-        async with bus.assign([partition]) as consumer:
-            async for batch in reader.read_to_end(consumer, {partition: end}):
-                records += batch
+    records = await topics.read_range(bus, partition, start, end)
     events = (own_events.try_decode(registry, record) for record in records)
     keys = [event for event in events if isinstance(event, VolumeKeyAdded)]
     if not is_encrypted(keys):

@@ -19,7 +19,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
-from sixfold.bus import own_events, reader
+from sixfold.bus import own_events
 from sixfold.bus.base import Bus, BusError, Record, TopicPartition
 from sixfold.bus.reader import read_to_end
 from sixfold.clock_guard import ClockGuard
@@ -226,13 +226,10 @@ async def read_rule(bus: Bus, registry: TypeRegistry, volume: str) -> VolumeRete
     partition = TopicPartition(placement.topics(volume).retention, 0)
     start, end = await bus.offsets(partition)
     rule: VolumeRetentionSet | None = None
-    if start < end:
-        async with bus.assign([partition]) as consumer:
-            async for records in reader.read_to_end(consumer, {partition: end}):
-                for record in records:
-                    event = own_events.try_decode(registry, record)
-                    if isinstance(event, VolumeRetentionSet) and event.volume == volume:
-                        rule = event
+    for record in await topics.read_range(bus, partition, start, end):
+        event = own_events.try_decode(registry, record)
+        if isinstance(event, VolumeRetentionSet) and event.volume == volume:
+            rule = event
     return rule if rule is not None and (rule.age_ms or rule.bytes) else None
 
 
