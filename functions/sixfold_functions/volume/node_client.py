@@ -34,6 +34,8 @@ COMMAND_TIMEOUT_S = 30.0
 can miss a short timeout."""
 SLOW_NODE_TIMEOUT_S = 7.0
 """How long a reader waits for the nodes that it needs. Users also wait this long during an outage."""
+STATUS_TIMEOUT_S = 2.0
+"""How long a backup waits for the status of a node."""
 _FIRST_TIMEOUT_S = 1.0
 _LOCATIONS_TIMEOUT_S = 3.0
 State = TypeVar("State")
@@ -56,6 +58,9 @@ class CompactedError(CorruptLogError):
         super().__init__(reply.error)
         self.reply = reply
         self.compacted_lsn = reply.compacted_lsn
+
+
+READ_ERRORS = (NodeUnavailableError, CorruptLogError, DecodeError)
 
 
 async def poll(
@@ -271,6 +276,26 @@ class NodeClient:
             f"volume {self.volume}: no available node has LSN {lsn}; start the others: {placement.start_command(self.volume)}"
         )
 
+    async def fetch_statuses(self, timeout_s: float = STATUS_TIMEOUT_S) -> list[VolumeNodeAcknowledged]:
+        """Asks all nodes for their status. Returns the replies, the one with the highest durable LSN first."""
+        replies = await self.request_all(timeout_s=timeout_s)
+        return sorted((reply.status for reply in replies.values()), key=lambda ack: -ack.commit_lsn)
+
+    async def read_batches(self, node: str, first_lsn: int, last_lsn: int) -> AsyncIterator[list[VolumeRedoBatch]]:
+        """Yields the stored batches of `node` from `first_lsn` to `last_lsn`, one reply at a time.
+
+        Raises NodeUnavailableError, CorruptLogError or DecodeError.
+        """
+        lsn = first_lsn
+        while lsn <= last_lsn:
+            reply = await self.request(node, from_lsn=lsn, count=last_lsn - lsn + 1, raw_batches=True, timeout_s=10.0)
+            events = (self._registry.decode_as(VolumeRedoBatch, value) for value in reply.batches)
+            batches = [batch for batch in events if isinstance(batch, VolumeRedoBatch)]
+            if not batches:
+                return
+            yield batches
+            lsn = batches[-1].first_lsn + len(batches[-1].payloads)
+
 
 # Reading ahead: batches from several nodes at once, returned in the order of LSNs.
 
@@ -387,45 +412,3 @@ def _retrieve_error(task: asyncio.Task[BatchReply | None]) -> None:
     """Marks the error of an unused request as retrieved, so that asyncio does not log it."""
     if not task.cancelled():
         task.exception()
-
-
-# Source of a backup: the nodes of a running volume, read like by any other client.
-
-STATUS_TIMEOUT_S = 2.0
-"""How long a backup waits for the status of a node."""
-READ_ERRORS = (NodeUnavailableError, CorruptLogError, DecodeError)
-
-
-def decode_batches(reply: VolumeReadReplied, registry: TypeRegistry) -> list[VolumeRedoBatch]:
-    """Decodes the stored batches in a node's reply. Raises DecodeError."""
-    events = (registry.decode_as(VolumeRedoBatch, value) for value in reply.batches)
-    return [batch for batch in events if isinstance(batch, VolumeRedoBatch)]
-
-
-class BatchSource:
-    """Reads stored batches from a volume's nodes, to back them up or to compare them with a backup."""
-
-    def __init__(self, client: NodeClient, registry: TypeRegistry) -> None:
-        self._client = client
-        self._registry = registry
-
-    async def fetch_statuses(self, timeout_s: float = STATUS_TIMEOUT_S) -> list[VolumeNodeAcknowledged]:
-        """Asks all nodes for their status. Returns the replies, the one with the highest durable LSN first."""
-        replies = await self._client.request_all(timeout_s=timeout_s)
-        return sorted((reply.status for reply in replies.values()), key=lambda ack: -ack.commit_lsn)
-
-    async def read_batches(self, node: str, first_lsn: int, last_lsn: int) -> AsyncIterator[list[VolumeRedoBatch]]:
-        """Yields the stored batches of `node` from `first_lsn` to `last_lsn`, one reply at a time.
-
-        Raises NodeUnavailableError, CorruptLogError or DecodeError.
-        """
-        lsn = first_lsn
-        while lsn <= last_lsn:
-            reply = await self._client.request(
-                node, from_lsn=lsn, count=last_lsn - lsn + 1, raw_batches=True, timeout_s=10.0
-            )
-            batches = decode_batches(reply, self._registry)
-            if not batches:
-                return
-            yield batches
-            lsn = batches[-1].first_lsn + len(batches[-1].payloads)

@@ -203,10 +203,9 @@ class Snapshots:
         await bus.create_topics(topics.build_specs(self.volume))
         async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
             client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
-            source = node_client.BatchSource(client, registry)
             deadline = clock.monotonic() + DURABLE_WAIT_S + bus.failover_s
             while True:
-                statuses = await source.fetch_statuses()
+                statuses = await client.fetch_statuses()
                 if 0 < max((status.epoch for status in statuses), default=0) < backup.first_epoch:
                     raise FencedError(backup)
                 statuses = [status for status in statuses if status.epoch >= backup.first_epoch]
@@ -215,7 +214,7 @@ class Snapshots:
                     reason = f"records are durable only up to LSN {statuses[0].commit_lsn}"
                 for status in (status for status in statuses if status.commit_lsn >= lsn):
                     try:
-                        async for batches in source.read_batches(status.node, lsn, lsn):
+                        async for batches in client.read_batches(status.node, lsn, lsn):
                             return chain.from_redo_batch(batches[0])
                     except node_client.READ_ERRORS as error:
                         reason = str(error)
@@ -368,11 +367,7 @@ class Backup(Snapshots):
             client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
             while True:
                 # Any three nodes together have every acknowledged record. A new writer may truncate other records.
-                ends = [
-                    status.complete_lsn
-                    for status in await node_client.BatchSource(client, registry).fetch_statuses()
-                    if not status.joining
-                ]
+                ends = [status.complete_lsn for status in await client.fetch_statuses() if not status.joining]
                 reason = f"expected {quorum.FOUR_OF_SIX.read} nodes to respond, found {len(ends)}"
                 if len(ends) >= quorum.FOUR_OF_SIX.read:
                     needed_lsn = max(ends) if needed_lsn is None else min(needed_lsn, max(ends))

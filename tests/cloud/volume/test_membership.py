@@ -479,7 +479,5 @@ async def is_scrubbed_and_compared(volume: InProcessVolume, directory: Path) -> 
     reports = await nodes.request_scrub(volume.process("user"), AFTER, lambda report: None)
     assert {nodes.build_scrub_result(node, reports.get(node)).state for node in AFTER} == {"ok"}
     async with volume.client() as client:
-        comparison = await verify.compare(
-            volume.bus, open_archive(directory), members.members, client.node_client, volume.registry
-        )
+        comparison = await verify.compare(open_archive(directory), members.members, client.node_client)
     assert comparison == (sorted(AFTER), [])

@@ -133,7 +133,6 @@ class BackupService:
         self._members = discovery.MembershipListener(
             bus, registry=registry, clock=clock, volume=archive.volume, on_change=self._node_client.set_membership
         )
-        self._source = node_client.BatchSource(self._node_client, registry)
         self._tail: chain.Tail | None = None
         self._is_same_volume = False
         """Whether a comparison has shown that the backup belongs to this volume."""
@@ -229,7 +228,7 @@ class BackupService:
         writer has told it that the record is durable. So the last records can be left out if no writer runs.
         """
         async with self._node_client, self._members:
-            durable_lsn = self._compute_durable_lsn(await self._source.fetch_statuses())
+            durable_lsn = self._compute_durable_lsn(await self._node_client.fetch_statuses())
             deadline = self._clock.monotonic() + SINGLE_RUN_TIMEOUT_S
             while True:
                 await self.step()
@@ -254,7 +253,7 @@ class BackupService:
         """
         membership = self._members.membership
         requested_at_ms = clocks.now_ms(self._clock)
-        acks = await self._filter_current_timeline(await self._source.fetch_statuses(status_timeout_s))
+        acks = await self._filter_current_timeline(await self._node_client.fetch_statuses(status_timeout_s))
         assert self._tail is not None
         self._is_empty = bool(acks) and not any((self._tail.last_lsn, *(ack.complete_lsn for ack in acks)))
         compacted_error: CompactedError | None = None
@@ -338,7 +337,7 @@ class BackupService:
         for backup_object in list(archive.unmergeable):
             for ack in acks:
                 with contextlib.suppress(*node_client.READ_ERRORS):
-                    replies = self._source.read_batches(
+                    replies = self._node_client.read_batches(
                         ack.node, backup_object.first_lsn, min(backup_object.last_lsn, ack.commit_lsn)
                     )
                     batches = [chain.from_redo_batch(batch) async for reply in replies for batch in reply]
@@ -418,7 +417,7 @@ class BackupService:
             return not self._tail.last_lsn
         is_same: bool | None = None
         try:
-            async for node_batches in self._source.read_batches(ack.node, lsn, lsn):
+            async for node_batches in self._node_client.read_batches(ack.node, lsn, lsn):
                 is_same = await self._is_same_batch(node_batches[0], lsn)
                 break
         except CompactedError:
@@ -457,7 +456,7 @@ class BackupService:
         pending_batches: list[chain.BackupBatch] = []
         size = 0
         first_lsn = self._tail.last_lsn + 1
-        async for node_batches in self._source.read_batches(node, first_lsn, commit_lsn):
+        async for node_batches in self._node_client.read_batches(node, first_lsn, commit_lsn):
             for batch in self._select_next_batches(node_batches, pending_batches, commit_lsn):
                 pending_batches.append(batch)
                 size += sum(map(len, batch.payloads))

@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
-from sixfold.bus.base import Bus
-from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.shared import object_store
 from sixfold_functions.volume import node_client
 from sixfold_functions.volume.backup import chain, keys, object_format, snapshots
@@ -227,11 +225,9 @@ def _find_foreign_objects(archive: Archive) -> Iterator[Finding]:
 
 
 async def compare(
-    bus: Bus,
     archive: Archive,
     nodes: Iterable[str],
-    reader: NodeClient,
-    registry: TypeRegistry,
+    client: NodeClient,
     progress: Progress = lambda node, lsn, last_lsn: None,
 ) -> tuple[list[str], list[Finding]]:
     """Compares the durable records of each node in `nodes` with the backup `archive`.
@@ -240,13 +236,12 @@ async def compare(
     """
     compared: list[str] = []
     findings: list[Finding] = []
-    source = node_client.BatchSource(reader, registry)
-    for ack in await node_client.poll(source.fetch_statuses):
+    for ack in await node_client.poll(client.fetch_statuses):
         if ack.node not in set(nodes):
             continue
         last_lsn = min(ack.commit_lsn, archive.chain.last_lsn)
         try:
-            problem = await _find_difference(source, archive, ack.node, last_lsn, progress)
+            problem = await _find_difference(client, archive, ack.node, last_lsn, progress)
         except node_client.READ_ERRORS as error:
             problem = f"cannot read node {ack.node}: {error}"
         compared.append(ack.node)
@@ -255,9 +250,7 @@ async def compare(
     return sorted(compared), findings
 
 
-async def _find_difference(
-    source: node_client.BatchSource, archive: Archive, node: str, last_lsn: int, progress: Progress
-) -> str:
+async def _find_difference(client: NodeClient, archive: Archive, node: str, last_lsn: int, progress: Progress) -> str:
     """Compares the records of the storage node named `node` with the backup `archive`, up to `last_lsn`.
 
     Returns a message about the first difference; empty if there is none.
@@ -265,17 +258,17 @@ async def _find_difference(
     lsn = archive.start_lsn
     while lsn < last_lsn:
         try:
-            return await _find_difference_above(source, archive, node, lsn, last_lsn, progress)
+            return await _find_difference_above(client, archive, node, lsn, last_lsn, progress)
         except CompactedError as error:
             lsn = error.compacted_lsn  # older records were deleted, perhaps only now
     return ""
 
 
 async def _find_difference_above(
-    source: node_client.BatchSource, archive: Archive, node: str, lsn: int, last_lsn: int, progress: Progress
+    client: NodeClient, archive: Archive, node: str, lsn: int, last_lsn: int, progress: Progress
 ) -> str:
     backup_batches = archive.read_batches(lsn + 1, last_lsn)
-    async for node_batches in source.read_batches(node, lsn + 1, last_lsn):
+    async for node_batches in client.read_batches(node, lsn + 1, last_lsn):
         for batch in node_batches:
             backup_batch = next(backup_batches, None)
             node_fields = (batch.first_lsn, batch.origin_epoch, batch.committed_at_ms, batch.payloads)

@@ -179,9 +179,7 @@ async def _compare_with_nodes(
             def on_progress(node: str, lsn: int, last_lsn: int) -> None:
                 wait.count(lsn, last_lsn, f"records of {node}")
 
-            compared, findings = await backup_verify.compare(
-                bus, backup, members.members, client, registry, on_progress
-            )
+            compared, findings = await backup_verify.compare(backup, members.members, client, on_progress)
     if not compared:
         findings = [
             backup_verify.Finding("", f"no node of volume {backup.volume} responds, so nothing could be compared")

@@ -76,7 +76,7 @@ async def test_what_is_acknowledged_reaches_the_backup_without_a_zone_and_after_
             await eventually(lambda: backup().chain.last_lsn >= 20, "all is in the backup")
     assert (read_records(backup()), verify.verify(backup()).findings) == (written, [])
     async with volume.client() as client:
-        comparison = await verify.compare(volume.bus, backup(), placement.NODES, client.node_client, volume.registry)
+        comparison = await verify.compare(backup(), placement.NODES, client.node_client)
     assert comparison == (["a1", "a2", "b1", "b2"], [])
 
 
@@ -184,7 +184,7 @@ async def test_a_trimmed_volume_replaces_a_node_and_is_restored(
                 await write(5)
                 await eventually(lambda: backup().latest_ms >= at_ms, "the moment is restorable")
             async with volume.client() as client:
-                comparison = await verify.compare(bus, backup(), placement.NODES, client.node_client, volume.registry)
+                comparison = await verify.compare(backup(), placement.NODES, client.node_client)
                 assert (sorted(comparison[0]), comparison[1]) == (sorted(placement.NODES), []), (
                     "what is gone is no fault"
                 )
