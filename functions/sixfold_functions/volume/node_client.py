@@ -17,6 +17,7 @@ from sixfold.bus.base import LATEST, Bus, BusError, TopicPartition
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.process import Process
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
@@ -25,7 +26,7 @@ from sixfold_events.types.volume import (
     VolumeReadRequested,
     VolumeRedoBatch,
 )
-from sixfold_functions.volume import locations, settings, topics
+from sixfold_functions.volume import discovery, locations, settings, topics
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 
@@ -91,7 +92,14 @@ class NodeClient:
     """Sends requests to the storage nodes of one volume. Use it as an async context manager."""
 
     def __init__(
-        self, bus: Bus, *, registry: TypeRegistry, clock: clocks.Clock, volume: str, reply_partition: int = -1
+        self,
+        bus: Bus,
+        *,
+        registry: TypeRegistry,
+        clock: clocks.Clock,
+        volume: str,
+        membership: Membership = INITIAL,
+        reply_partition: int = -1,
     ) -> None:
         """Creates a client for the storage nodes of `volume`.
 
@@ -109,14 +117,14 @@ class NodeClient:
         self._pending = PendingReplies[VolumeReadReplied]()
         self._task: asyncio.Task[None] | None = None
         self._read_one_failures = 0
-        self.set_membership(INITIAL)
+        self.set_membership(membership)
 
     def set_membership(self, membership: Membership) -> None:
         """Makes this client send its requests to the storage nodes of `membership` from now on.
 
         The method `request_all` sends only to the nodes that are current members.
         """
-        self._members = membership.members
+        self.membership = membership
         self._partitions = {node_placement.node: node_placement.partition for node_placement in membership.placements}
 
     async def __aenter__(self) -> Self:
@@ -182,7 +190,7 @@ class NodeClient:
     async def _request(self, request: VolumeReadRequested, timeout_s: float) -> VolumeReadReplied:
         partition = self._partitions.get(request.node)
         if partition is None:
-            member_names = ", ".join(self._members)
+            member_names = ", ".join(self.membership.members)
             raise NodeUnavailableError(
                 f"volume {self.volume} has no node {request.node}; expected one of {member_names}"
             )
@@ -214,7 +222,7 @@ class NodeClient:
             except (NodeUnavailableError, CorruptLogError, BusError):
                 return None
 
-        names = list(self._members if nodes is None else nodes)
+        names = list(self.membership.members if nodes is None else nodes)
         replies = await asyncio.gather(*(request_status(node) for node in names))
         return {node: reply for node, reply in zip(names, replies, strict=True) if reply is not None}
 
@@ -227,7 +235,7 @@ class NodeClient:
 
         Returns the last replies after `SLOW_NODE_TIMEOUT_S`.
         """
-        names = self._members if nodes is None else nodes
+        names = self.membership.members if nodes is None else nodes
         replies: dict[str, VolumeReadReplied] = {}
 
         async def request_statuses(*, timeout_s: float) -> bool:
@@ -258,7 +266,7 @@ class NodeClient:
             asyncio.ensure_future(
                 self.request(node, from_lsn=lsn, count=1, epoch=epoch, durable_lsn=durable_lsn, timeout_s=timeout_s)
             )
-            for node in self._members
+            for node in self.membership.members
         ]
         try:
             for reply in asyncio.as_completed(tasks):
@@ -295,6 +303,17 @@ class NodeClient:
                 return
             yield batches
             lsn = batches[-1].first_lsn + len(batches[-1].payloads)
+
+
+@contextlib.asynccontextmanager
+async def open_client(process: Process, volume: str) -> AsyncIterator[NodeClient]:
+    """Yields a client for the nodes that are members of `volume` now. It does not follow later changes."""
+    bus = process.require_bus()
+    view, _ = await discovery.load(bus, process.registry, volume)
+    async with NodeClient(
+        bus, registry=process.registry, clock=process.clock, volume=volume, membership=view.membership
+    ) as client:
+        yield client
 
 
 # Reading ahead: batches from several nodes at once, returned in the order of LSNs.

@@ -19,7 +19,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.shared import object_store
-from sixfold_functions.volume import discovery, node_client, settings, shared_store, topics
+from sixfold_functions.volume import node_client, settings, shared_store, topics
 from sixfold_functions.volume.backup import archive, chain, keys, relocation, retention, snapshots
 from sixfold_functions.volume.backup.restore import RestoreError, RestoreResult, create_volume, find_earliest_ms
 from sixfold_functions.volume.backup.snapshots import Snapshot, SnapshotError
@@ -198,11 +198,9 @@ class Snapshots:
         """Reads the batch that contains `lsn`, from a storage node that reports this LSN as durable."""
         process = self._process
         bus = process.require_bus()
-        registry = process.registry
         clock = process.clock
         await bus.create_topics(topics.build_specs(self.volume))
-        async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
-            client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
+        async with node_client.open_client(process, self.volume) as client:
             deadline = clock.monotonic() + DURABLE_WAIT_S + bus.failover_s
             while True:
                 statuses = await client.fetch_statuses()
@@ -358,13 +356,11 @@ class Backup(Snapshots):
         """
         process = self._process
         bus = process.require_bus()
-        registry = process.registry
         clock = process.clock
         timeout_s += bus.failover_s
         deadline = clock.monotonic() + timeout_s
         needed_lsn = None
-        async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
-            client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
+        async with node_client.open_client(process, self.volume) as client:
             while True:
                 # Any three nodes together have every acknowledged record. A new writer may truncate other records.
                 ends = [status.complete_lsn for status in await client.fetch_statuses() if not status.joining]

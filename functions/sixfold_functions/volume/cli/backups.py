@@ -16,10 +16,9 @@ from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold_functions.shared import object_store
-from sixfold_functions.volume import discovery, settings
+from sixfold_functions.volume import node_client, settings
 from sixfold_functions.volume.backup import archive, restore
 from sixfold_functions.volume.backup import verify as backup_verify
-from sixfold_functions.volume.node_client import NodeClient
 from sixfold_functions.volume.protocol import placement
 
 # Options of the commands for backups.
@@ -169,17 +168,13 @@ async def _compare_with_nodes(
     process: Process, backup: archive.Archive
 ) -> tuple[list[str], list[backup_verify.Finding]]:
     """Compares the backup with all storage nodes. Returns the nodes that replied, and the differences."""
-    bus = process.require_bus()
-    registry = process.registry
-    async with NodeClient(bus, registry=registry, clock=process.clock, volume=backup.volume) as client:
-        members = (await discovery.load(bus, registry, backup.volume))[0].membership
-        client.set_membership(members)
+    async with node_client.open_client(process, backup.volume) as client:
         with Wait("comparing the backup with the storage nodes") as wait:
 
             def on_progress(node: str, lsn: int, last_lsn: int) -> None:
                 wait.count(lsn, last_lsn, f"records of {node}")
 
-            compared, findings = await backup_verify.compare(backup, members.members, client, on_progress)
+            compared, findings = await backup_verify.compare(backup, client.membership.members, client, on_progress)
     if not compared:
         findings = [
             backup_verify.Finding("", f"no node of volume {backup.volume} responds, so nothing could be compared")

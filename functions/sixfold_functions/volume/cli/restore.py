@@ -17,12 +17,11 @@ from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold_functions.shared import object_store
-from sixfold_functions.volume import deletion, discovery, disk, topics
+from sixfold_functions.volume import deletion, discovery, disk, node_client, topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
 from sixfold_functions.volume.cli import backups
 from sixfold_functions.volume.local_cluster import LocalCluster
-from sixfold_functions.volume.node_client import NodeClient
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.snapshot_client import Backup
 
@@ -152,9 +151,8 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> list[str]:
                 cure = "it holds the commits of a database, so delete that instead: sixfold mysql delete NAME"
             raise errors.UsageError(f"the running system uses volume {volume}; {cure}")
         await bus.create_topics(specs)  # an interrupted run has left only some
-        async with NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume) as node_client:
-            node_client.set_membership((await discovery.load(bus, process.registry, volume))[0].membership)
-            if running := await node_client.request_all(timeout_s=REPLY_TIMEOUT_S):
+        async with node_client.open_client(process, volume) as client:
+            if running := await client.request_all(timeout_s=REPLY_TIMEOUT_S):
                 raise errors.UsageError(f"nodes {', '.join(running)} of volume {volume} are running; stop them first")
         with deletion.lock_nodes(data_dir, volume):
             if not force:

@@ -11,9 +11,8 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.process import Process
-from sixfold_functions.volume import discovery
+from sixfold_functions.volume import node_client
 from sixfold_functions.volume.disk import Disk
-from sixfold_functions.volume.node_client import NodeClient
 from sixfold_functions.volume.protocol import placement, quorum
 
 ROUNDS = 5
@@ -82,12 +81,10 @@ async def _find_voting_nodes(process: Process, volume: str, node: str) -> list[s
     used for the result.
     """
     voting: list[str] = []
-    client = NodeClient(process.require_bus(), registry=process.registry, clock=process.clock, volume=volume)
     try:
-        members = (await discovery.load(process.require_bus(), process.registry, volume))[0].membership
-        client.set_membership(members)
-        others = [name for name in members.members if name != node]
-        async with client:
+        async with node_client.open_client(process, volume) as client:
+            members = client.membership
+            others = [name for name in members.members if name != node]
             for _ in range(ROUNDS):
                 replies = await client.request_all(others, timeout_s=REPLY_TIMEOUT_S)
                 responding = [name for name, reply in replies.items() if not reply.status.joining]

@@ -116,8 +116,9 @@ async def _check_runs_nowhere_else(process: Process, volume: str, name: str, mem
     last = (await locations.load(bus, process.registry, volume)).nodes.get(name)
     if last is None or locations.has_ended(last) or locations.is_here(last, process.data_dir):
         return
-    async with NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume) as client:
-        client.set_membership(membership)
+    async with NodeClient(
+        bus, registry=process.registry, clock=process.clock, volume=volume, membership=membership
+    ) as client:
         if name in await poll(client.request_all, lambda replies: name in replies, timeout_s=RIVAL_TIMEOUT_S):
             raise errors.UsageError(
                 f"node {name} of volume {volume} already runs in {last.data_dir} on {last.machine}; stop one of the two, "

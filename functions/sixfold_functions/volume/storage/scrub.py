@@ -518,8 +518,9 @@ class Scrubber:
         volume = self._node.acceptor.volume
         own_name = self._node.acceptor.node
         members = self._node.acceptor.membership
-        async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=volume) as client:
-            client.set_membership(members)
+        async with NodeClient(
+            self._bus, registry=self._registry, clock=self._clock, volume=volume, membership=members
+        ) as client:
             peers = list(await client.poll_all([node for node in members.members if node != own_name]))
             for key, damage in sorted(self._waiting.items()):
                 try:

@@ -131,8 +131,13 @@ class StateSync:
         If all of them have deleted the records that this node lacks, this node skips ahead to their oldest record.
         """
         acceptor = self._node.acceptor
-        async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=acceptor.volume) as client:
-            client.set_membership(acceptor.membership)
+        async with NodeClient(
+            self._bus,
+            registry=self._registry,
+            clock=self._clock,
+            volume=acceptor.volume,
+            membership=acceptor.membership,
+        ) as client:
             peers = [name for name in acceptor.membership.members if name != acceptor.node]
             replies = await client.poll_all(peers, self._can_keep_log)
             for peer in gossip.find_reset_sources(self._summarize_log(), replies.values()):
