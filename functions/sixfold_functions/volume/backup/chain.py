@@ -44,6 +44,15 @@ class BackupBatch(msgspec.Struct, frozen=True, array_like=True):
     def last_lsn(self) -> int:
         return self.first_lsn + len(self.payloads) - 1
 
+    def matches(self, node_batch: VolumeRedoBatch) -> bool:
+        """Whether a storage node's batch has the same records, with the same LSNs, epoch and time."""
+        return (
+            self.first_lsn == node_batch.first_lsn
+            and self.origin_epoch == node_batch.origin_epoch
+            and self.committed_at_ms == node_batch.committed_at_ms
+            and self.payloads == node_batch.payloads
+        )
+
 
 class BackupObject(NamedTuple):
     """Describes one object in a backup by the range of records that it contains: their LSNs and commit times."""

@@ -418,7 +418,8 @@ class BackupService:
         is_same: bool | None = None
         try:
             async for node_batches in self._node_client.read_batches(ack.node, lsn, lsn):
-                is_same = await self._is_same_batch(node_batches[0], lsn)
+                stored_batch = await asyncio.to_thread(self._archive.read_batch, lsn)
+                is_same = stored_batch.matches(node_batches[0])
                 break
         except CompactedError:
             # The node may have deleted what the backup has. The next record, if there is one, shows whether it
@@ -434,22 +435,6 @@ class BackupService:
                 "backup"
             )
         return bool(is_same)
-
-    async def _is_same_batch(self, node_batch: VolumeRedoBatch, lsn: int) -> bool:
-        """Returns whether a storage node and the backup have the same batch at `lsn`. `node_batch` is the node's batch."""
-        stored_batch = await asyncio.to_thread(self._archive.read_batch, lsn)
-        stored_fields = (
-            stored_batch.first_lsn,
-            stored_batch.origin_epoch,
-            stored_batch.committed_at_ms,
-            stored_batch.payloads,
-        )
-        return stored_fields == (
-            node_batch.first_lsn,
-            node_batch.origin_epoch,
-            node_batch.committed_at_ms,
-            node_batch.payloads,
-        )
 
     async def _back_up_from_node(self, node: str, commit_lsn: int) -> None:
         assert self._tail is not None

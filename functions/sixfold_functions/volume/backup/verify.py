@@ -271,13 +271,7 @@ async def _find_difference_above(
     async for node_batches in client.read_batches(node, lsn + 1, last_lsn):
         for batch in node_batches:
             backup_batch = next(backup_batches, None)
-            node_fields = (batch.first_lsn, batch.origin_epoch, batch.committed_at_ms, batch.payloads)
-            if backup_batch is None or node_fields != (
-                backup_batch.first_lsn,
-                backup_batch.origin_epoch,
-                backup_batch.committed_at_ms,
-                backup_batch.payloads,
-            ):
+            if backup_batch is None or not backup_batch.matches(batch):
                 return f"node {node} and the backup differ at LSN {batch.first_lsn}"
             lsn = backup_batch.last_lsn
         progress(node, lsn, last_lsn)
