@@ -326,12 +326,7 @@ class Archive:
         """Overwrites the stored object `backup_object` with `data` if the stored object is damaged. Otherwise does nothing."""
         stored_data = self.store.read(backup_object.name)
         try:
-            for _ in object_format.decode_batches(
-                stored_data,
-                self._describe_object(backup_object),
-                backup_object=backup_object,
-                volume=self.volume,
-            ):
+            for _ in self.decode(backup_object, stored_data):
                 pass
         except object_format.ObjectDamagedError as error:
             self._log.warning("replacing a damaged object", action="volume.backup.replaced", error=str(error))

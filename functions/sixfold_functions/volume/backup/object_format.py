@@ -77,8 +77,9 @@ class ObjectBuilder:
 
     def __init__(self, volume: str) -> None:
         self._volume = volume
-        self._parts: list[tuple[int, int, bytes]] = []
-        """First and last LSN of each block, and its encoded batches."""
+        self._blocks: list[Block] = []
+        self._parts: list[bytes] = []
+        """The encoded batches of each block."""
         self._batches: list[BackupBatch] = []
         self._block_bytes = 0
         self._first: BackupBatch | None = None
@@ -99,7 +100,10 @@ class ObjectBuilder:
     def _end_block(self) -> None:
         first_lsn = self._batches[0].first_lsn
         last_lsn = self._batches[-1].last_lsn
-        self._parts.append((first_lsn, last_lsn, _encoder.encode(self._batches)))
+        position = self._blocks[-1].position + self._blocks[-1].size if self._blocks else 0
+        part = _encoder.encode(self._batches)
+        self._blocks.append(Block(first_lsn, last_lsn, position, len(part), zlib.crc32(part)))
+        self._parts.append(part)
         self._batches = []
         self._block_bytes = 0
 
@@ -117,17 +121,9 @@ class ObjectBuilder:
             last_ms=self._last.committed_at_ms,
             first_backlink_epoch=self._first.backlink_epoch,
             last_origin_epoch=self._last.origin_epoch,
-            blocks=[],
+            blocks=self._blocks,
         )
-        parts: list[bytes] = []
-        blocks: list[Block] = []
-        position = 0
-        for first_lsn, last_lsn, part in self._parts:
-            parts.append(part)
-            blocks.append(Block(first_lsn, last_lsn, position, len(part), zlib.crc32(part)))
-            position += len(part)
-        head = msgspec.structs.replace(head, blocks=blocks)
-        return head, pack_object(head, parts)
+        return head, pack_object(head, self._parts)
 
 
 def pack_object(head: ObjectHead, blocks: Iterable[bytes]) -> bytes:
@@ -161,9 +157,7 @@ def parse_head_end(data: bytes, location: str) -> int:
     return PRELUDE_BYTES + int(length)
 
 
-def parse_head(
-    data: bytes, location: str, *, backup_object: BackupObject | None = None, volume: str | None = None
-) -> ObjectHead:
+def parse_head(data: bytes, location: str, *, backup_object: BackupObject, volume: str) -> ObjectHead:
     """Decodes and checks the header of the backup object that starts with `data`.
 
     Raises ObjectDamagedError if the header is damaged, or does not match `backup_object` or `volume`. `location` names
@@ -175,9 +169,9 @@ def parse_head(
         problem = "is incomplete" if len(data) < end else "was changed"
         raise ObjectDamagedError(f"{location}: its head {problem}: the SHA-256 does not match")
     head = msgspec.json.decode(head_json, type=ObjectHead)
-    if volume is not None and head.volume != volume:
+    if head.volume != volume:
         raise ObjectDamagedError(f"{location}: expected records of volume {volume}, found records of {head.volume}")
-    if backup_object is not None and head.to_backup_object(backup_object.level)[:5] != backup_object.stored[:5]:
+    if head.to_backup_object(backup_object.level)[:5] != backup_object.stored[:5]:
         raise ObjectDamagedError(
             f"{location}: contains LSN {head.first_lsn} to {head.last_lsn}, committed at {head.first_ms} to "
             f"{head.last_ms} ms, which does not match its name; it has the content of another object"
@@ -193,13 +187,7 @@ def decode_block(data: bytes, block: Block, location: str) -> list[BackupBatch]:
     return _decoder.decode(data)
 
 
-def decode_batches(
-    data: bytes,
-    location: str,
-    *,
-    backup_object: BackupObject | None = None,
-    volume: str | None = None,
-) -> Iterator[BackupBatch]:
+def decode_batches(data: bytes, location: str, *, backup_object: BackupObject, volume: str) -> Iterator[BackupBatch]:
     """Yields all batches of the backup object in `data`, and checks checksums, LSNs, epochs and timestamps.
 
     Raises ObjectDamagedError. `location` names the object in the error message.
