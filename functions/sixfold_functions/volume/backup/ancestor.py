@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import bisect
-import collections
+import functools
 from collections.abc import Iterator
 
 from sixfold import errors
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeRestored
 from sixfold_functions.shared import object_store
 from sixfold_functions.volume import disk
-from sixfold_functions.volume.backup import object_format
 from sixfold_functions.volume.backup.archive import (
     READ_ATTEMPTS_MAX,
     Archive,
@@ -32,8 +31,8 @@ class AncestorBackup:
     def __init__(self, source: Archive, origin: VolumeRestored) -> None:
         self._archive = source
         self._origin = origin
-        self._heads: collections.OrderedDict[BackupObject, object_format.ObjectHead] = collections.OrderedDict()
-        self._blocks: collections.OrderedDict[tuple[BackupObject, int], list[BackupBatch]] = collections.OrderedDict()
+        self._get_head = functools.lru_cache(HEADS_MAX)(source.read_head)
+        self._get_block = functools.lru_cache(BLOCKS_MAX)(self._read_block)
 
     def prepare(self, first_lsn: int) -> None:
         """Loads the records from `first_lsn` on from the backup into the cache, enough for one reply to a reader.
@@ -68,15 +67,13 @@ class AncestorBackup:
 
     def _load_block(self, lsn: int) -> list[BackupBatch]:
         """Reads the block of the backup that contains the record at `lsn`, and returns its batches."""
-        for attempt in range(READ_ATTEMPTS_MAX):
+        for _ in range(READ_ATTEMPTS_MAX - 1):
             backup_object = self._find_object(lsn)
             try:
                 return self._read(backup_object, lsn)
             except object_store.ObjectMissingError:
-                if attempt == READ_ATTEMPTS_MAX - 1:
-                    raise
                 self._archive.refresh()  # merged in the meantime
-        raise AssertionError("unreachable")
+        return self._read(self._find_object(lsn), lsn)
 
     def _find_object(self, lsn: int) -> BackupObject:
         if self._archive.chain.last_lsn < lsn:
@@ -91,17 +88,9 @@ class AncestorBackup:
         return backup_objects[index]
 
     def _read(self, backup_object: BackupObject, lsn: int) -> list[BackupBatch]:
-        head = self._heads.get(backup_object)
-        if head is None:
-            head = self._heads[backup_object] = self._archive.read_head(backup_object)
-            while len(self._heads) > HEADS_MAX:
-                self._heads.popitem(last=False)
-        index = bisect.bisect_left(head.blocks, lsn, key=lambda block: block.last_lsn)
-        batches = self._blocks.get((backup_object, index))
-        if batches is None:
-            batches = self._blocks[backup_object, index] = self._archive.read_block(
-                backup_object, head, head.blocks[index]
-            )
-            while len(self._blocks) > BLOCKS_MAX:
-                self._blocks.popitem(last=False)
-        return batches
+        index = bisect.bisect_left(self._get_head(backup_object).blocks, lsn, key=lambda block: block.last_lsn)
+        return self._get_block(backup_object, index)
+
+    def _read_block(self, backup_object: BackupObject, index: int) -> list[BackupBatch]:
+        head = self._get_head(backup_object)
+        return self._archive.read_block(backup_object, head, head.blocks[index])
