@@ -541,13 +541,13 @@ async def test_the_writer_tracks_replica_read_points_and_replicas_receive_the_lo
         read_points = writer.read_points.points
         async with following(volume, name="r1") as (replica, _):
             await replica.wait_for_lsn((await writer.append([b"one"])).last_lsn)
-            with replica.pin_read_point() as point, writer.read_points.pin_lsn(writer.durable_lsn):
+            with replica.pin_read_point() as point:
                 await replica.wait_for_lsn((await writer.append([b"two"])).last_lsn)
                 assert point() == 1
                 await eventually(
                     lambda: read_points.get_reader_lsns().get("r1") == 1, "the writer counts the replica's read"
                 )
-                assert sorted(read_points.get_reader_lsns().values()) == [1, 1]
+                assert read_points.get_reader_lsns() == {"r1": 1}
                 # As if the replica had been silent for ten seconds.
                 monkeypatch.setattr(writer.read_points, "compute_low_water", lambda durable_lsn: 2)
                 await writer.append([b"three"])

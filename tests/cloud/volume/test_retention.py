@@ -56,19 +56,19 @@ def test_a_reader_that_is_silent_is_dropped_and_comes_too_late_afterwards() -> N
     points = ReadPoints(10.0)
     points.update_low_water(100, 0.0)
     points.update("r1", 50, 0.0)
-    points.update_local("report", 60)
+    points.update("report", 60, 5.0)
     assert points.update_low_water(100, 10.0) == (50, [])
     assert points.update_low_water(100, 10.1) == (60, ["r1"])
     assert not points.update("r1", 50, 10.2)
     assert points.get_reader_lsns() == {"report": 60}
     assert points.update("r1", 100, 10.3)
-    assert not points.update_local("late", 59)
+    assert not points.update("late", 59, 10.3)
     points.release("report")
     assert points.update_low_water(100, 10.4) == (100, [])
 
 
 STEPS = st.tuples(
-    st.sampled_from(["hold", "here", "release", "look"]), st.sampled_from("abc"), st.integers(0, 30), st.floats(0, 8)
+    st.sampled_from(["hold", "release", "look"]), st.sampled_from("abc"), st.integers(0, 30), st.floats(0, 8)
 )
 
 
@@ -89,8 +89,6 @@ def test_the_low_water_mark_never_decreases_or_passes_a_reader(steps: list[tuple
                 alive[reader] = lsn, now
             else:
                 assert now - reported_at > 10.0, "a reader that is alive is never rejected"
-        elif action == "here" and points.update_local(reader, durable):
-            alive[reader] = durable, math.inf
         elif action == "release":
             points.release(reader)
             alive.pop(reader, None)

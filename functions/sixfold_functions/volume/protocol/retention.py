@@ -11,7 +11,6 @@ from __future__ import annotations
 import collections
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from sixfold_functions.volume.protocol.log import PrefixState
@@ -63,7 +62,7 @@ def find_oldest_needed_segment(first: int, newest: int, lsn: int, highest: Calla
     return oldest_needed
 
 
-class _BackupPosition(NamedTuple):
+class _Position(NamedTuple):
     lsn: int
     reported_at: float
 
@@ -79,7 +78,7 @@ class BackupPositions:
     def __init__(self, timeout_s: float = math.inf) -> None:
         """Starts with no known backups. A backup that does not report its position for `timeout_s` is forgotten."""
         self._timeout_s = timeout_s
-        self._positions: dict[str, _BackupPosition] = {}
+        self._positions: dict[str, _Position] = {}
         self.trimmed_lsn = 0
         """Last LSN that the user allowed to delete."""
         self.is_loaded = False
@@ -87,7 +86,7 @@ class BackupPositions:
 
     def update(self, backup: str, lsn: int, reported_at: float) -> None:
         """Notes that the backup named `backup` has all records up to `lsn`. `reported_at` is the time of its report."""
-        self._positions[backup] = _BackupPosition(lsn, reported_at)
+        self._positions[backup] = _Position(lsn, reported_at)
 
     def trim(self, lsn: int) -> None:
         """Notes that the user allowed to delete all records up to `lsn`. This cannot be taken back."""
@@ -114,13 +113,6 @@ SAMPLES = 20
 """How many times the durable LSN is sampled within `delay_s`."""
 
 
-@dataclass
-class _ReaderPosition:
-    lsn: int
-    reported_at: float | None
-    """None for a reader in the writer's process, which never times out."""
-
-
 class ReadPoints:
     """Tracks the LSN at which each reader of a volume reads, so that older data can be deleted safely.
 
@@ -129,28 +121,17 @@ class ReadPoints:
 
     def __init__(self, timeout_s: float = READER_TIMEOUT_S) -> None:
         self._timeout_s = timeout_s
-        self._readers: dict[str, _ReaderPosition] = {}
+        self._readers: dict[str, _Position] = {}
         self._durable: collections.deque[tuple[float, int]] = collections.deque()
         self.mark = 0
         """The low-water mark that was last returned."""
 
     def update(self, reader: str, lsn: int, now: float) -> bool:
         """Notes that `reader` reads at `lsn`. Returns False if that LSN is too old: its data may already be deleted."""
-        return self._update(reader, _ReaderPosition(lsn, now))
-
-    def update_local(self, reader: str, lsn: int) -> bool:
-        """Notes that `reader`, which runs in the writer's own process, reads at `lsn`.
-
-        The position is kept, with no timeout, until the method `release` is called. Returns False if the LSN is so old
-        that its data may already be deleted.
-        """
-        return self._update(reader, _ReaderPosition(lsn, None))
-
-    def _update(self, reader: str, position: _ReaderPosition) -> bool:
-        if position.lsn < self.mark:
+        if lsn < self.mark:
             self._readers.pop(reader, None)
             return False
-        self._readers[reader] = position
+        self._readers[reader] = _Position(lsn, now)
         return True
 
     def release(self, reader: str) -> None:
@@ -162,11 +143,7 @@ class ReadPoints:
 
         A reader is dropped if it has not reported its position for too long.
         """
-        expired = [
-            name
-            for name, reader in self._readers.items()
-            if reader.reported_at is not None and now - reader.reported_at > self._timeout_s
-        ]
+        expired = [name for name, reader in self._readers.items() if now - reader.reported_at > self._timeout_s]
         for name in expired:
             del self._readers[name]
         if not self._durable or now - self._durable[-1][0] >= self._timeout_s / SAMPLES:

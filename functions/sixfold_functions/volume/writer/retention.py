@@ -10,10 +10,8 @@ backups have. Nodes store both (`Acceptor.low_water_lsn`), and readers receive t
 
 from __future__ import annotations
 
-import contextlib
-import itertools
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 
 import structlog
 
@@ -32,7 +30,7 @@ from sixfold_events.types.volume import (
     VolumeRetentionSet,
     VolumeTrimRequested,
 )
-from sixfold_functions.volume import errors, topics
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement, retention
 from sixfold_functions.volume.protocol.retention import READER_TIMEOUT_S, ReadPoints
@@ -130,7 +128,6 @@ class ReadPointRegistry:
         """The rule by which the user limits the age or size of the records; None if there is none."""
         self._partition = TopicPartition(placement.topics(volume).read_points, 0)
         self._retention = TopicPartition(placement.topics(volume).retention, 0)
-        self._numbers = itertools.count(1)
 
     async def run(self) -> None:
         """Reads the reports of readers and backups until cancelled."""
@@ -196,20 +193,6 @@ class ReadPointRegistry:
                 wait_s=self._backup_wait_s,
             )
         return backup_lsn, self.backups.trimmed_lsn
-
-    @contextlib.contextmanager
-    def pin_lsn(self, lsn: int) -> Iterator[int]:
-        """Keeps the state at `lsn` readable while the block runs, for a reader in the writer's process.
-
-        `lsn` is usually the durable LSN. Raises ReadPointLostError if the volume no longer keeps that state.
-        """
-        reader = f"writer's read {next(self._numbers)}"
-        if not self.points.update_local(reader, lsn):
-            raise errors.ReadPointLostError(self._volume, reader, lsn, self.points.mark)
-        try:
-            yield lsn
-        finally:
-            self.points.release(reader)
 
 
 # Retention rules: delete the oldest records of a log by age, by total size, or by whichever is reached first.
