@@ -19,6 +19,7 @@ from sixfold.supervisor import control
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import access, client, election, settings, topics
 from sixfold_functions.mysql.cli import restart
+from sixfold_functions.mysql.cli.creation import Database
 from sixfold_functions.mysql.errors import DatabaseError
 
 app = typer.Typer(
@@ -28,8 +29,6 @@ app = typer.Typer(
 )
 
 APPLY_TIMEOUT_S = 60.0
-
-Database = Annotated[str, typer.Option("--database", help="Name of the database; not needed if there is only one.")]
 
 
 class Setting(msgspec.Struct, frozen=True, kw_only=True):

@@ -24,6 +24,7 @@ from sixfold_functions.volume import client
 from sixfold_functions.volume.cli import backups as backup_commands
 from sixfold_functions.volume.cli import keys, nodes, retention, status
 from sixfold_functions.volume.cli import records as record_commands
+from sixfold_functions.volume.cli.keys import VolumeOption
 from sixfold_functions.volume.cli.restore import clone, delete, restore, serve
 from sixfold_functions.volume.encryption.settings import read_settings
 from sixfold_functions.volume.protocol import placement
@@ -40,7 +41,6 @@ app.command("rotate-key")(keys.rotate)
 app.command()(nodes.scrub)
 app.command()(retention.retain)
 
-VolumeOption = Annotated[str, typer.Option("--volume", help="Name of the volume.")]
 READ_COUNT = 10
 
 

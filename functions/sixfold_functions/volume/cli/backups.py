@@ -148,20 +148,15 @@ async def verify(
 
     Example:  sixfold volume verify --deep
     """
-    report = await _verify(ctx, resolve_url(ctx, source), volume, deep=deep)
-    return Result(report, _format_report(report), exit_code=1 if report.findings else 0)
-
-
-async def _verify(ctx: typer.Context, url: str, volume: str, *, deep: bool) -> backup_verify.VerificationReport:
-    backup = archive.Archive(object_store.open_store(url), volume)
+    backup = archive.Archive(object_store.open_store(resolve_url(ctx, source)), volume)
     report = await asyncio.to_thread(backup_verify.verify, backup)
     if not report.objects:
         raise archive.BackupError(archive.describe_missing_backup(backup.root_store, volume))
-    if not deep:
-        return report
-    async with base.process(ctx) as process:
-        nodes, findings = await _compare_with_nodes(process, backup)
-    return msgspec.structs.replace(report, nodes=nodes, findings=[*report.findings, *findings])
+    if deep:
+        async with base.process(ctx) as process:
+            nodes, findings = await _compare_with_nodes(process, backup)
+        report = msgspec.structs.replace(report, nodes=nodes, findings=[*report.findings, *findings])
+    return Result(report, _format_report(report), exit_code=1 if report.findings else 0)
 
 
 async def _compare_with_nodes(

@@ -55,7 +55,7 @@ async def start_replacement(volume: VolumeClient, node: str, *, undo: bool, time
     members = volume.membership
     if node not in members.members:
         raise errors.UsageError(
-            f"{node!r} is not a node of volume {volume.volume}; expected one of {_format_members(members)}"
+            f"{node!r} is not a node of volume {volume.volume}; expected one of {', '.join(members.members)}"
         )
     status = await node_client.poll(volume.status, lambda state: state.writable)
     if not status.writable:
@@ -96,7 +96,7 @@ async def watch(
                 )
             raise NotReplacedError(
                 f"volume {pending.volume}: the replacement was cancelled, because a new writer did not know it "
-                f"or another request undid it. The nodes are {_format_members(members)}; start the replacement again "
+                f"or another request undid it. The nodes are {', '.join(members.members)}; start the replacement again "
                 "if you still need it"
             )
         progress(await volume.status())
@@ -115,10 +115,6 @@ def _build_replacement(
         version=members.version,
         members=list(members.members),
     )
-
-
-def _format_members(members: Membership) -> str:
-    return ", ".join(members.members)
 
 
 SILENCE_S = 10.0
@@ -198,9 +194,7 @@ async def scrub(
 
 
 def _build_table(results: list[ScrubResult]) -> Table:
-    table = Table(box=None)
-    for name in ("Node", "State", "Read", "Damaged", "Repaired"):
-        table.add_column(name)
+    table = Table("Node", "State", "Read", "Damaged", "Repaired", box=None)
     for result in results:
         size = f"{result.read_bytes / 1_000_000:,.1f} MB"
         table.add_row(result.node, result.state, size, str(result.damaged), str(result.repaired))

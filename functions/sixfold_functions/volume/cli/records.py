@@ -92,13 +92,13 @@ class AppendReport(msgspec.Struct, frozen=True, kw_only=True):
     """Why the append stopped before the last record; empty if it did not."""
 
 
-def validate_sizes(records: Iterable[bytes], unit: str, limits: sequencer.WriterLimits | None = None) -> list[bytes]:
+def validate_sizes(records: Iterable[bytes], unit: str) -> list[bytes]:
     """Checks the size of each record, and returns `records` as a list.
 
     Raises VolumeLimitError for the first record that is too large. The error message names it by the noun `unit` and
     its number.
     """
-    limits = limits or sequencer.WriterLimits()
+    limits = sequencer.WriterLimits()
     validated = list(records)
     for number, record in enumerate(validated, 1):
         if len(record) > limits.record_bytes_max:

@@ -55,7 +55,15 @@ async def retain(
     Example:  sixfold volume retain --age 7d --size 10GiB
     """
     limits = parse_options(age, size, forever=forever)
-    rule = await _retain(ctx, volume, limits)
+    async with base.process(ctx) as process:
+        bus = process.require_bus()
+        if limits is None:
+            await bus.create_topics(topics.build_specs(volume))
+            stored_rule = await retention.read_rule(bus, process.registry, volume)
+            limits = (stored_rule.age_ms, stored_rule.bytes) if stored_rule else (0, 0)
+        else:
+            await set_rule(bus, volume, *limits, clock=process.clock)
+    rule = Rule(volume=volume, age_ms=limits[0], bytes=limits[1])
     return Result(rule, format_rule(rule))
 
 
@@ -89,20 +97,6 @@ def _parse_size(text: str | None) -> int:
     if match is None or not int(match.group(1)):
         raise errors.UsageError(f"--size {text}: expected bytes, for example 512MiB, 10GiB or 1TiB")
     return int(match.group(1)) * _SIZE_BYTES[match.group(2)]
-
-
-async def _retain(ctx: typer.Context, volume: str, limits: tuple[int, int] | None) -> Rule:
-    async with base.process(ctx) as process:
-        bus = process.require_bus()
-        registry = process.registry
-        if limits is not None:
-            await set_rule(bus, volume, *limits, clock=process.clock)
-            return Rule(volume=volume, age_ms=limits[0], bytes=limits[1])
-        await bus.create_topics(topics.build_specs(volume))
-        stored_rule = await retention.read_rule(bus, registry, volume)
-    return Rule(
-        volume=volume, age_ms=stored_rule.age_ms if stored_rule else 0, bytes=stored_rule.bytes if stored_rule else 0
-    )
 
 
 async def set_rule(bus: Bus, volume: str, age_ms: int, bytes_max: int, *, clock: clocks.Clock) -> None:
