@@ -11,6 +11,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError, Channel
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.types.volume import VolumeRedoBatch
 from sixfold_functions.volume.protocol import link, placement, redo_codec
 from sixfold_functions.volume.protocol.link_router import LinkRouter
@@ -215,9 +216,6 @@ class WriterLinks:
 
     async def close(self) -> None:
         """Closes all links. Bytes that were not sent yet are lost."""
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks.values())
         if self._timer is not None:
             self._timer.cancel()

@@ -19,6 +19,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import BusError, Channel, NewRecord, RecordTooLargeError, UnknownTopicError
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events import Event
 from sixfold_events.cloudevents import Header
 from sixfold_events.types.volume import VolumeLogTruncated, VolumeNodeAcknowledged, VolumeNodeAdmitted, VolumeRedoBatch
@@ -206,10 +207,7 @@ class PartitionSender:
     async def close(self) -> None:
         """Cancels all sending. Events that were not sent yet are lost."""
         self._closed = True
-        tasks = self._list_tasks()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._list_tasks())
 
 
 # What a writer sends to the nodes: new and repeated batches, the durable LSN, truncations.

@@ -9,6 +9,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeRedoBatch
@@ -129,7 +130,4 @@ class GapRepair:
 
     async def close(self) -> None:
         """Stops all running repairs."""
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks.values())

@@ -21,6 +21,7 @@ from typing import Any, Self
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.clock_guard import ClockGuard
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.volume import errors, node_client, topics
 from sixfold_functions.volume.encryption import cipher
@@ -368,9 +369,7 @@ class VolumeWriter:
                     if self.redo.announced_lsn < self.durable_lsn:  # else the nodes would keep these from the backup
                         self.redo.send(self.redo.build_heartbeat())
                         await self.sender.flush()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         self.queue.close()
         await self.links.close()
         await self.repairer.close()
