@@ -21,7 +21,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher, times
-from sixfold.bus import own_events
+from sixfold.bus import own_events, reader
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
@@ -331,16 +331,9 @@ async def read_origin(bus: Bus, volume: str, name: str, registry: TypeRegistry) 
     Returns None if the volume was not restored, or if the event was deleted.
     """
     partition = TopicPartition(placement.topics(volume).redo, placement.PARTITION[name])
-    offsets = await bus.offsets(partition)
-    if offsets.start > 0 or offsets.end == 0:
-        return None
-    async with bus.assign([partition]) as consumer:
-        await consumer.seek(partition, 0)
-        while True:
-            for records in (await consumer.fetch(records_max=1, wait_s=1.0)).values():
-                for record in records[:1]:
-                    event = own_events.try_decode(registry, record)
-                    return event if isinstance(event, VolumeRestored) and event.volume == volume else None
+    record = await reader.record_at(bus, partition, 0)
+    event = None if record is None else own_events.try_decode(registry, record)
+    return event if isinstance(event, VolumeRestored) and event.volume == volume else None
 
 
 async def announce(bus: Bus, origin: VolumeRestored, *, registry: TypeRegistry, clock: clocks.Clock) -> None:
