@@ -288,7 +288,7 @@ class Writer:
         """The volume as this writer would read it: durable records, from a copy of its epoch."""
         records: dict[int, bytes] = {}
         last_lsn = self.tracker.durable_lsn
-        for node in self.tracker.list_current_nodes():
+        for node in sorted(self.tracker.get_voting_acks()):
             if node in self.world.nodes and self.tracker.acks[node].complete_lsn >= last_lsn:
                 lsn = self.world.nodes[node].compacted_lsn + 1
                 while lsn <= last_lsn and (batches := self.world.batches(node, lsn, last_lsn)):

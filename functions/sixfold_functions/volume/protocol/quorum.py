@@ -35,10 +35,6 @@ class Quorum:
     write: int = 4
     read: int = 3
 
-    def is_safe(self) -> bool:
-        """Whether every recovery sees all durable writes, and two writers can never both write."""
-        return self.write + self.read > self.nodes and 2 * self.write > self.nodes
-
     def compute_durable_lsn(self, lsns: Iterable[int]) -> int:
         """Returns the highest LSN that a write quorum (by default four nodes) has. `lsns` has one LSN per node.
 

@@ -156,10 +156,6 @@ class QuorumTracker:
         self.acks = {ack.node: ack for ack in acks}
         self.durable_lsn = durable_lsn
 
-    def list_current_nodes(self) -> list[str]:
-        """Returns the storage nodes that have caught up with the current epoch. Only their acknowledgements count."""
-        return sorted(self.get_voting_acks())
-
     def list_joining_nodes(self) -> list[str]:
         """Returns the storage nodes that do not count toward a quorum yet, because they are new or lost their log."""
         return sorted(node for node, ack in self.acks.items() if ack.joining)
