@@ -104,7 +104,7 @@ async def _build_actions(view: View, history: client.History, deployment: Deploy
         if not deployment.blue_green:  # a blue/green deployment that is stopped always gives its traffic back
             effect = "Instances that have the new revision keep it."
             actions.append(build_action("Stop", effect, "bad", "StopDeployment", autoRollbackEnabled=False))
-        if deployment.blue_green or not revisions.is_repair(deployment):  # it cannot be rolled back
+        if deployment.blue_green or not model.is_repair(deployment):  # it cannot be rolled back
             effect = "The last revision that succeeded serves again."
             actions.append(
                 build_action("Stop and roll back", effect, "bad", "StopDeployment", autoRollbackEnabled=True)
@@ -117,7 +117,7 @@ async def _build_rollback_actions(view: View, history: client.History, deploymen
     # A deployment for instances that joined does not change the group's revision.
     newest_first = [other for other in history.list_newest_first(deployment.group_id) if other.creator != model.JOIN]
     deployment_id = deployment.deployment_id
-    if revisions.is_repair(deployment) or newest_first[0].deployment_id != deployment_id:
+    if model.is_repair(deployment) or newest_first[0].deployment_id != deployment_id:
         return []
     last_good = next(
         (other for other in newest_first if other.status == model.SUCCEEDED and other.artifact != deployment.artifact),

@@ -168,7 +168,7 @@ def _find_replaced(
     """
     active = [deployment for deployment in newest_first if deployment.status not in model.ENDED]
     waiting = [
-        deployment for deployment in active if deployment.status == model.QUEUED and not revisions.is_repair(deployment)
+        deployment for deployment in active if deployment.status == model.QUEUED and not model.is_repair(deployment)
     ]
     has_queue = group.queue.status == "ENABLED"
     if not active or (has_queue and (not waiting or request.parameters.get("priority") == "EXPEDITED")):
@@ -265,7 +265,7 @@ def _get_current_names(request: Request, deployment: DeploymentChanged) -> tuple
 
 def _is_blue_green(request: Request, deployment: DeploymentChanged) -> bool:
     """Returns whether a deployment is blue/green. If it has not started yet, the settings of its group are used."""
-    if deployment.targets or deployment.blue_green or revisions.is_repair(deployment):
+    if deployment.targets or deployment.blue_green or model.is_repair(deployment):
         return deployment.blue_green
     group = request.catalog.groups.get(deployment.group_id)
     return group is not None and group.style.is_blue_green
@@ -289,9 +289,7 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
         "fileExistsBehavior": options.get("fileExistsBehavior", "DISALLOW"),
         **{member: settings[member] for member in _GROUP_SETTINGS if member in settings},
         **(
-            {}
-            if revisions.is_repair(deployment)
-            else {member: options[member] for member in _OPTIONS if member in options}
+            {} if model.is_repair(deployment) else {member: options[member] for member in _OPTIONS if member in options}
         ),
         "applicationName": application,
         "deploymentGroupName": name,

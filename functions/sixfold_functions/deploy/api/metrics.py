@@ -10,7 +10,6 @@ from sixfold.process import Process
 from sixfold.telemetry.metrics import Metric, MetricSource, Sample
 from sixfold_events.types.deploy import DeploymentChanged
 from sixfold_functions.deploy import catalog, client, model
-from sixfold_functions.deploy.api import revisions
 
 DEPLOYMENTS = Metric("sixfold_deployments", "gauge", "Deployments by status, among the most recent 20,000.")
 INSTANCES = Metric("sixfold_deployment_instances", "gauge", "Instances of the running deployments, by their status.")
@@ -39,7 +38,7 @@ async def _collect_samples(process: Process) -> list[Sample]:
         if deployment.status not in model.ENDED:
             instances.update(deployment.targets)
         # A rollback that succeeds must not hide the failure before it.
-        if deployment.group_id in groups and deployment.status != model.QUEUED and not revisions.is_repair(deployment):
+        if deployment.group_id in groups and deployment.status != model.QUEUED and not model.is_repair(deployment):
             newest.setdefault(deployment.group_id, deployment)
     samples = [Sample(DEPLOYMENTS.name, {"status": status}, count) for status, count in deployments.items()]
     samples += [Sample(INSTANCES.name, {"status": status}, count) for status, count in instances.items()]

@@ -96,14 +96,11 @@ def find_target_revision(newest_first: Iterable[DeploymentChanged]) -> RevisionL
     Rollbacks do not count. Neither do the automatic deployments that bring a new instance up to date.
     """
     succeeded = (
-        deployment for deployment in newest_first if deployment.status == model.SUCCEEDED and not is_repair(deployment)
+        deployment
+        for deployment in newest_first
+        if deployment.status == model.SUCCEEDED and not model.is_repair(deployment)
     )
     return next(map(get_location, succeeded), None)
-
-
-def is_repair(deployment: DeploymentChanged) -> bool:
-    """Returns whether a deployment is a repair: a rollback, or a deployment to instances that joined the group."""
-    return deployment.creator == model.JOIN or deployment.creator.startswith(model.ROLLBACK)
 
 
 def check_description(request: Request, subject: str) -> None:
