@@ -11,7 +11,7 @@ from sixfold.bus import Bus, reader
 from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.deploy import DeployCatalogChanged
+from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentChanged
 from sixfold_events.unique_ids import NO_INSTANCE, InstanceId
 from sixfold_functions.deploy.entries import (
     ROLLBACK_EVENTS,
@@ -94,6 +94,17 @@ class Catalog(Entries):
         if owner is None:
             return None
         return self.groups.get(self._ids.get((owner.id, name), ""))
+
+    def get_current_names(self, deployment: DeploymentChanged) -> tuple[str, str]:
+        """Returns the current names of a deployment's application and group.
+
+        If the application or the group was deleted, returns the names that are stored with the deployment.
+        """
+        group = self.groups.get(deployment.group_id)
+        application = self.applications.get(group.application_id) if group else None
+        if group and application:
+            return application.name, group.name
+        return deployment.application, deployment.group
 
     def select_instances(self, selection: Selection) -> list[Instance]:
         """Returns the instances that a deployment group or another selection includes, sorted by name."""

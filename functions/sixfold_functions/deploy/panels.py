@@ -41,13 +41,10 @@ _WAITS = {
 async def _read_names(view: View, deployment: DeploymentChanged) -> tuple[str, str, dict[str, str]]:
     """Returns the current names of a deployment's application and group, and the group's tags."""
     deploy_catalog = await catalog.read(view.process, age_s_max=1.0)
-    group = deploy_catalog.groups.get(deployment.group_id)
-    application = deploy_catalog.applications.get(group.application_id) if group else None
-    if group and application:
-        return application.name, group.name, group.tags
-    # The group was deleted. If a new group has the same names, its tags apply, as in the API.
-    successor = deploy_catalog.find_group(deployment.application, deployment.group)
-    return deployment.application, deployment.group, successor.tags if successor else {}
+    application, name = deploy_catalog.get_current_names(deployment)
+    # If the group was deleted and a new one has the same names, its tags apply, as in the API.
+    group = deploy_catalog.find_group(application, name)
+    return application, name, group.tags if group else {}
 
 
 async def _is_allowed(view: View, operation: str, deployment: DeploymentChanged) -> bool:

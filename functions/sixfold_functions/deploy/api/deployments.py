@@ -231,7 +231,7 @@ async def _authorize_deployment(
 ) -> DeploymentChanged | None:
     """Returns a deployment, after checking the caller's permission. Returns None for a valid but unknown id."""
     deployment = history.deployments.get(deployment_id)  # the id in a published request need not match `_ID`
-    names = ("*", "*") if deployment is None else _get_current_names(request, deployment)
+    names = ("*", "*") if deployment is None else request.catalog.get_current_names(deployment)
     label = f"the deployment group of deployment {deployment_id[:ECHO_CHARS_MAX]}, if there is one"
     await request.authorize_group(*names, shown_as=label)
     if deployment is None and not _ID.fullmatch(deployment_id):
@@ -251,18 +251,6 @@ async def _get_deployment(request: Request, history: client.History | None = Non
     return deployment
 
 
-def _get_current_names(request: Request, deployment: DeploymentChanged) -> tuple[str, str]:
-    """Returns the current names of a deployment's application and group.
-
-    If the application or the group was deleted, returns the names that are stored with the deployment.
-    """
-    group = request.catalog.groups.get(deployment.group_id)
-    application = request.catalog.applications.get(group.application_id) if group else None
-    if group and application:
-        return application.name, group.name
-    return deployment.application, deployment.group
-
-
 def _is_blue_green(request: Request, deployment: DeploymentChanged) -> bool:
     """Returns whether a deployment is blue/green. If it has not started yet, the settings of its group are used."""
     if deployment.targets or deployment.blue_green or model.is_repair(deployment):
@@ -276,7 +264,7 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
 
     Settings that were not given when the deployment was created come from its deployment group as it is now.
     """
-    application, name = _get_current_names(request, deployment)
+    application, name = request.catalog.get_current_names(deployment)
     group = request.catalog.groups.get(deployment.group_id)
     settings = to_settings(group) if group else {}
     others = history.list_newest_first(deployment.group_id)

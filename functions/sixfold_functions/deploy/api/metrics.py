@@ -29,7 +29,6 @@ def create_source(process: Process) -> MetricSource:
 async def _collect_samples(process: Process) -> list[Sample]:
     deploy_catalog = await catalog.read(process)
     groups = deploy_catalog.groups
-    applications = deploy_catalog.applications
     deployments = Counter(dict.fromkeys((*model.NEXT, *model.ENDED), 0))
     instances = Counter(dict.fromkeys((model.PENDING, model.IN_PROGRESS, model.READY, *model.TARGET_ENDED), 0))
     newest: dict[str, DeploymentChanged] = {}
@@ -43,10 +42,8 @@ async def _collect_samples(process: Process) -> list[Sample]:
     samples = [Sample(DEPLOYMENTS.name, {"status": status}, count) for status, count in deployments.items()]
     samples += [Sample(INSTANCES.name, {"status": status}, count) for status, count in instances.items()]
     for group_id, deployment in newest.items():
-        group = groups[group_id]
-        owner = applications.get(group.application_id)
-        application = owner.name if owner else deployment.application
+        application, _ = deploy_catalog.get_current_names(deployment)
         until_ms = deployment.changed_at_ms if deployment.status in model.ENDED else clocks.now_ms(process.clock)
-        labels = {"application": application, "group": group.name, "status": deployment.status}
+        labels = {"application": application, "group": groups[group_id].name, "status": deployment.status}
         samples.append(Sample(DURATION.name, labels, max(0, until_ms - deployment.created_at_ms) / 1000))
     return samples
