@@ -37,9 +37,7 @@ def check_application_limit(request: Request) -> None:
 
 
 async def _get(request: Request) -> Result:
-    name = request.parameters["applicationName"]
-    await request.authorize_application(name)
-    return {"application": _to_info(request.require_application(name))}
+    return {"application": _to_info(await request.load_application())}
 
 
 async def _get_many(request: Request) -> Result:
@@ -59,8 +57,7 @@ async def _list(request: Request) -> Result:
 
 async def _rename(request: Request) -> Result:
     name = request.parameters["applicationName"]
-    await request.authorize_application(name)
-    application = request.require_application(name)
+    application = await request.load_application()
     new_name = request.parameters.get("newApplicationName", name)
     if new_name != name and await request.authorize_application(new_name):
         message = f"The application name: {new_name} you want to update to already exist"

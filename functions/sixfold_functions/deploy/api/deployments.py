@@ -60,8 +60,7 @@ async def _create(request: Request) -> Result:
     parameters = request.parameters
     process = request.process
     names = parameters["applicationName"], parameters["deploymentGroupName"]
-    await request.authorize_group(*names)
-    group = request.require_group(*names)
+    group = await request.load_group(parameters["deploymentGroupName"])
     await _check_options(request, group)
     # A client repeats the call if the response is lost. All attempts have this id, so only one deploys.
     deployment_id = derive_deployment_id(request.call.derive_idempotency_key())
@@ -357,8 +356,7 @@ async def _list(request: Request) -> Result:
     application = parameters.get("applicationName")
     name = parameters.get("deploymentGroupName")
     if application and name:
-        await request.authorize_group(application, name)
-        group_id = request.require_group(application, name).id
+        group_id = (await request.load_group(name)).id
     elif application:
         raise AwsError("DeploymentGroupNameRequiredException", "Deployment group name is missing")
     elif name:

@@ -87,8 +87,7 @@ async def _create(request: Request) -> Result:
 async def _update(request: Request) -> Result:
     application = request.parameters["applicationName"]
     name = request.parameters["currentDeploymentGroupName"]
-    await request.authorize_group(application, name)
-    group = request.require_group(application, name)
+    group = await request.load_group(name)
     new_name = request.parameters.get("newDeploymentGroupName", name)
     if new_name != name and await request.authorize_group(application, new_name):
         raise _name_taken_error(new_name)
@@ -117,13 +116,8 @@ def _name_taken_error(name: str) -> AwsError:
 
 
 async def _get(request: Request) -> Result:
-    names = request.parameters["applicationName"], request.parameters["deploymentGroupName"]
-    await request.authorize_group(*names)
-    return {
-        "deploymentGroupInfo": _to_info(
-            request, request.require_group(*names), await client.read_history(request.process)
-        )
-    }
+    group = await request.load_group(request.parameters["deploymentGroupName"])
+    return {"deploymentGroupInfo": _to_info(request, group, await client.read_history(request.process))}
 
 
 async def _get_many(request: Request) -> Result:
@@ -160,10 +154,9 @@ def _to_last_deployment_info(deployment: DeploymentChanged) -> Result:
 
 
 async def _list(request: Request) -> Result:
-    name = request.parameters["applicationName"]
-    await request.authorize_application(name)
-    names = (group.name for group in request.list_groups(request.require_application(name)))
-    return {"applicationName": name, **request.paginate_names("deploymentGroups", names)}
+    application = await request.load_application()
+    names = (group.name for group in request.list_groups(application))
+    return {"applicationName": application.name, **request.paginate_names("deploymentGroups", names)}
 
 
 async def _delete(request: Request) -> Result:

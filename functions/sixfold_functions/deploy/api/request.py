@@ -78,6 +78,16 @@ class Request(ApiRequest[Catalog]):
         await self.authorize(arn, action=action, tags=group.tags if group else {}, shown_as=shown_as)
         return group
 
+    async def load_application(self) -> Application:
+        """Checks the caller's permission for the application in `applicationName`, and returns it. Raises AwsError."""
+        await self.authorize_application(self.parameters["applicationName"])
+        return self.require_application(self.parameters["applicationName"])
+
+    async def load_group(self, name: str) -> Group:
+        """Checks the caller's permission for a group of that application, and returns it. Raises AwsError."""
+        await self.authorize_group(self.parameters["applicationName"], name)
+        return self.require_group(self.parameters["applicationName"], name)
+
     # The catalog.
 
     def require_application(self, name: str) -> Application:

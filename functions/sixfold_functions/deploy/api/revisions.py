@@ -137,11 +137,6 @@ def build_registration(
     return [catalog.REVISIONS.put(key, revision), *map(catalog.REVISIONS.delete, newest_first[REVISIONS_MAX - 1 :])]
 
 
-async def _get_application(request: Request) -> Application:
-    await request.authorize_application(request.parameters["applicationName"])
-    return request.require_application(request.parameters["applicationName"])
-
-
 async def _list_with_usage(request: Request, application: Application) -> dict[str, Result]:
     """Returns the revisions of an application, each as CodeDeploy's `RevisionInfo`, by their key in the catalog.
 
@@ -182,14 +177,14 @@ async def _list_with_usage(request: Request, application: Application) -> dict[s
 async def _register(request: Request) -> Result:
     check_description(request, "Revision")
     location = validate_location(request.parameters["revision"])
-    application = await _get_application(request)
+    application = await request.load_application()
     await request.commit(*build_registration(request, application, location, request.parameters.get("description")))
     return {}
 
 
 async def _get(request: Request) -> Result:
     location = validate_location(request.parameters["revision"])
-    application = await _get_application(request)
+    application = await request.load_application()
     revision = (await _list_with_usage(request, application)).get(build_revision_key(application, location))
     if revision is None:
         raise AwsError("RevisionDoesNotExistException", "No application revision found for revision.")
@@ -201,7 +196,7 @@ async def _get(request: Request) -> Result:
 
 
 async def _get_many(request: Request) -> Result:
-    application = await _get_application(request)
+    application = await request.load_application()
     if len(request.parameters["revisions"]) > BATCH_MAX:
         raise AwsError("BatchLimitExceededException", f"BatchGet size limit is {BATCH_MAX}")
     keys = dict.fromkeys(
@@ -216,7 +211,7 @@ async def _get_many(request: Request) -> Result:
 
 
 async def _list(request: Request) -> Result:
-    application = await _get_application(request)
+    application = await request.load_application()
     parameters = request.parameters
     bucket = parameters.get("s3Bucket")
     prefix = parameters.get("s3KeyPrefix", "")
