@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from sixfold.gateway import Gateway, permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
-from sixfold.process import Process
 from sixfold_functions.deploy import catalog, fleet
 from sixfold_functions.deploy.api import (
     applications,
@@ -24,13 +23,11 @@ from sixfold_functions.deploy.api import (
 )
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request, build_arn
 from sixfold_functions.shared.aws import frame, validation
-from sixfold_functions.shared.aws.operation import LocalOperation, Operation
+from sixfold_functions.shared.aws.operation import Operation
 
 if TYPE_CHECKING:
     from botocore.model import OperationModel
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _OPERATIONS: Mapping[str, Operation[Request]] = {
     **applications.OPERATIONS,
@@ -173,16 +170,3 @@ CLOUDWATCH = frame.Api(
     request_type=Request,
     source=SOURCE,
 )
-
-
-async def call(process: Process, operation: str, /, **parameters: Any) -> None:
-    """Calls an operation of CodeDeploy or CloudWatch for a command. See `frame.call`."""
-    api = CODEDEPLOY if operation in CODEDEPLOY.operations else CLOUDWATCH
-    await frame.call(process, api, operation, **parameters)
-
-
-async def call_local(
-    process: Process, operation: LocalOperation[Request, P, T], /, *args: P.args, **parameters: P.kwargs
-) -> T:
-    """Calls an operation that AWS's APIs lack for a command. See `frame.call_local`."""
-    return await frame.call_local(process, CODEDEPLOY, operation, *args, **parameters)

@@ -36,11 +36,11 @@ async def create(
 
     Example:  sixfold deploy alarms create web-down --prometheus http://127.0.0.1:9090 --query 'up == 0'
     """
-    from sixfold_functions.deploy.api import cloudwatch, service
+    from sixfold_functions.deploy.api import cloudwatch
 
     if bool(prometheus) != bool(query):
         raise UsageError("found only one of --prometheus and --query; give both, or neither")
-    alarm = await service.call_local(process, cloudwatch.put_query, name=name, url=prometheus, query=query)
+    alarm = await shared.call_local(process, cloudwatch.put_query, name=name, url=prometheus, query=query)
     row = await _to_row(process, alarm)
     return Result(row, _build_table([row]))
 
@@ -56,12 +56,10 @@ async def set_(
 
     Example:  sixfold deploy alarms set freeze on --reason 'no releases during the sale'
     """
-    from sixfold_functions.deploy.api import service
-
     if state not in _STATES:
         raise UsageError(f"the state is {state[:80]!r}; expected on or off")
     await _get_existing(process, name)
-    await service.call(process, "SetAlarmState", AlarmName=name, StateValue=_STATES[state], StateReason=reason)
+    await shared.call_api(process, "SetAlarmState", AlarmName=name, StateValue=_STATES[state], StateReason=reason)
     row = await _to_row(process, await _get_existing(process, name))
     return Result(row, _build_table([row]))
 
@@ -83,10 +81,8 @@ async def delete(process: Process, name: NameArgument) -> Result:
 
     Example:  sixfold deploy alarms delete freeze
     """
-    from sixfold_functions.deploy.api import service
-
     await _get_existing(process, name)  # DeleteAlarms ignores a misspelled name
-    await service.call(process, "DeleteAlarms", AlarmNames=[name])
+    await shared.call_api(process, "DeleteAlarms", AlarmNames=[name])
     return Result({"deleted": name}, f"deleted alarm {name}")
 
 

@@ -74,7 +74,6 @@ async def create(
 
     Example:  sixfold deploy groups create web production --balancer web --config HalfAtATime
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import groups
 
     update = groups.GroupUpdate(
@@ -91,7 +90,7 @@ async def create(
         keep_old_minutes=keep_old_minutes,
     )
     previous = (await catalog.read(process)).find_group(application, group)
-    stored = await service.call_local(process, groups.put, application=application, name=group, update=update)
+    stored = await shared.call_local(process, groups.put, application=application, name=group, update=update)
     deploy_catalog = await catalog.read(process)
     if previous is not None:
         _warn_about_added_instances(deploy_catalog, previous, stored)
@@ -166,10 +165,8 @@ async def delete(process: Process, application: ApplicationArgument, group: Grou
 
     Example:  sixfold deploy groups delete web staging
     """
-    from sixfold_functions.deploy.api import service
-
     if (await catalog.read(process)).find_group(application, group) is None:  # the operation ignores a misspelled name
         raise UsageError(f"{application!r} has no group {group!r}; list the groups with `sixfold deploy groups list`")
-    await service.call(process, "DeleteDeploymentGroup", applicationName=application, deploymentGroupName=group)
+    await shared.call_api(process, "DeleteDeploymentGroup", applicationName=application, deploymentGroupName=group)
     summary = {"application": application, "group": group, "deleted": True}
     return Result(summary, f"Group {group} of {application} was deleted")

@@ -14,6 +14,7 @@ from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.tls import trust
 from sixfold_functions.deploy import catalog, client
+from sixfold_functions.deploy.cli import shared
 
 app = typer.Typer(no_args_is_help=True, help="Instances with their fleets, tags and instance profiles.")
 InstanceArgument = Annotated[str, typer.Argument(help="Name of the instance.")]
@@ -86,14 +87,13 @@ async def register(
     Example:  sixfold deploy instances register i-4 --fleet staging --tag Address=10.0.0.7
     """
     from sixfold_functions.deploy import signed_command
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.instances import register_agent
     from sixfold_functions.iam.client import associate_profile, require_profile
 
     if profile:
         await require_profile(process, profile)
     tags = [{"Key": key, "Value": value} for key, value in parse_tags(tag or ()).items()]
-    credential = await service.call_local(process, register_agent, name=instance, fleet=fleet, tags=tags)
+    credential = await shared.call_local(process, register_agent, name=instance, fleet=fleet, tags=tags)
     if profile:
         await associate_profile(process, profile, [instance])
     public_key = signed_command.ensure_key_pair(process.data_dir)
@@ -121,10 +121,9 @@ async def deregister(process: Process, instance: InstanceArgument) -> Result:
 
     Example:  sixfold deploy instances deregister i-1
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.instances import remove
 
-    if problem := await service.call_local(process, remove, name=instance):
+    if problem := await shared.call_local(process, remove, name=instance):
         output.errors.print(output.escape_markup(f"warning: {problem}. End its machine by hand"))
     view = styled("Instance [bold]{}[/bold] was removed from its groups", instance)
     return Result({"instance": instance, "deregistered": True}, view)

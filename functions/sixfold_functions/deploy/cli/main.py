@@ -81,7 +81,7 @@ async def create(
 
     Example:  sixfold deploy create --group production --application web --directory examples/05-web-service
     """
-    from sixfold_functions.deploy.api import revisions, service
+    from sixfold_functions.deploy.api import revisions
     from sixfold_functions.deploy.api.local import deployments
 
     if sum(map(bool, (directory, repository, github, s3))) != 1:
@@ -117,7 +117,7 @@ async def create(
         location=json.dumps(location) if location else "",
         options=json.dumps(options) if options else "",
     )
-    state = await service.call_local(process, deployments.create, deployment=request)
+    state = await shared.call_local(process, deployments.create, deployment=request)
     if not no_wait:
         state = await _wait_for_end(process, state, timeout_s, quiet=as_json)
     return _report(state)
@@ -320,10 +320,8 @@ async def stop(
 
     Example:  sixfold deploy stop d-4ZK7Q2MNA
     """
-    from sixfold_functions.deploy.api import service
-
     (await client.read_history(process)).get(deployment)  # the operation's error does not say how to find an id
-    await service.call(process, "StopDeployment", deploymentId=deployment, autoRollbackEnabled=rollback)
+    await shared.call_api(process, "StopDeployment", deploymentId=deployment, autoRollbackEnabled=rollback)
     return _report_requested("Stop", deployment)
 
 
@@ -333,10 +331,9 @@ async def pause(process: Process, deployment: DeploymentArgument) -> Result:
 
     Example:  sixfold deploy pause d-4ZK7Q2MNA
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import deployments
 
-    await service.call_local(process, deployments.pause, deployment_id=deployment)
+    await shared.call_local(process, deployments.pause, deployment_id=deployment)
     return _report_requested("Pause", deployment)
 
 
@@ -346,16 +343,15 @@ async def resume(process: Process, deployment: DeploymentArgument) -> Result:
 
     Example:  sixfold deploy resume d-4ZK7Q2MNA
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import deployments
 
     state = (await client.read_history(process)).get(deployment)
     if state.status in _WAIT_TYPES and not state.paused:
-        await service.call(
+        await shared.call_api(
             process, "ContinueDeployment", deploymentId=deployment, deploymentWaitType=_WAIT_TYPES[state.status]
         )
     else:
-        await service.call_local(process, deployments.resume, deployment_id=deployment)
+        await shared.call_local(process, deployments.resume, deployment_id=deployment)
     return _report_requested("Continuation", deployment)
 
 
@@ -376,13 +372,12 @@ async def rollback(
 
     Example:  sixfold deploy rollback d-4ZK7Q2MNA
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import deployments
 
     state = (await client.read_history(process)).get(deployment)
     was_running = state.status not in model.ENDED
     if was_running:
-        await service.call(process, "StopDeployment", deploymentId=deployment, autoRollbackEnabled=True)
+        await shared.call_api(process, "StopDeployment", deploymentId=deployment, autoRollbackEnabled=True)
         state = await _wait_for_end(process, state, timeout_s, quiet=True)
     if was_running and state.rollback_id:
         state = await client.wait_until_accepted(process, state.rollback_id)
@@ -390,7 +385,7 @@ async def rollback(
         changed_nothing = state.blue_green or not state.targets
         return Result(state, _format_outcome(state)) if changed_nothing else _report(state)
     else:
-        state = await service.call_local(process, deployments.roll_back, deployment_id=deployment)
+        state = await shared.call_local(process, deployments.roll_back, deployment_id=deployment)
     if not no_wait:
         state = await _wait_for_end(process, state, timeout_s, quiet=as_json)
     return _report(state)
@@ -406,17 +401,17 @@ async def github_token(
 
     Example:  gh auth token | sixfold deploy github-token acme
     """
-    from sixfold_functions.deploy.api import revisions, service
+    from sixfold_functions.deploy.api import revisions
     from sixfold_functions.deploy.revision import sources
 
     if delete:
         names = sources.list_token_names(process.data_dir)
         if name.lower() not in names:  # the operation ignores a misspelled name
             raise UsageError(f"there is no token {name!r}; found {', '.join(names) or 'none'}")
-        await service.call(process, "DeleteGitHubAccountToken", tokenName=name)
+        await shared.call_api(process, "DeleteGitHubAccountToken", tokenName=name)
     else:
         token = typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.read(4096)
-        await service.call_local(process, revisions.put_token, name=name, token=token.strip())
+        await shared.call_local(process, revisions.put_token, name=name, token=token.strip())
     view = f"The token for {name} was {'deleted' if delete else 'stored'}"
     return Result({"name": name, "stored": not delete}, view)
 

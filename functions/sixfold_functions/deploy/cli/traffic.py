@@ -53,7 +53,6 @@ async def create_balancer(
 
     Example:  sixfold deploy balancers create web --instance-port 8480 --health-path /health --fleet production
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import balancers
 
     if socket and not haproxy.TCP_SOCKET.fullmatch(socket):
@@ -70,7 +69,7 @@ async def create_balancer(
         drain_s=drain_s,
         health_s=health_s,
     )
-    balancer = await service.call_local(process, balancers.create, balancer=balancer, any_port=port == 0, fleet=fleet)
+    balancer = await shared.call_local(process, balancers.create, balancer=balancer, any_port=port == 0, fleet=fleet)
     location = f"listens at {balancer.url}" if balancer.url else f"uses the backend {balancer.backend} of your HAProxy"
     return Result(await _describe(process, balancer), styled("Load balancer [bold]{}[/bold] {}", name, location))
 
@@ -141,10 +140,9 @@ async def reload_balancer(process: Process, name: BalancerName) -> Result:
 
     Example:  sixfold deploy balancers reload web
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import balancers
 
-    balancer = await service.call_local(process, balancers.reload, name=name)
+    balancer = await shared.call_local(process, balancers.reload, name=name)
     return Result(await _describe(process, balancer), styled("Load balancer [bold]{}[/bold] was reloaded", name))
 
 
@@ -154,10 +152,9 @@ async def delete_balancer(process: Process, name: BalancerName) -> Result:
 
     Example:  sixfold deploy balancers delete web
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import balancers
 
-    await service.call_local(process, balancers.delete, name=name)
+    await shared.call_local(process, balancers.delete, name=name)
     return Result({"name": name, "deleted": True}, styled("Load balancer [bold]{}[/bold] was deleted", name))
 
 
@@ -178,10 +175,9 @@ async def create_fleet(
 
     Example:  sixfold deploy fleets create web --size 4
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import fleets
 
-    await service.call_local(process, fleets.create, name=name, size=size, start=start, stop=stop, timeout_s=timeout)
+    await shared.call_local(process, fleets.create, name=name, size=size, start=start, stop=stop, timeout_s=timeout)
     return await _show_fleet(process, name)
 
 
@@ -208,10 +204,9 @@ async def scale_fleet(process: Process, name: FleetName, size: Size) -> Result:
 
     Example:  sixfold deploy fleets scale web --size 6
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import fleets
 
-    await service.call_local(process, fleets.scale, name=name, size=size)
+    await shared.call_local(process, fleets.scale, name=name, size=size)
     return await _show_fleet(process, name)
 
 
@@ -244,8 +239,7 @@ async def delete_fleet(process: Process, name: FleetName) -> Result:
 
     Example:  sixfold deploy fleets delete web
     """
-    from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.local import fleets
 
-    await service.call_local(process, fleets.delete, name=name)
+    await shared.call_local(process, fleets.delete, name=name)
     return Result({"name": name, "deleted": True}, styled("Fleet [bold]{}[/bold] was deleted", name))
