@@ -29,6 +29,7 @@ from sixfold_functions.git.review.entries import (
 from sixfold_functions.git.storage.errors import GitError
 from sixfold_functions.git.storage.repositories import GitRepositories
 from sixfold_functions.shared.catalog import Change, Entries, Kind, Store
+from sixfold_functions.shared.policy import condition_keys
 
 _Owned = TypeVar("_Owned", PullRequest, PullRequestEvent, Comment)
 
@@ -132,14 +133,18 @@ def arn(repository: str) -> str:
     return f"arn:aws:codecommit:{account.REGION}:{account.ACCOUNT}:{repository}"
 
 
-async def read_tag_keys(process: Process, repository: str, *, age_s_max: float = 0.0) -> dict[str, tuple[str, ...]]:
-    """Returns a repository's AWS resource tags as IAM condition keys; empty if the repository does not exist."""
+async def read_tags(process: Process, repository: str, *, age_s_max: float = 0.0) -> dict[str, str]:
+    """Returns a repository's AWS resource tags; empty if the repository does not exist."""
     catalog = await STORE.read(process, age_s_max=age_s_max)
     try:
-        tags = catalog.get_repository(GitRepositories(process.data_dir).get_id(repository)).tags
+        return catalog.get_repository(GitRepositories(process.data_dir).get_id(repository)).tags
     except GitError:
         return {}
-    return {f"aws:ResourceTag/{key}": (value,) for key, value in tags.items()}
+
+
+async def read_tag_keys(process: Process, repository: str, *, age_s_max: float = 0.0) -> dict[str, tuple[str, ...]]:
+    """Returns the result of `read_tags` as IAM condition keys."""
+    return condition_keys.from_resource_tags(await read_tags(process, repository, age_s_max=age_s_max))
 
 
 async def is_deleted(process: Process, repository_id: RepositoryId) -> bool:

@@ -21,11 +21,7 @@ TAGS = "refs/tags/"
 
 async def get_tags(view: View, name: str) -> dict[str, str]:
     """Returns the resource tags of a repository, for a check of policies."""
-    try:
-        repository_id = client.open_repositories(view.process).get_id(name)
-    except client.GitError:
-        return {}
-    return dict((await catalog.STORE.read(view.process, age_s_max=iam.FRESH_S)).get_repository(repository_id).tags)
+    return await catalog.read_tags(view.process, name, age_s_max=iam.FRESH_S)
 
 
 async def is_allowed(view: View, operation: str, name: str, ref: str = "") -> bool:

@@ -69,10 +69,7 @@ class _ReviewCall:
 
         The permission is checked first, so that a caller without it cannot find out whether the repository exists.
         """
-        try:
-            tags = (await catalog.STORE.read(self.process)).get_repository(self.repositories.get_id(self.name)).tags
-        except client.GitError:
-            tags = {}
+        tags = await catalog.read_tags(self.process, self.name)
         await self.api.authorize(access.arn(self.name), action=action, tags=tags, context=context)
         return self.repositories.get_id(self.name)
 
