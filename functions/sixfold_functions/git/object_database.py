@@ -25,14 +25,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dulwich.objects import parse_tree
-from dulwich.refs import DiskRefsContainer, Ref, SymrefLoop, check_ref_format
+from dulwich.refs import DiskRefsContainer, Ref, SymrefLoop
 
 from sixfold import platform
 from sixfold_functions.git import client
 from sixfold_functions.git.storage import command, directory_lock, short_ids
 from sixfold_functions.git.storage.lfs import LfsStore
 from sixfold_functions.git.storage.object_reader import OID
-from sixfold_functions.git.storage.repositories import read_refs
+from sixfold_functions.git.storage.repositories import EMPTY_TREE, is_ref_name, read_refs
 
 FILE = 0o100644
 EXECUTABLE = 0o100755
@@ -80,12 +80,6 @@ class Commit(NamedTuple):
     message: str
     extra_headers: str
     """Other headers, for example a signature."""
-
-
-def is_ref_name(ref: str) -> bool:
-    """Returns whether git accepts a full ref name. Only such a name may become part of a path."""
-    name = ref.encode(errors="replace")
-    return ref.startswith("refs/") and check_ref_format(Ref(name)) and max(map(len, name.split(b"/"))) <= 250
 
 
 def read_ref(repository: Path, ref: str) -> str:
@@ -446,8 +440,6 @@ class TreeEditor:
 
 # Comparing trees and files with git, and the commits that changed a file.
 
-EMPTY_TREE = "4b825dc642cb6eb9a060e54bf8d69288fbee4904"
-"""Git knows this tree in every repository."""
 _HUNK_HEADER = re.compile(rb"@@ -(\d+)(?:,(\d+))? \+(\d+)(?:,(\d+))? @@")
 
 

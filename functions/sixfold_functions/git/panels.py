@@ -26,7 +26,7 @@ from sixfold.dashboard.blocks import (
 )
 from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.problems import Problem
-from sixfold_functions.git import access, catalog, client, object_database
+from sixfold_functions.git import access, catalog, client
 from sixfold_functions.git.file_browser.files import FilesPage
 from sixfold_functions.git.file_browser.repository import (
     get_revision,
@@ -38,6 +38,7 @@ from sixfold_functions.git.file_browser.repository import (
 )
 from sixfold_functions.git.review import pull_requests, routes
 from sixfold_functions.git.review.entries import PULL_REQUESTS, PullRequest
+from sixfold_functions.git.storage.repositories import EMPTY_TREE
 from sixfold_functions.iam import client as iam
 
 PULLS_MAX = 100
@@ -139,7 +140,7 @@ async def _render_commit(view: View, name: str, revision: str, trail: list[Link]
     commit = next(iter(await _read_log(view, name, revision, 1)), None)
     if commit is None:
         raise Problem(404, f"repository '{name}' has no commits; push one first")
-    change = await _render_diff(view, name, (*commit.parents, object_database.EMPTY_TREE)[0], commit.commit)
+    change = await _render_diff(view, name, (*commit.parents, EMPTY_TREE)[0], commit.commit)
     details: dict[str, Cell] = {
         "Commit": [Code(commit.commit), link_repository(name, "Files", ref=commit.commit)],
         "Author": commit.author,

@@ -23,6 +23,7 @@ from sixfold_functions.git.catalog import Catalog, RepositorySettings
 from sixfold_functions.git.object_database import Commit, ObjectDatabase
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage.object_reader import OID
+from sixfold_functions.git.storage.repositories import is_ref_name
 from sixfold_functions.shared.aws.operation import ApiContext, ApiRequest, Result
 
 T = TypeVar("T")
@@ -249,7 +250,7 @@ def parse_branch_ref(name: str, code: str = "InvalidBranchNameException") -> str
         raise AwsError(code, "Branch name cannot be empty")
     short_name = name.removeprefix(HEADS)
     is_ambiguous = short_name == "HEAD" or short_name.startswith(("-", "refs/")) or OID.fullmatch(short_name)
-    if is_ambiguous or len(short_name) > BRANCH_CHARS_MAX or not object_database.is_ref_name(HEADS + short_name):
+    if is_ambiguous or len(short_name) > BRANCH_CHARS_MAX or not is_ref_name(HEADS + short_name):
         raise AwsError(code, f"{name[:ECHO_CHARS_MAX]!r} is not a valid branch name; see git check-ref-format --branch")
     return HEADS + short_name
 

@@ -55,6 +55,8 @@ _PART_BYTES_MAX = 250
 """Maximum length of a part of a ref's name. It is a file name, to which git adds `.lock`."""
 _DATE_S_MAX = 253_402_300_799
 """The end of the year 9999. Git accepts later dates, but `datetime` does not."""
+EMPTY_TREE = "4b825dc642cb6eb9a060e54bf8d69288fbee4904"
+"""Git knows this tree in every repository."""
 PUBLISHED_FILE = "sixfold/published.json"
 REPOSITORY_FIX = "restore the repository from a backup, or push it again from a clone into a new repository"
 HEAD_FIX = "write the line `ref: refs/heads/BRANCH` into it, with the default branch"
@@ -271,7 +273,7 @@ class GitRepositories:
         `old` and `new` are commit ids; an id of only zeros stands for a commit without files. A renamed file is listed
         with its old and its new path. Raises GitCommandError.
         """
-        trees = [_EMPTY_TREE if commit == reflog.NO_COMMIT else _require_commit_id(commit) for commit in (old, new)]
+        trees = [EMPTY_TREE if commit == reflog.NO_COMMIT else _require_commit_id(commit) for commit in (old, new)]
         args = ("diff-tree", "-r", "-z", "--name-only", "--no-renames", *trees)
         try:
             listing = await self.run(name, *args, bytes_max=CHANGED_PATHS_BYTES_MAX)
@@ -403,9 +405,6 @@ class GitRepositories:
         host_urls = [f"{parts.scheme}://{name}:{parts.port}" for parts in map(urlsplit, urls) for name in names]
         public_urls = filter(None, [tls_settings.get_public_url()])
         return [*urls, *host_urls, *public_urls, *(f"https://{name}" for name in names)]
-
-
-_EMPTY_TREE = "4b825dc642cb6eb9a060e54bf8d69288fbee4904"
 
 
 def is_ref_name(ref: str) -> bool:
