@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -293,14 +293,21 @@ async def _validate_triggers(request: CodeCommitRequest) -> tuple[Trigger, ...]:
     return requested_triggers
 
 
-async def _authorize_destinations(request: CodeCommitRequest, requested_triggers: Sequence[Trigger]) -> tuple[str, ...]:
-    """Checks each destination, and returns the ARNs of those that are hosted functions. Raises AwsError."""
+async def _admit_triggers(request: CodeCommitRequest) -> tuple[tuple[Trigger, ...], tuple[str, ...]]:
+    """Checks the triggers of a call and their destinations, and records the call. Raises AwsError.
+
+    Returns the triggers, and the ARNs of the destinations that are hosted functions.
+    """
+    requested_triggers = await _validate_triggers(request)
     hosted_destinations = []
     for trigger in requested_triggers:
         target = await _authorize_destination(request, trigger.destination_arn)
         if target is not None and target.is_hosted:
             hosted_destinations.append(trigger.destination_arn)
-    return tuple(hosted_destinations)
+    # The audit trail does not get their custom data, which may be secret.
+    arns = {f"destinationArn.{index}": trigger.destination_arn for index, trigger in enumerate(requested_triggers, 1)}
+    await request.record(details=arns)
+    return requested_triggers, tuple(hosted_destinations)
 
 
 async def _authorize_destination(request: CodeCommitRequest, arn: str) -> InvocationTarget | None:
@@ -331,17 +338,10 @@ async def _authorize_destination(request: CodeCommitRequest, arn: str) -> Invoca
     return target
 
 
-def _format_destinations(requested_triggers: Sequence[Trigger]) -> dict[str, str]:
-    """Returns the triggers' destination ARNs for the audit trail, without their custom data, which may be secret."""
-    return {f"destinationArn.{index}": trigger.destination_arn for index, trigger in enumerate(requested_triggers, 1)}
-
-
 async def _put_triggers(request: CodeCommitRequest) -> Result:
     repository = await request.require_repository()
     configuration_id = request.call.request_id
-    requested_triggers = await _validate_triggers(request)
-    hosted_destinations = await _authorize_destinations(request, requested_triggers)
-    await request.record(details=_format_destinations(requested_triggers))
+    requested_triggers, hosted_destinations = await _admit_triggers(request)
     settings = replace(
         repository.settings,
         triggers=requested_triggers,
@@ -363,9 +363,7 @@ async def _get_triggers(request: CodeCommitRequest) -> Result:
 
 async def _test_triggers(request: CodeCommitRequest) -> Result:
     repository = await request.require_repository()
-    requested_triggers = await _validate_triggers(request)
-    hosted_destinations = await _authorize_destinations(request, requested_triggers)
-    await request.record(details=_format_destinations(requested_triggers))
+    requested_triggers, hosted_destinations = await _admit_triggers(request)
     bus = request.process.require_bus()
     call = request.call
     failures = {}
