@@ -22,7 +22,10 @@ class RefMovedError(client.GitError):
 
 
 async def check(call: iam.ApiCall, repository: str, ref: str, change: protection.RefChange) -> None:
-    """Raises RejectedError if the repository is archived, or if the ref is protected against the change."""
+    """Raises RefRejectedError if the repository is archived, or if the ref is protected against the change.
+
+    Call it before storing git objects, so that a rejected change stores none.
+    """
     process = call.process
     repositories = client.open_repositories(process)
     if change == "delete":

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from sixfold.gateway.aws.errors import AwsError
+from sixfold_functions.git import refs
 from sixfold_functions.git.api import branches, commits
 from sixfold_functions.git.api.commits import FILES_MAX, MODE_NAMES, MODES
 from sixfold_functions.git.api.request import CodeCommitRequest, Handler, parse_branch_ref, parse_object_id, parse_path
@@ -47,7 +48,7 @@ def _make_commit_operation(edit: Edit, default_message: str) -> Handler:
                 "A parent commit ID is required. Either use GetBranch to retrieve the latest commit ID for the branch, "
                 "or use a Git command such as git pull or git log, and then try again.",
             )
-        await request.check_move(repository, ref, "create" if is_first else "update")  # before anything is stored
+        await refs.check(request, repository.name, ref, "create" if is_first else "update")  # before anything is stored
 
         def write_commit(objects: ObjectDatabase) -> Result:
             commit = objects.commit(parent)

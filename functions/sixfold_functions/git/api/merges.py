@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.git import catalog, merge, object_database, squash
+from sixfold_functions.git import catalog, merge, object_database, refs, squash
 from sixfold_functions.git.api import commits
 from sixfold_functions.git.api.request import (
     ECHO_CHARS_MAX,
@@ -203,7 +203,7 @@ def _make_merge_operation(option: str) -> Handler:
         ref = HEADS + target.removeprefix(HEADS)
         repository = await request.require_repository(ref=ref)
         tip = _require_target_tip(repository, target, is_named="targetBranch" in request.parameters)
-        await request.check_move(repository, ref, "update")
+        await refs.check(request, repository.name, ref, "update")
         merged = await create_merge_commit(request, repository, option, destination, source, _format_message(request))
         if tip not in (merged.destination, merged.commit):
             await _check_target(request, repository, ref, tip, merged.commit)

@@ -109,13 +109,13 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         )
         return repository
 
-    async def require_repository(self, name: str = "", *, action: str = "", ref: str = "") -> Repository:
+    async def require_repository(self, name: str = "", *, ref: str = "") -> Repository:
         """Returns the repository `name`, after checking the caller's permission for it.
 
         `name` defaults to the call's parameter `repositoryName`. Raises AwsError if the repository does not exist.
         """
         name = name or self.parameters["repositoryName"]
-        repository = await self.authorize_repository(name, action=action, ref=ref)
+        repository = await self.authorize_repository(name, ref=ref)
         if repository is None:
             message = f"{name} for {account.ACCOUNT}"  # AWS's wording, for its clients
             if self.gateway is None:
@@ -154,13 +154,6 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         settings = msgspec.structs.replace(settings, name=repository.name, modified_s=self.now_s)
         await self.commit(catalog.REPOSITORIES.put(repository.id, settings))
         return repository._replace(settings=settings)
-
-    async def check_move(self, repository: Repository, ref: str, change: protection.RefChange) -> None:
-        """Raises RejectedError if `ref` may not be changed in this way, for example because it is protected.
-
-        Call it before storing git objects, so that a rejected change stores none.
-        """
-        await refs.check(self, repository.name, ref, change)
 
     async def move(
         self,

@@ -63,8 +63,3 @@ async def get_rejection_reason(call: iam.ApiCall, repository: str, ref: str, cha
         return f"{ref} is protected; push to another branch, then open a pull request with `sixfold pr create`"
     verb = "change" if change in ("update", "force") else change
     return f"{ref} is protected; to {verb} it, you need {BYPASS} in an IAM policy, or `sixfold git protections delete`"
-
-
-async def may_force(call: iam.ApiCall, repository: str, ref: str) -> bool:
-    """Returns whether the protections allow an update of `ref` that is not a fast-forward."""
-    return not await get_rejection_reason(call, repository, ref, "force")

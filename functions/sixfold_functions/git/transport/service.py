@@ -71,23 +71,6 @@ class GitChild:
         self._idle_timeout_s = idle_timeout_s
         self._chunks_written = 0
 
-    @classmethod
-    @contextlib.asynccontextmanager
-    async def spawn(
-        cls,
-        program: Program,
-        repository: Path,
-        *options: str,
-        environment: Mapping[str, str],
-        idle_timeout_s: float,
-        pass_fds: Sequence[int] = (),
-    ) -> AsyncIterator[GitChild]:
-        """Runs the git program `program` on `repository` during a `with` block. Ends its process group afterwards."""
-        # Errors for the client are sent on a side band; stderr goes to the gateway's log.
-        arguments = [program.removeprefix("git-"), *options, str(repository)]
-        async with GitProcess.start(arguments, environment, pass_fds=pass_fds) as process:
-            yield cls(process, idle_timeout_s)
-
     async def feed(self, request: AsyncIterable[bytes], head: Iterable[bytes] = ()) -> None:
         """Writes the client's request to git's input. `head` has the chunks that were already read from `request`.
 
@@ -347,7 +330,7 @@ class GitService:
                 reasons[ref] = reason
             elif change == "update" and may_force:
                 may_force = await access.is_allowed(call, access.FORCE, name, ref) and (
-                    not is_protected or await protection.may_force(call, name, ref)
+                    not is_protected or not await protection.get_rejection_reason(call, name, ref, "force")
                 )
         return reasons, may_force
 
@@ -462,17 +445,15 @@ class GitService:
             for task in response_tasks:
                 task.cancel()
 
-    def _spawn(
+    @contextlib.asynccontextmanager
+    async def _spawn(
         self, program: Program, path: Path, environment: Mapping[str, str], *options: str, pass_fds: Sequence[int] = ()
-    ) -> contextlib.AbstractAsyncContextManager[GitChild]:
-        return GitChild.spawn(
-            program,
-            path,
-            *options,
-            environment=environment,
-            idle_timeout_s=self.settings.idle_timeout_s,
-            pass_fds=pass_fds,
-        )
+    ) -> AsyncIterator[GitChild]:
+        """Runs `program` on the repository at `path` during a `with` block. Ends its process group afterwards."""
+        # Errors for the client are sent on a side band; stderr goes to the gateway's log.
+        arguments = [program.removeprefix("git-"), *options, str(path)]
+        async with GitProcess.start(arguments, environment, pass_fds=pass_fds) as process:
+            yield GitChild(process, self.settings.idle_timeout_s)
 
     @contextlib.asynccontextmanager
     async def _acquire_slot(self, semaphore: asyncio.Semaphore) -> AsyncIterator[None]:
