@@ -152,7 +152,7 @@ async def task(request: ActionRequested, ctx: Context) -> None:
         if not ctx.is_last_attempt:
             raise
         # The run must end.
-        outcome = tasks.build_report(work, FAILED, f"internal error: {str(error) or type(error).__name__}")
+        outcome = work.build_report(FAILED, f"internal error: {str(error) or type(error).__name__}")
     if isinstance(outcome, datetime.datetime):
         ctx.schedule(outcome, request)
     elif isinstance(outcome, tasks.Poll):
@@ -246,7 +246,7 @@ async def invoke(request: ActionRequested, ctx: Context) -> None:
             raise
         code = "PermissionError" if is_denied else "JobFailed"
         # The report names the job, so it has no effect if the function reported a result before it failed.
-        ctx.emit(tasks.build_report(work, model.FAILED, str(error), error_code=code, job=work.job.id))
+        ctx.emit(work.build_report(model.FAILED, str(error), error_code=code, job=work.job.id))
 
 
 @function(

@@ -8,11 +8,12 @@ from __future__ import annotations
 import enum
 import uuid
 from collections.abc import Iterator
+from typing import Any
 
 import msgspec
 
 from sixfold_events.types.deploy import derive_deployment_id
-from sixfold_events.types.pipeline import Artifact, Origin
+from sixfold_events.types.pipeline import ActionReported, Artifact, Origin
 from sixfold_events.unique_ids import PipelineId
 
 IN_PROGRESS = "InProgress"
@@ -525,3 +526,9 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
         Always False for a pull request.
         """
         return self.in_file and self.actor.startswith("operator:") and not (self.origin and self.origin.pull_request)
+
+    def build_report(self, status: str, summary: str = "", **fields: Any) -> ActionReported:
+        """Creates the event that tells the pipeline the `status` of this action or rule."""
+        return ActionReported(
+            pipeline=self.pipeline_id, execution=self.execution, run=self.run, status=status, summary=summary, **fields
+        )

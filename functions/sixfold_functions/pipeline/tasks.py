@@ -12,7 +12,7 @@ import datetime
 import re
 import zoneinfo
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import cronsim
 import msgspec
@@ -59,13 +59,6 @@ class ConfigurationError(errors.SixfoldError):
     """The configuration of an action or a rule cannot be used."""
 
 
-def build_report(work: Work, status: str, summary: str, **fields: Any) -> ActionReported:
-    """Creates the event that tells a pipeline the `status` of one of its actions or rules, described by `work`."""
-    return ActionReported(
-        pipeline=work.pipeline_id, execution=work.execution, run=work.run, status=status, summary=summary, **fields
-    )
-
-
 async def run(process: Process, work: Work) -> Outcome:
     """Runs one task of a pipeline: a source action, a deployment, or a rule of a stage's condition.
 
@@ -84,7 +77,7 @@ async def run(process: Process, work: Work) -> Outcome:
     except errors.SixfoldError as error:
         errors.raise_if_transient(error)
         code = "PermissionError" if isinstance(error, permission.DeniedError) else "ConfigurationError"
-        return build_report(work, FAILED, str(error), error_code=code)
+        return work.build_report(FAILED, str(error), error_code=code)
 
 
 def _require_setting(work: Work, key: str) -> str:
@@ -130,10 +123,9 @@ async def _fetch_source(process: Process, work: Work) -> Outcome:
             )
         except git.GitError as error:
             errors.raise_if_transient(error)
-            return build_report(work, FAILED, str(error), error_code="RevisionUnavailable")
+            return work.build_report(FAILED, str(error), error_code="RevisionUnavailable")
     variables, outputs = build_source_outputs(work.action, origin)
-    return build_report(
-        work,
+    return work.build_report(
         SUCCEEDED,
         get_subject(origin),
         external_id=origin.commit,
@@ -192,7 +184,7 @@ async def _release(process: Process, work: Work) -> Outcome:
             await serverless.abort(process, release.id, reason)
         return None
     if release is None and action_run is not None and action_run.external_id:
-        return build_report(work, FAILED, "its application was deleted", error_code="JobFailed")
+        return work.build_report(FAILED, "its application was deleted", error_code="JobFailed")
     try:
         release = release or await releases.start(process, work)
         summary = serverless.summarize(release)
@@ -201,15 +193,15 @@ async def _release(process: Process, work: Work) -> Outcome:
     external_id = work.run if release else ""
     if release is not None and release.has_failed:
         problems = "\n".join(f"{check.name}: {problem}" for check in release.checks for problem in check.problems)
-        return build_report(work, FAILED, summary, error_code="JobFailed", external_id=external_id, log_tail=problems)
+        return work.build_report(FAILED, summary, error_code="JobFailed", external_id=external_id, log_tail=problems)
     if release is not None and release.finished_at_ms is not None:
         variables = {"Application": release.application, "Version": str(release.number)}
-        return build_report(work, SUCCEEDED, summary, external_id=external_id, variables=variables)
+        return work.build_report(SUCCEEDED, summary, external_id=external_id, variables=variables)
     is_news = action_run is None or action_run.summary != summary[:SUMMARY_CHARS_MAX]
     delay_s = RELEASE_POLL_INTERVAL_S if release else ALARM_POLL_INTERVAL_S
     return Poll(
         datetime.datetime.fromtimestamp(process.clock.now() + delay_s, datetime.UTC),
-        build_report(work, model.IN_PROGRESS, summary, external_id=external_id) if is_news else None,
+        work.build_report(model.IN_PROGRESS, summary, external_id=external_id) if is_news else None,
     )
 
 
@@ -236,14 +228,14 @@ async def _check_variable(process: Process, work: Work) -> Outcome:
     except (regex.error, TimeoutError, RecursionError) as error:
         raise ConfigurationError(f"Value is not a usable regular expression: {error}") from None
     text = f"{actual[:200]!r} {operator} {expected[:200]!r} is {'true' if is_true else 'false'}"
-    return build_report(work, SUCCEEDED if is_true else FAILED, text)
+    return work.build_report(SUCCEEDED if is_true else FAILED, text)
 
 
 async def _check_deployment_window(process: Process, work: Work) -> Outcome:
     now = datetime.datetime.fromtimestamp(process.clock.now(), datetime.UTC)
     opens_at = find_window_start(_require_setting(work, "Cron"), work.action.configuration.get("TimeZone", "UTC"), now)
     if opens_at <= now:
-        return build_report(work, SUCCEEDED, "the window is open")
+        return work.build_report(SUCCEEDED, "the window is open")
     return None if await _has_ended(process, work) else opens_at
 
 
@@ -296,12 +288,12 @@ async def _check_alarm(process: Process, work: Work) -> Outcome:
     if state is None:
         raise ConfigurationError(f"there is no alarm {name[:255]}; list them with `sixfold deploy alarms list`")
     if state.failed or state.value in failing_states:
-        return build_report(work, FAILED, f"alarm {name} is {state.value}: {state.reason}")
+        return work.build_report(FAILED, f"alarm {name} is {state.value}: {state.reason}")
     now_s = process.clock.now()
     ends_s = work.started_at_ms / 1000 + 60 * int(minutes)
     if now_s >= ends_s:
         warning = f"; warning: {state.reason}" if state.is_unmonitored else ""
-        return build_report(work, SUCCEEDED, f"alarm {name} is {state.value}{warning}")
+        return work.build_report(SUCCEEDED, f"alarm {name} is {state.value}{warning}")
     if await _has_ended(process, work):
         return None
     return datetime.datetime.fromtimestamp(min(now_s + ALARM_POLL_INTERVAL_S, ends_s + 0.001), datetime.UTC)

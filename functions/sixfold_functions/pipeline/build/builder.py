@@ -15,7 +15,7 @@ import shutil
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Any, NoReturn, TypeVar
+from typing import NoReturn, TypeVar
 
 import msgspec
 
@@ -95,11 +95,6 @@ class BuildError(errors.SixfoldError):
         self.code = code
 
 
-def build_report(work: Work, status: str, **fields: Any) -> ActionReported:
-    """Creates the event that reports the `status` of the build `work` to its pipeline."""
-    return ActionReported(pipeline=work.pipeline_id, execution=work.execution, run=work.run, status=status, **fields)
-
-
 class Build:
     """One attempt to run a build."""
 
@@ -115,7 +110,7 @@ class Build:
         """Whether a command has failed, or has not ended, in a build without network."""
         self._shell: Shell | None = None
         """Set while the commands run."""
-        self.progress = build_report(work, IN_PROGRESS)
+        self.progress = work.build_report(IN_PROGRESS)
         """The latest progress report."""
 
     async def run(self, on_restart: Callable[[ActionReported], Awaitable[None]]) -> ActionReported:
@@ -133,7 +128,7 @@ class Build:
             with (directory / directories.STARTS).open("ab") as file:
                 file.write(b".")
                 starts = file.tell()
-            self.progress = build_report(self._work, IN_PROGRESS, starts=starts)
+            self.progress = self._work.build_report(IN_PROGRESS, starts=starts)
             self._log = BuildLog(directory / directories.LOG)
             with contextlib.closing(self._log):
                 if starts > 1:
@@ -184,14 +179,14 @@ class Build:
                 self._log.write_line(_NO_NETWORK)
             self._log.write_line(summary)
             tail = self._log.tail()
-            return build_report(
-                self._work, FAILED, summary=summary, error_code=_to_error_code(error), log_tail=tail, starts=starts
+            return self._work.build_report(
+                FAILED, summary=summary, error_code=_to_error_code(error), log_tail=tail, starts=starts
             )
         timing = f"{self._commands} command{'s' * (self._commands != 1)} in {self._process.clock.monotonic() - started_s:.1f} s"
         summary = "; ".join([timing, *([self._tests.summary] if self._tests else [])])
         self._log.write_line(summary)
-        return build_report(
-            self._work, SUCCEEDED, summary=summary, variables=variables, artifacts=output_artifacts, starts=starts
+        return self._work.build_report(
+            SUCCEEDED, summary=summary, variables=variables, artifacts=output_artifacts, starts=starts
         )
 
     async def _run(self) -> tuple[dict[str, str], dict[str, Artifact]]:

@@ -75,7 +75,7 @@ async def run_build(work: Work, ctx: Context) -> ActionReported | None:
         timeout_message = f"the build did not end within timeout_s plus {BUILD_OVERHEAD_S:.0f} s"
         summary = f"internal error of the builder: {timeout_message if limit.expired() else str(error) or type(error).__name__}"
         starts = attempt.progress.starts
-        report = builder.build_report(work, FAILED, summary=summary, error_code="SystemUnavailable", starts=starts)
+        report = work.build_report(FAILED, summary=summary, error_code="SystemUnavailable", starts=starts)
     if report is None and not may_start.is_set():
         await attempt.clear()
     return report
