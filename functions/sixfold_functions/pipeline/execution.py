@@ -102,12 +102,6 @@ _COMMIT_STATES = {IN_PROGRESS: "pending", "Stopping": "pending", SUCCEEDED: "suc
 _STAGE_STATUS = {Phase.FAILED: FAILED, Phase.STOPPING: "Stopping", Phase.STOPPED: "Stopped"}
 
 
-def render_diagram() -> str:
-    """Returns `TRANSITIONS` as a Mermaid state diagram."""
-    lines = [f"{old.value} --> {new.value}: {cause.value}" for (old, cause), new in TRANSITIONS.items()]
-    return "\n    ".join(["stateDiagram-v2", f"[*] --> {Phase.WAITING.value}", *lines])
-
-
 class PipelineStateMachine:
     """The state machine of one pipeline. A new machine is created for each event.
 

@@ -526,4 +526,6 @@ def test_no_order_of_requests_puts_two_executions_into_a_stage_or_leaves_one_stu
 
 
 def test_the_documented_diagram_is_generated_from_the_table() -> None:
-    assert execution.render_diagram() in (ROOT / "docs" / "internals" / "pipelines.md").read_text()
+    arrows = [f"{old.value} --> {new.value}: {cause.value}" for (old, cause), new in execution.TRANSITIONS.items()]
+    diagram = "\n    ".join(["stateDiagram-v2", "[*] --> Waiting", *arrows])
+    assert diagram in (ROOT / "docs" / "internals" / "pipelines.md").read_text()
