@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import os
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import TypeVar
 
@@ -222,13 +222,7 @@ async def read_alarm_state(process: Process, name: str) -> alarms.AlarmState | N
 
 async def read_last_seen(process: Process) -> dict[str, int]:
     """Returns when the agent of each instance last asked for commands, in Unix milliseconds; exact to a minute."""
-    return {event.instance: event.seen_at_ms async for event in read(process, AgentSeen)}
-
-
-async def read(process: Process, cls: type[E], *, start: Start = EARLIEST) -> AsyncIterator[E]:
-    """Yields the events of type `cls` from their topic, up to its end at the time of the call."""
-    async for _, event in records(process, cls, start=start):
-        yield event
+    return {event.instance: event.seen_at_ms async for _, event in records(process, AgentSeen)}
 
 
 async def records(

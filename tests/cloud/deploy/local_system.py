@@ -150,7 +150,7 @@ class System:
         return await self.wait_for_finish(name)
 
     async def events(self, cls: type[E]) -> list[E]:
-        return [event async for event in client.read(self.process, cls)]
+        return [event async for _, event in client.records(self.process, cls)]
 
 
 def build_request(name: str, artifact: str, **changes: Any) -> DeploymentRequested:

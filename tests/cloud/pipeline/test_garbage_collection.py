@@ -130,7 +130,7 @@ class Scenario:
             await self.harness.until_idle()
 
     async def report(self, command: AgentCommandIssued) -> None:
-        latest = {state.deployment_id: state async for state in deploy.read(self.process, DeploymentChanged)}
+        latest = {state.deployment_id: state async for _, state in deploy.records(self.process, DeploymentChanged)}
         # It can end, and its status can be deleted, before this agent reads its command.
         if command.deployment_id not in self.deleted_ids and latest[command.deployment_id].status not in model.ENDED:
             owner = await content_store.get_store(self.process.data_dir).find_owner(
@@ -205,7 +205,7 @@ class Scenario:
             references |= {
                 (build_owner(artifact.execution), artifact.digest) for artifact in artifacts if artifact.digest
             }
-        latest = {state.deployment_id: state async for state in deploy.read(self.process, DeploymentChanged)}
+        latest = {state.deployment_id: state async for _, state in deploy.records(self.process, DeploymentChanged)}
         for group in (await catalog.read(self.process)).groups.values():
             states = [state for state in latest.values() if state.group_id == group.id]
             states = [state for state in states if state.deployment_id not in self.deleted_ids]
@@ -226,7 +226,7 @@ class Scenario:
         """Call it after a collection. No deleted status may have kept an artifact."""
         references = await self.list_references()
         history = await deploy.read_history(self.process)
-        published_ids = {state.deployment_id async for state in deploy.read(self.process, DeploymentChanged)}
+        published_ids = {state.deployment_id async for _, state in deploy.records(self.process, DeploymentChanged)}
         self.deleted_ids = published_ids - history.deployments.keys()
         assert await self.list_references() == references
 
