@@ -236,7 +236,7 @@ class _Connection(asyncssh.SSHServer):
         """
         self._has_offered_key = True
         try:
-            directory = await ssh_access.read_iam_directory(self._server.process)
+            directory = await iam.read_directory(self._server.process)
         except BusError as error:
             log.warning("an SSH key cannot be checked", action="git.ssh", error=str(error))
             return False

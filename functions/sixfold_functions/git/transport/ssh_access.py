@@ -47,14 +47,9 @@ def read_announcement(data_dir: Path) -> dict[str, str] | None:
     return ANNOUNCEMENT.read(get_ssh_directory(data_dir) / "server.json")
 
 
-async def read_iam_directory(process: Process) -> iam.Directory:
-    """Returns IAM's current users and keys, so that a deleted SSH key is rejected at once. Raises BusError."""
-    return await iam.read_directory(process)
-
-
 async def find_key_owner(process: Process, key_id: str) -> Principal | None:
     """Returns the user who has an active SSH key with this id. Raises BusError."""
-    session = iam.find_ssh_key_session(await read_iam_directory(process), key_id, int(process.clock.now()))
+    session = iam.find_ssh_key_session(await iam.read_directory(process), key_id, int(process.clock.now()))
     return None if session is None else Principal(iam.USER, session.name, session)
 
 
