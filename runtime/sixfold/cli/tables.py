@@ -26,7 +26,7 @@ from sixfold.search.scan import Budget
 from sixfold.state import queries
 from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows, TableInfo
 from sixfold.state.windows import OpenWindow
-from sixfold.user_code import load_catalog_topology
+from sixfold.user_code import load_catalog_topology, load_functions
 from sixfold.worker import pause
 
 app = typer.Typer(
@@ -241,7 +241,9 @@ async def repair_state(
 
     Example:  sixfold --app app.py tables repair bill bill.jsonl --allow-side-effects --apply
     """
-    import_reads = set().union(*map(unstable_calls.watch_import, base.get_settings(ctx).apps))
+    import_reads: set[str] = set()
+    for reference in base.get_settings(ctx).apps:  # before anything else imports them
+        import_reads |= unstable_calls.watch_import(load_functions, reference)
     async with base.process(ctx) as process:
         _check_not_service(ctx, function)
         if file is None:

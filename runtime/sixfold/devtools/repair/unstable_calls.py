@@ -26,9 +26,9 @@ import time
 import traceback
 import types
 import typing
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
-from sixfold import app_imports, tracebacks, user_code
+from sixfold import app_imports, tracebacks
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools.repair.outside_reads import OBSERVER, OutsideReads
 from sixfold.state import declarations
@@ -140,11 +140,8 @@ class UnstableCalls:
             self.descriptions.add(f"{_format_call(target)} at {tracebacks.locate_calling_user_code()}")
 
 
-def watch_import(reference: str) -> set[str]:
-    """Imports the application `reference`. Returns what its module-level values may have read, as in `OutsideReads`.
-
-    Raises AppReferenceError.
-    """
+def watch_import(load: Callable[[str], object], reference: str) -> set[str]:
+    """Imports the application `reference` with `load`. Returns what its module-level values may have read."""
     reads = OutsideReads(reference.partition(":")[0])
 
     def on_profile_event(frame: types.FrameType, event: str, target: types.BuiltinFunctionType) -> None:
@@ -156,7 +153,7 @@ def watch_import(reference: str) -> set[str]:
     OBSERVER.set(reads)
     sys.setprofile(on_profile_event)
     try:
-        user_code.load_functions(reference)
+        load(reference)
     finally:
         sys.setprofile(None)
         OBSERVER.set(None)
