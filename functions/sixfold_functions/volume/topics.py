@@ -100,13 +100,7 @@ async def read_last_records(bus: Bus, topic: str, count: int) -> list[Record]:
 
 async def read_range(bus: Bus, partition: TopicPartition, first: int, end: int) -> list[Record]:
     """Returns the records of `partition` from the offset `first` up to, but without, the offset `end`."""
-    records: list[Record] = []
-    if first < end:
-        async with bus.assign([partition]) as consumer:
-            await consumer.seek(partition, first)
-            async for batch in reader.read_to_end(consumer, {partition: end}):
-                records.extend(record for record in batch if record.offset < end)
-    return records
+    return [record async for record in reader.read_range(bus, partition, first, end) if record.offset < end]
 
 
 async def follow(consumer: Consumer, clock: clocks.Clock) -> AsyncIterator[Sequence[Record]]:
