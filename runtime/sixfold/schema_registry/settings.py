@@ -173,6 +173,8 @@ def _read_secret(path: str, name: str) -> str:
         return Path(path).read_text().strip()
     except OSError as error:
         raise errors.UsageError(f"{name}: cannot read {path}: {error.strerror}") from error
+    except UnicodeDecodeError:
+        raise errors.UsageError(f"{name}: expected text in {path}, found other data") from None
 
 
 def _parse_flag(text: str, name: str) -> bool:

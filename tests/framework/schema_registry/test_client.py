@@ -180,6 +180,9 @@ def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
     assert from_environment({"SIXFOLD_REGISTRY_TOKEN_FILE": str(secret)}).token == "hunter2"
     assert from_environment({}) == RegistrySettings()
     assert "hunter2" not in repr(from_environment(files))
+    secret.write_bytes(b"\xff")
+    with pytest.raises(errors.UsageError, match="expected text"):
+        from_environment(files)
 
 
 @pytest.mark.parametrize(
