@@ -21,8 +21,8 @@ from sixfold_events import Event
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-FIRST_RELEASE = "92d97ed84b5bcaa6c40e1f7a63e117737039f3d0"
-"""The commit that stands for version 0.1.0 until it has a tag. It has the last generated stored data."""
+FIRST_RELEASE = "99535dbbb8725c40c97c8173d191a5d24d84c267"
+"""The commit that stands for version 0.1.0 until it has a tag. Its code has written the stored data, so do not move it."""
 WHEEL_SOURCES = ("runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE")
 
 

@@ -181,7 +181,7 @@ def continue_delivery(system: System) -> None:
 
 
 def test_the_stored_files_never_change(directory: Path) -> None:
-    """After the first release, a change of a format needs a conversion; see stored/README.md."""
+    """A change of a format needs a conversion; see stored/README.md."""
     assert compute_checksums(directory) == (directory / "SHA256SUMS").read_text()
 
 
