@@ -253,7 +253,16 @@ async def use_thread(pay: Pay, ctx: Context) -> None:
     ctx.table("rows").put(pay.account, await asyncio.to_thread(read_day))
 
 
-@pytest.mark.parametrize(("handler", "row_type"), [(do_nothing, Guest), (create_model, Any), (use_thread, Any)])
+FIRST_VISIT = Visit()
+
+
+async def use_constant(pay: Pay, ctx: Context) -> None:
+    ctx.table("rows").put(pay.account, FIRST_VISIT.day)
+
+
+@pytest.mark.parametrize(
+    ("handler", "row_type"), [(do_nothing, Guest), (create_model, Any), (use_thread, Any), (use_constant, Any)]
+)
 def test_a_clock_that_no_profile_sees_is_found_in_the_code_and_the_types(handler: Any, row_type: Any) -> None:
     (description,) = UnstableCalls(function(on=Pay, tables={"rows": row_type})(handler)).descriptions
     assert description.startswith("today() ")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import datetime
 import email.utils
+import functools
 import linecache
 import os
 import runpy
@@ -350,6 +352,10 @@ async def read_file(path: Path) -> None:
     path.read_text()  # noqa: ASYNC240 (the case under test)
 
 
+async def find_file(path: Path) -> None:
+    os.path.exists(path)  # noqa: ASYNC240 (the case under test)
+
+
 async def list_directory(path: Path) -> None:
     os.listdir(path.parent)
 
@@ -374,6 +380,7 @@ async def write_log_and_read_code(path: Path) -> None:
     [
         (read_file, f"reads a file at {__file__}"),
         (read_in_thread, "reads a file in a task or a thread"),
+        (find_file, "looks for a file"),
         (list_directory, "reads a directory"),
         (query_database, "opens a database"),
         (request_rate, "connects to a server"),
@@ -412,6 +419,10 @@ async def test_a_handler_that_reads_todays_files_or_servers_needs_force(
         ("return sorted({*row.tags, 'new'} | set(names) - BLOCKED)", False),
         ("return names[0] in BLOCKED or names[0] in {'a', 'b'} or row.tags <= BLOCKED", False),
         ("row.tags.add(names[0]); return len(row.tags)", False),
+        ("return sorted(name.upper() for name in set(names)), min(set(names), default='')", False),
+        ("return any(name for name in row.tags) and row.model_dump(exclude={'a', 'b'})", False),
+        ("return ','.join(name.upper() for name in set(names))", True),
+        ("return sorted(list(row.tags)[0] for name in names)", True),
         ("return list(dict.fromkeys(row.names))", False),
     ],
 )
@@ -423,6 +434,69 @@ def test_code_that_can_see_the_order_of_a_set_is_found(tmp_path: Path, statement
     names = runpy.run_path(str(path))
     lines = set_order.list_ordered_uses(names["handle"].__code__, names, {"tags"})
     assert set(lines) == ({4} if has_order else set())
+
+
+class Limits:
+    highest = 0
+
+    def __init__(self) -> None:
+        self.recent: collections.deque[str] = collections.deque(maxlen=3)
+
+
+FIRST_FEES: dict[str, list[int]] = {}
+LIMITS = Limits()
+CACHE = collections.UserDict[str, int]()
+FEES = {"ada": [1]}
+RATE: int | None = None
+
+
+@functools.cache
+def read_cached(path: Path) -> str:
+    return path.read_text()
+
+
+@functools.cache
+def compute_fee(account: str) -> int:
+    return FEES[account][0]
+
+
+def load_rate(path: Path) -> None:
+    global RATE
+    RATE = RATE or 1
+
+
+def raise_limit(path: Path) -> None:
+    Limits.highest += 1
+
+
+@pytest.mark.parametrize(
+    ("use", "reason"),
+    [
+        (read_cached, "reads a file"),
+        (load_rate, "keeps state in memory, in .*RATE"),
+        (raise_limit, "keeps state in memory, in .*Limits"),
+        (lambda path: FIRST_FEES.setdefault(str(path), [1]), "keeps state in memory, in .*FIRST_FEES"),
+        (lambda path: LIMITS.recent.append(str(path)), "keeps state in memory, in .*LIMITS"),
+        (lambda path: CACHE.setdefault(str(path), 1), "keeps state in memory, in .*CACHE"),
+        (lambda path: compute_fee("ada"), None),
+    ],
+)
+async def test_a_cache_hides_no_read_and_state_in_memory_needs_force(
+    tmp_path: Path, use: Callable[[Path], object], reason: str | None
+) -> None:
+    path = tmp_path / "rates"
+    path.write_text("1")
+    is_replay = False
+
+    async def use_memory(pay: Pay, ctx: Context, factor: int) -> None:
+        if is_replay:  # the command has a process of its own
+            use(path)
+
+    async with open_incident(use_memory) as incident:
+        is_replay = True
+        with pytest.raises(errors.UsageError, match=reason) if reason else contextlib.nullcontext():
+            await incident.repair()
+        assert await incident.read() == {"ada": 3 if reason else 2}
 
 
 class Tagged(msgspec.Struct):

@@ -1,4 +1,4 @@
-"""Finds what the user's code takes from today's machine and process: files, servers, programs and the order of sets.
+"""Finds what the user's code takes from today's machine and process: files, servers, programs, memory and the order of sets.
 
 Both replays get the same values, so only their source shows that the workers may have had others.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextvars
 import functools
+import inspect
 import os
 import sys
 import traceback
@@ -16,9 +17,12 @@ from typing import Any
 
 from sixfold import app_imports, tracebacks
 from sixfold.devtools.repair import set_order
+from sixfold.devtools.repair.global_state import GlobalState
 
 OBSERVER: contextvars.ContextVar[OutsideReads | None] = contextvars.ContextVar("observer", default=None)
-"""It is set while the user's code runs. The tasks and threads that the code starts with asyncio inherit it."""
+"""It is set during an import and a replay, which also calls validators and the functions of windows."""
+IS_IN_HANDLER = contextvars.ContextVar("is_in_handler", default=False)
+"""The tasks and threads that a handler starts with asyncio inherit it."""
 _ACTIONS = {
     "open": "reads a file",
     "os.listdir": "reads a directory",
@@ -30,12 +34,16 @@ _ACTIONS = {
     "sqlite3.connect": "opens a database",
 }
 """By audit event. Source: https://docs.python.org/3/library/audit_events.html"""
-_CONNECTING_FUNCTIONS = ("connect", "connect_tcp", "open_connection")
-"""Of libraries. uvloop and compiled drivers connect without an audit event."""
+_LIBRARY_ACTIONS = {
+    **dict.fromkeys(("connect", "connect_tcp", "open_connection"), "connects to a server"),
+    **dict.fromkeys(("exists", "isfile", "isdir", "is_file", "is_dir", "getmtime", "getsize"), "looks for a file"),
+}
+"""By the name of a library's function. These have no audit event, at least with uvloop or a compiled driver."""
+_EXEMPT_READERS = (*app_imports.EXEMPT_READERS, "zoneinfo", "linecache")
 
 
 class OutsideReads:
-    """Collects reads while it is the `OBSERVER`. A profile must pass each frame that returns to `on_return`."""
+    """Collects reads while it is the `OBSERVER`. A profile must call `on_frame`."""
 
     def __init__(self, module: str, set_fields: Collection[str] = ()) -> None:
         """`module` is the application's. `set_fields` names the fields of its events and rows that hold sets."""
@@ -44,24 +52,37 @@ class OutsideReads:
         self._module = module
         self._set_fields = set_fields
         self._visited: set[types.CodeType] = set()
+        self._state = GlobalState(self._is_own)
         _add_audit_hook()
 
-    def on_return(self, frame: types.FrameType) -> None:
+    def on_frame(self, frame: types.FrameType, event: str) -> None:
+        """Takes the events `call` and `return` of a profile."""
         code = frame.f_code
-        if code.co_name in _CONNECTING_FUNCTIONS and frame.f_back is not None and OBSERVER.get() is self:
-            is_library = not tracebacks.is_user_file(code.co_filename)
-            if is_library and not frame.f_globals.get("__name__", "").startswith("sixfold"):
-                self.note(_ACTIONS["socket.connect"], frame.f_back)
-        self.find_sets(code, frame.f_globals)
+        is_function = bool(code.co_flags & inspect.CO_OPTIMIZED)
+        if event == ("call" if is_function else "return"):  # a module has its globals only at its end
+            self.inspect_code(code, frame.f_globals)
+        if event == "call" and code.co_name in _LIBRARY_ACTIONS and OBSERVER.get() is self:
+            module = str(frame.f_globals.get("__name__"))
+            if frame.f_back and not module.startswith("sixfold") and not self._is_own(module):
+                self.note(_LIBRARY_ACTIONS[code.co_name], frame.f_back)
 
-    def find_sets(self, code: types.CodeType, names: dict[str, Any]) -> None:
-        """`names` are the globals of `code`."""
+    def inspect_code(self, code: types.CodeType, names: dict[str, Any]) -> None:
+        """Reads `code`, whose globals are `names`. Call it before a function first runs."""
         if code in self._visited:
             return
         self._visited.add(code)
         if app_imports.is_own(self._module, str(names.get("__name__")), code.co_filename):
+            self._state.add(code, names)
             for line in set_order.list_ordered_uses(code, names, self._set_fields):
                 self.descriptions.add(f"may use the order of a set at {code.co_filename}:{line}")
+
+    def note_changed_globals(self) -> None:
+        """Call it after a replay."""
+        self.descriptions.update(f"keeps state in memory, in {name}" for name in self._state.list_changed())
+
+    def _is_own(self, module: str) -> bool:
+        path = getattr(sys.modules.get(module), "__file__", None)
+        return bool(path) and app_imports.is_own(self._module, module, str(path))
 
     def note(self, action: str, innermost: types.FrameType) -> None:
         """Notes `action` unless Sixfold, an import or a log has caused it."""
@@ -72,9 +93,10 @@ class OutsideReads:
                 return
             if module.partition(".")[0] == "asyncio":
                 break
-            if module.partition(".")[0] in app_imports.EXEMPT_READERS:
+            if module.partition(".")[0] in _EXEMPT_READERS:
                 return
-        self.descriptions.add(f"{action} in a task or a thread")
+        if IS_IN_HANDLER.get():
+            self.descriptions.add(f"{action} in a task or a thread")
 
 
 @functools.cache

@@ -29,7 +29,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.devtools import recording
-from sixfold.devtools.repair import saved_replay, set_order, spool
+from sixfold.devtools.repair import outside_reads, saved_replay, set_order, spool
 from sixfold.devtools.repair.corrections import LISTED_MAX, Corrections, RowDifference
 from sixfold.devtools.repair.differences import Differences, OutputCount
 from sixfold.devtools.repair.inputs import Inputs
@@ -423,6 +423,7 @@ class _Session:
 
         async def replay_next() -> None:
             dry_run_mode.MODE.set(dry_run_mode.Mode.REJECT)
+            outside_reads.OBSERVER.set(self._unstable_calls.outside_reads)
             for number in numbers:
                 await self._replay(number)
 
@@ -433,6 +434,7 @@ class _Session:
                 await asyncio.gather(*tasks)
             finally:
                 await cancel_and_wait(*tasks)
+        self._unstable_calls.outside_reads.note_changed_globals()
 
     async def _replay(self, number: int) -> None:
         live = self._live.rows
@@ -449,7 +451,8 @@ class _Session:
             async for records in pages:
                 self._note_imported(records)
                 items = to_queued(first.partition, records)
-                self._spool.add_replayed(await first.handle(items), await second.handle(items))
+                watched_outputs = await second.handle(items)  # before the other replay can fill a cache
+                self._spool.add_replayed(await first.handle(items), watched_outputs)
                 self._spool.add_causes(first.pop_causes())
         end = read_checkpoint(live, number).frontier, live, self._snapshot_ms
         self._spool.add_replayed(await first.finish(*end), await second.finish(*end))

@@ -10,11 +10,14 @@ import types
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
+_TRANSPARENT_NODES = (ast.BinOp, ast.Starred, ast.GeneratorExp, ast.comprehension)
+"""They pass the order of their parts on to the enclosing expression."""
+_UNORDERED_FUNCTIONS = ("len", "sorted", "min", "max", "any", "all")
 _UNORDERED_METHODS = ("add", "discard", "remove", "update", "clear", "issubset", "issuperset", "isdisjoint")
 
 
 def list_ordered_uses(code: types.CodeType, names: Mapping[str, Any], fields: Collection[str]) -> list[int]:
-    """Returns the lines of `code` that use a set for more than a test, a change, `len` or `sorted`.
+    """Returns the lines of `code` that use a set for more than a test, a change, or a call such as `sorted`.
 
     `names` are the globals of the code, and `fields` the names of the attributes that hold sets. A local variable is not
     followed, so the assignment of a set to one counts.
@@ -61,7 +64,7 @@ def _find_sets(node: ast.AST, is_set: Callable[[ast.AST], bool], *, is_ordered: 
     """`is_ordered` says whether the enclosing expression can see the order of `node`."""
     if is_ordered and isinstance(node, ast.expr) and is_set(node):
         yield node.lineno
-    if not (is_set(node) or isinstance(node, ast.BinOp | ast.Starred)):
+    if not (is_set(node) or isinstance(node, _TRANSPARENT_NODES)):
         is_ordered = not _ignores_order(node)
     for child in ast.iter_child_nodes(node):
         yield from _find_sets(child, is_set, is_ordered=is_ordered)
@@ -69,7 +72,10 @@ def _find_sets(node: ast.AST, is_set: Callable[[ast.AST], bool], *, is_ordered: 
 
 def _ignores_order(node: ast.AST) -> bool:
     if isinstance(node, ast.Call):
-        return getattr(node.func, "id", "") in ("len", "sorted") and not node.keywords  # `key=` can leave ties
+        has_ties = any(keyword.arg == "key" for keyword in node.keywords)
+        return getattr(node.func, "id", "") in _UNORDERED_FUNCTIONS and not has_ties
+    if isinstance(node, ast.keyword):
+        return node.arg in ("include", "exclude")  # as in pydantic
     return isinstance(node, ast.Compare) or (isinstance(node, ast.Attribute) and node.attr in _UNORDERED_METHODS)
 
 

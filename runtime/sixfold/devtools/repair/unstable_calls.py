@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from sixfold import app_imports, tracebacks
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools.repair.outside_reads import OBSERVER, OutsideReads
+from sixfold.devtools.repair.outside_reads import IS_IN_HANDLER, OBSERVER, OutsideReads
 from sixfold.state import declarations
 from sixfold.worker import handler_call
 from sixfold.workflows import determinism
@@ -44,7 +44,7 @@ _DEFAULT_CLOCKS = (time.strftime, time.localtime, time.gmtime, time.ctime)
 """They read the clock unless they get a time. Libraries usually pass one."""
 _SUSPECTED_CALLS = (*_DEFAULT_CLOCKS, hash)
 """They count only in the user's own code. The hash of a text differs in each process."""
-_PROCESS_CALLS = (os.urandom, os.getpid, os.uname)
+_PROCESS_CALLS = (os.urandom, os.getpid)
 """A module-level value from them is the same in both replays."""
 _SHARED_GENERATOR = random.random.__self__  # type: ignore[attr-defined]
 _STABLE_PACKAGES = (
@@ -99,13 +99,15 @@ class UnstableCalls:
         self._visited.add(target)
         if not tracebacks.is_user_file(target.__code__.co_filename):
             return
-        self.outside_reads.find_sets(target.__code__, target.__globals__)
+        self.outside_reads.inspect_code(target.__code__, target.__globals__)
         self._needs_profile |= any(step.opname == "IMPORT_NAME" for step in dis.get_instructions(target))
         for reference, place in determinism.list_references(target):
             if inspect.isbuiltin(reference) and (_is_unstable(reference) or reference in _SUSPECTED_CALLS):
                 self.descriptions.add(f"{_format_call(reference)} at {place.file}:{place.line}")
             elif models.has_fields(reference):
                 self._inspect_type(reference)
+            elif models.has_fields(type(reference)):  # it got its defaults during the import
+                self._inspect_type(type(reference))
             self._inspect(reference)
 
     def _inspect_type(self, hint: object) -> None:
@@ -120,19 +122,19 @@ class UnstableCalls:
         """Profiles the handler's thread."""
         thread = threading.get_ident()
         self._watched_calls[thread] += 1
-        OBSERVER.set(self.outside_reads)
+        IS_IN_HANDLER.set(True)
         sys.setprofile(self._on_profile_event)
         try:
             yield
         finally:
-            OBSERVER.set(None)
+            IS_IN_HANDLER.set(False)
             self._watched_calls[thread] -= 1
             if not self._watched_calls[thread]:
                 sys.setprofile(None)
 
     def _on_profile_event(self, frame: types.FrameType, event: str, target: types.BuiltinFunctionType) -> None:
-        if event == "return":
-            self.outside_reads.on_return(frame)
+        if event in ("call", "return"):
+            self.outside_reads.on_frame(frame, event)
         if event != "c_call":
             return
         is_secret = target is os.urandom and frame.f_globals is vars(random)  # `uuid4` differs in each replay
@@ -145,8 +147,8 @@ def watch_import(load: Callable[[str], object], reference: str) -> set[str]:
     reads = OutsideReads(reference.partition(":")[0])
 
     def on_profile_event(frame: types.FrameType, event: str, target: types.BuiltinFunctionType) -> None:
-        if event == "return":
-            reads.on_return(frame)
+        if event in ("call", "return"):
+            reads.on_frame(frame, event)
         elif event == "c_call" and (_is_unstable(target) or target in (*_PROCESS_CALLS, *_DEFAULT_CLOCKS)):
             reads.note(f"calls {_format_call(target)} during its import", frame)
 
