@@ -460,6 +460,25 @@ def compute_fee(account: str) -> int:
     return FEES[account][0]
 
 
+class Memoized:
+    """A wrapper as that of cachetools."""
+
+    __module__ = "a_library"
+
+    def __init__(self, function: Callable[[Path], object]) -> None:
+        self.__wrapped__ = function
+        self.cache: dict[Path, object] = {}
+
+
+def create_recorder() -> Callable[[Path], None]:
+    paths: list[Path] = []
+    return lambda path: paths.append(path)
+
+
+find_tier = Memoized(str)
+record_path = create_recorder()
+
+
 def load_rate(path: Path) -> None:
     global RATE
     RATE = RATE or 1
@@ -478,6 +497,8 @@ def raise_limit(path: Path) -> None:
         (lambda path: FIRST_FEES.setdefault(str(path), [1]), "keeps state in memory, in .*FIRST_FEES"),
         (lambda path: LIMITS.recent.append(str(path)), "keeps state in memory, in .*LIMITS"),
         (lambda path: CACHE.setdefault(str(path), 1), "keeps state in memory, in .*CACHE"),
+        (lambda path: find_tier.cache.setdefault(path, 1), "keeps state in memory, in .*find_tier"),
+        (lambda path: record_path(path), "keeps state in memory, in .*record_path"),
         (lambda path: compute_fee("ada"), None),
     ],
 )

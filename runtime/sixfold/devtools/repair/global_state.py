@@ -10,7 +10,7 @@ import types
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
-DEPTH_MAX = 4
+DEPTH_MAX = 5
 _PURE_CACHE = type(functools.cache(len))
 """Its key has all arguments, so it changes no result."""
 _BUILT_IN_CONTAINERS = (dict, list, tuple, set, collections.deque)
@@ -26,7 +26,7 @@ class GlobalState:
     """Compares the globals that some code names with what they were before it first ran."""
 
     def __init__(self, is_own: Callable[[str], bool]) -> None:
-        """`is_own` says whether the module with a name is the user's. Of a library's objects, only containers count."""
+        """`is_own` says whether the module with a name is the user's. Of a library's objects, only containers and wrappers count."""
         self._is_own = is_own
         self._variables: dict[str, _Variable] = {}
 
@@ -59,9 +59,11 @@ class GlobalState:
         parts: list[object] = []
         if isinstance(value, _BUILT_IN_CONTAINERS):
             parts += gc.get_referents(value)
+        if inspect.isfunction(value):
+            parts += gc.get_referents(*value.__closure__ or ())
         cls = value if isinstance(value, type) else type(value)
+        attributes: Mapping[str, object] = getattr(value, "__dict__", {})
         is_container = isinstance(value, Collection) and not isinstance(value, type)
-        if is_container or inspect.isfunction(value) or self._is_own(cls.__module__):
-            attributes: Mapping[str, object] = getattr(value, "__dict__", {})
+        if is_container or "__wrapped__" in attributes or self._is_own(cls.__module__):
             parts += [part for name, part in attributes.items() if not name.startswith("__")]
         return parts
