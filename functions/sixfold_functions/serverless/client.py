@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, extras
 from sixfold.bus import reader
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
@@ -117,6 +117,7 @@ def require_system(data_dir: Path) -> None:
     if system is None:
         raise errors.UsageError(f"no system runs on {data_dir}; start it with `sixfold up`, or check --data-dir")
     if not any(function.name == plans.WORKFLOW for function in system.functions):
+        extras.require("services", "a system with released functions")
         raise errors.UsageError("this system runs no released functions; add serverless to `sixfold up --only`")
 
 

@@ -215,7 +215,6 @@ _EVERYDAY_SERVICE_COMMANDS = ("release", "releases")
 _NAMES_COLUMNS = 23
 """Width of the names in the main help."""
 
-_UP_DOWN = "Start or stop the whole system."
 _STATUS_TOP = "Show the processes; watch the functions' rate and lag."
 _EVENT_TYPES = "List event types; check and register their schemas."
 _COMPARE = "Compare new code on recorded events."
@@ -234,8 +233,8 @@ _GENERATE_COMMANDS = {
 COMMANDS = {
     "init": CommandEntry("sixfold.cli.init:init", "Create a project with an application and its tests.", _EVERYDAY),
     "run": CommandEntry("sixfold.cli.run:run", "Run your functions, or one service.", _EVERYDAY),
-    "up": CommandEntry("sixfold.cli.system:up", _UP_DOWN, _EVERYDAY, extra="gateway"),
-    "down": CommandEntry("sixfold.cli.system:down", _UP_DOWN, _EVERYDAY),
+    "up": CommandEntry("sixfold.cli.system:up", "Start the whole system.", _EVERYDAY, extra="gateway"),
+    "down": CommandEntry("sixfold.cli.system:down", "Stop the system, and detached functions.", _EVERYDAY),
     "status": CommandEntry("sixfold.cli.system:status", _STATUS_TOP, _EVERYDAY),
     "top": CommandEntry("sixfold.cli.functions:top", _STATUS_TOP, _EVERYDAY),
     "logs": CommandEntry("sixfold.cli.logs:logs", "Show what processes and functions logged.", _EVERYDAY),
