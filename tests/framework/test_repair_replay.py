@@ -28,7 +28,7 @@ from tests.framework.test_table_files import import_lines
 from tests.support.waiting import deliver
 
 from sixfold import Context, Event, errors, function
-from sixfold.devtools.repair import outputs, session, set_order, unstable_calls
+from sixfold.devtools.repair import global_state, outputs, session, set_order, unstable_calls
 from sixfold.operations.tables import imported_keys, kept_exports, writer
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import pause
@@ -518,6 +518,23 @@ async def test_a_cache_hides_no_read_and_state_in_memory_needs_force(
         with pytest.raises(errors.UsageError, match=reason) if reason else contextlib.nullcontext():
             await incident.repair()
         assert await incident.read() == {"ada": 3 if reason else 2}
+
+
+def test_globals_with_cycles_and_lazy_objects_are_read_once_and_not_loaded() -> None:
+    class Lazy:
+        """As Django's settings."""
+
+        @property  # type: ignore[misc]
+        def __class__(self) -> type:
+            raise RuntimeError("not configured")
+
+    nodes: list[object] = []
+    nodes += [[nodes, nodes] for _ in range(10_000)]
+    state = global_state.GlobalState(lambda module: False)
+    state.add(compile("nodes, settings", "", "eval"), {"__name__": "app", "nodes": nodes, "settings": Lazy()})
+    assert list(state.list_changed()) == []
+    nodes.pop()
+    assert list(state.list_changed()) == ["app.nodes"]
 
 
 class Tagged(msgspec.Struct):

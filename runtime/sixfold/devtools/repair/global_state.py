@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import functools
 import gc
-import inspect
 import types
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -32,38 +31,45 @@ class GlobalState:
 
     def add(self, code: types.CodeType, namespace: dict[str, Any]) -> None:
         """Notes the globals that `code` names, also as attributes of the user's modules."""
-        values = [namespace.get(name) for name in code.co_names]
-        modules = [vars(value) for value in values if inspect.ismodule(value) and self._is_own(value.__name__)]
+        values: list[Any] = [namespace.get(name) for name in code.co_names]
+        modules = [vars(value) for value in values if type(value) is types.ModuleType and self._is_own(value.__name__)]
         for scope in (namespace, *modules):
             for name in scope.keys() & code.co_names:
                 qualified_name = f"{scope.get('__name__')}.{name}"
                 if qualified_name not in self._variables:
-                    self._variables[qualified_name] = _Variable(scope, name, list(self._walk(scope[name], DEPTH_MAX)))
+                    self._variables[qualified_name] = _Variable(scope, name, self._list_contents(scope[name]))
 
     def list_changed(self) -> Iterator[str]:
         """Yields `MODULE.NAME` of each global that has another object now, or other contents."""
         for qualified_name, variable in self._variables.items():
-            contents = list(self._walk(variable.namespace.get(variable.name), DEPTH_MAX))
+            contents = self._list_contents(variable.namespace.get(variable.name))
             if list(map(id, contents)) != list(map(id, variable.contents)):
                 yield qualified_name
 
-    def _walk(self, value: object, depth: int) -> Iterator[object]:
-        yield value
-        for part in self._list_parts(value) if depth else ():
-            yield from self._walk(part, depth - 1)
+    def _list_contents(self, value: object) -> list[object]:
+        """Returns `value` and the objects within it, level by level."""
+        contents = [value]
+        level = [value]
+        visited: set[int] = set()
+        for _ in range(DEPTH_MAX):
+            parents = {id(parent): parent for parent in level if id(parent) not in visited}
+            visited.update(parents)
+            level = [part for parent in parents.values() for part in self._list_parts(parent)]
+            contents += level
+        return contents
 
-    def _list_parts(self, value: object) -> list[object]:
-        """Returns the objects that `value` stores. It calls no method of a container, which could compute them."""
-        if isinstance(value, _PURE_CACHE | types.ModuleType):
+    def _list_parts(self, value: Any) -> list[object]:
+        """Returns the objects that `value` stores. It avoids its methods and `isinstance`, which load a lazy object."""
+        cls = type(value)
+        if issubclass(cls, _PURE_CACHE | types.ModuleType):
             return []
         parts: list[object] = []
-        if isinstance(value, _BUILT_IN_CONTAINERS):
+        if issubclass(cls, _BUILT_IN_CONTAINERS):
             parts += gc.get_referents(value)
-        if inspect.isfunction(value):
+        if cls is types.FunctionType:
             parts += gc.get_referents(*value.__closure__ or ())
-        cls = value if isinstance(value, type) else type(value)
         attributes: Mapping[str, object] = getattr(value, "__dict__", {})
-        is_container = isinstance(value, Collection) and not isinstance(value, type)
-        if is_container or "__wrapped__" in attributes or self._is_own(cls.__module__):
+        module = value.__module__ if issubclass(cls, type) else cls.__module__
+        if issubclass(cls, Collection) or "__wrapped__" in attributes or self._is_own(module):
             parts += [part for name, part in attributes.items() if not name.startswith("__")]
         return parts

@@ -80,10 +80,6 @@ class OutsideReads:
         """Call it after a replay."""
         self.descriptions.update(f"keeps state in memory, in {name}" for name in self._state.list_changed())
 
-    def _is_own(self, module: str) -> bool:
-        path = getattr(sys.modules.get(module), "__file__", None)
-        return bool(path) and app_imports.is_own(self._module, module, str(path))
-
     def note(self, action: str, innermost: types.FrameType) -> None:
         """Notes `action` unless Sixfold, an import or a log has caused it."""
         for frame, line in traceback.walk_stack(innermost):
@@ -97,6 +93,10 @@ class OutsideReads:
                 return
         if IS_IN_HANDLER.get():
             self.descriptions.add(f"{action} in a task or a thread")
+
+    def _is_own(self, module: str) -> bool:
+        path = getattr(sys.modules.get(module), "__file__", None)
+        return bool(path) and app_imports.is_own(self._module, module, str(path))
 
 
 @functools.cache

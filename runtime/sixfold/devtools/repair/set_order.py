@@ -29,7 +29,7 @@ def list_ordered_uses(code: types.CodeType, names: Mapping[str, Any], fields: Co
         if isinstance(node, ast.Call):
             return _resolve(node.func, names) in (set, frozenset)
         is_field = isinstance(node, ast.Attribute) and node.attr in fields
-        return is_field or isinstance(node, ast.Set | ast.SetComp) or isinstance(_resolve(node, names), set | frozenset)
+        return is_field or isinstance(node, ast.Set | ast.SetComp) or type(_resolve(node, names)) in (set, frozenset)
 
     statements = _parse(code.co_filename).body
     if not is_function:  # the uses of a constant count, not its definition
@@ -55,7 +55,7 @@ def _resolve(node: ast.AST, names: Mapping[str, Any]) -> Any:
     """Returns the global object that `node` names, as in `TAGS` or `settings.TAGS`; None for other expressions."""
     if isinstance(node, ast.Name):
         return names.get(node.id, {"set": set, "frozenset": frozenset}.get(node.id))
-    if isinstance(node, ast.Attribute) and inspect.ismodule(module := _resolve(node.value, names)):
+    if isinstance(node, ast.Attribute) and type(module := _resolve(node.value, names)) is types.ModuleType:
         return vars(module).get(node.attr)
     return None
 
