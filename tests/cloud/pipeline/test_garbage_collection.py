@@ -227,7 +227,9 @@ class Scenario:
         references = await self.list_references()
         history = await deploy.read_history(self.process)
         published_ids = {state.deployment_id async for _, state in deploy.records(self.process, DeploymentChanged)}
-        self.deleted_ids = published_ids - history.deployments.keys()
+        # Compaction removes the records of a deleted status at any time, but not its commands.
+        commanded_ids = {command.deployment_id for command in await self.harness.emitted(AgentCommandIssued)}
+        self.deleted_ids = (published_ids | commanded_ids) - history.deployments.keys()
         assert await self.list_references() == references
 
     def get_holder(self, state: DeploymentChanged, application_id: str) -> Owner:
