@@ -57,7 +57,7 @@ def test_the_cpu_time_of_a_file_includes_its_children_and_daemons(tmp_path: Path
 def test_clusters_and_tests_on_the_shared_broker_each_get_one_process_and_the_longest_come_first(
     tmp_path: Path,
 ) -> None:
-    names = ["tests/test_a.py", "tests/test_b.py", "tests/models/faults/test_c.py", "tests/cloud/mysql/test_d.py"]
+    names = ["tests/test_a.py", "tests/test_b.py", "tests/cloud/mysql/test_c.py", "tests/models/faults/test_d.py"]
     output = run_files(tmp_path, dict.fromkeys(names, PLAIN), "-n2")
     tests: dict[str, list[str]] = {}
     for process, test in re.findall(r"\[(gw\d)\] .*PASSED \S+/test_(\w\.py::\w+)", output):
