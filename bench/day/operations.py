@@ -128,7 +128,8 @@ class Operator:
         self._system.bug_flag.touch()
         await asyncio.sleep(BUG_S)
         self._system.bug_flag.unlink()
-        arguments = ("shop.invoice", str(export), "--allow-side-effects", "--apply")
+        # The handler looks for the file of the flag, so a repair cannot know that it is the bug.
+        arguments = ("shop.invoice", str(export), "--allow-side-effects", "--apply", "--force")
         report = await self._system.call_with_app("tables", "repair", *arguments)
         assert report["corrected_rows"], "the bug has written no row"
         return f"corrected {report['corrected_rows']} rows after {report['events']} events"
