@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import urllib.parse
 from collections.abc import Sequence
 
 import msgspec
@@ -23,6 +24,7 @@ SERVER_REFS = "refs/sixfold/"
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 """CodeCommit's rule for repository names."""
 _LINE = re.compile(rb"([0-9a-f]{40}) ([0-9a-f]{40}) (.*) <([^>]*)> (\d+) [+-]\d{4}(?:\t.*)?", re.DOTALL)
+_ESCAPED_IN_NAME = re.compile(r"""[%<>]|[.,:;"'\\]$""")
 _ID_DOMAIN = ".localhost"
 _OPTIONS = re.compile(rb"options\+((?:[0-9a-f]{2})+)@.*")
 
@@ -78,6 +80,11 @@ def check_name(name: str) -> str:
     return ""
 
 
+def encode_name(pusher: str) -> str:
+    """Encodes a pusher as the name of git's committer. Git would remove angle brackets, and punctuation at the end."""
+    return _ESCAPED_IN_NAME.sub(lambda match: f"%{ord(match[0]):02X}", pusher)
+
+
 def encode_address(options: Sequence[str], pusher_id: PrincipalId) -> str:
     """Encodes the options of a push and the pusher's id as an email address, for git's committer.
 
@@ -110,7 +117,8 @@ def parse_log(data: bytes, start: int = 0) -> list[ReflogLine]:
         start += len(raw)
         match = _LINE.fullmatch(raw.rstrip(b"\n"))
         if match and raw.endswith(b"\n"):
-            old, new, pusher = (group.decode(errors="replace") for group in match.groups()[:3])
+            old, new, name = (group.decode(errors="replace") for group in match.groups()[:3])
+            pusher = urllib.parse.unquote(name)
             options = _decode_options(match[4])
             pusher_id = _decode_pusher_id(match[4])
             lines.append(ReflogLine(old, new, pusher, int(match[5]) * 1000, start, options, pusher_id))

@@ -64,7 +64,7 @@ async def update(
     repositories = client.open_repositories(process)
     path = repositories.path(repository)
     change = change or classify_change(old, new)
-    actor = f"{principal.kind}:{principal.name}" if principal else ""
+    actor = iam.format_actor(principal)
     environment = command.build_serving_environment(
         path, repositories.settings, pusher=actor, pusher_id=iam.get_principal_id(principal)
     )

@@ -23,6 +23,7 @@ from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_functions.aws_lambda.reference import parse_configured
 from sixfold_functions.git.catalog import Trigger
 from sixfold_functions.git.transport.pkt_line import classify_change
+from sixfold_functions.iam import client as iam
 
 _ARN = re.compile(rf"arn:aws[a-z-]*:(?P<service>sns|lambda):(?P<region>[a-z0-9-]{{1,32}}):{ACCOUNT}:(?P<resource>.+)")
 _TOPIC = re.compile(r"[\w-]{1,200}", re.ASCII)
@@ -102,7 +103,7 @@ async def deliver(
         "eventTriggerConfigId": configuration_id,
         "eventTriggerName": trigger.name,
         "eventVersion": "1.0",
-        "userIdentityARN": _to_arn(push.pusher),
+        "userIdentityARN": iam.to_actor_arn(push.pusher),
     }
     payload = json.dumps({"Records": [record]})
     if not destination.is_topic:
@@ -119,9 +120,3 @@ async def deliver(
     headers = [("ce_correlationid", (correlation_id or cause).encode()), ("ce_causationid", cause.encode())]
     await bus.publish([NewRecord(destination.topic, payload.encode(), push.repository.encode(), headers)])
     return ""
-
-
-def _to_arn(pusher: str) -> str:
-    kind, _, name = pusher.partition(":")
-    forms = {"operator": "iam::{}:root", "user": "iam::{}:user/{}", "role": "sts::{}:assumed-role/{}"}
-    return "arn:aws:" + forms.get(kind, "sts::{}:federated-user/{}").format(ACCOUNT, name) if pusher else ""

@@ -22,6 +22,7 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
+from sixfold_functions.iam.actors import format_actor, to_actor_arn
 from sixfold_functions.iam.admin import associate as associate_profile
 from sixfold_functions.iam.admin import disassociate as disassociate_profile
 from sixfold_functions.iam.admin import has_profile, load_directory, register_issuer, require_profile
@@ -121,6 +122,7 @@ __all__ = [
     "find_active_ssh_key_id",
     "find_resource_problem",
     "find_ssh_key_session",
+    "format_actor",
     "format_pipeline_arn",
     "format_profiles",
     "format_role_arn",
@@ -152,6 +154,7 @@ __all__ = [
     "require_profile",
     "serve_credentials",
     "simulate",
+    "to_actor_arn",
     "to_recorded_error",
     "trusts_service",
 ]

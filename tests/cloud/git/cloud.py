@@ -54,9 +54,9 @@ class Cloud(deployments.Cloud):
     def caller(self, *statements: Json, service: str = "codecommit", region: str = REGION) -> Any:
         return super().caller(*statements, service=service, region=region)
 
-    def create_access_key(self, name: str, *statements: Json) -> tuple[str, str]:
+    def create_access_key(self, name: str, *statements: Json, path: str = "/") -> tuple[str, str]:
         """Creates a user with these permissions. Returns the id and the secret of its key."""
-        self.iam.create_user(UserName=name)
+        self.iam.create_user(UserName=name, Path=path)
         self.iam.put_user_policy(UserName=name, PolicyName="p", PolicyDocument=policy(*statements))
         key = self.iam.create_access_key(UserName=name)["AccessKey"]
         return key["AccessKeyId"], key["SecretAccessKey"]

@@ -8,19 +8,24 @@ import os
 from pathlib import Path
 from typing import Any
 
+import boto3
+import msgspec
 import pytest
 from botocore import xform_name
 from botocore.model import ListShape, Shape, StructureShape
 from tests.cloud.clients import aws_cli
+from tests.cloud.clients.cases import REGION
 from tests.cloud.deploy.cloud import Json, rejection, unique
 from tests.cloud.git.cloud import Cloud
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import collect, eventually_sync
 
 from sixfold.bus.base import TopicPartition, TopicSpec
+from sixfold.publisher import Publisher
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.iam import IamCallRecorded
+from sixfold_events.unique_ids import NO_PRINCIPAL
 from sixfold_functions.git import catalog, client
 from sixfold_functions.git.api import service
 from sixfold_functions.git.review import approval_rules
@@ -399,6 +404,27 @@ def test_triggers_deliver_their_changes_to_destinations_that_the_caller_may_use(
     tested = cloud.api.test_repository_triggers(repositoryName=name, triggers=[missing, to_handler])
     assert (tested["successfulExecutions"], "sns.b" in tested["failedExecutions"][0]["failureMessage"]) == (["h"], True)
     assert sorted(record["eventName"] for record in read_invocations()) == ["ReferenceChanges", "TriggerEventTest"]
+
+
+def test_trigger_names_the_pusher_by_its_arn_and_an_outside_pusher_by_none(cloud: Cloud) -> None:
+    name = cloud.create_repository()
+    bus = cloud.system.process.require_bus()
+    cloud.loop.call(bus.create_topics, [TopicSpec(name="sns.pushers", partitions=1)])
+    cloud.api.put_repository_triggers(repositoryName=name, **build_trigger(f"{SNS}pushers"))
+    user = f"{unique('user')}-jr."  # git 2.39 removes a last dot, and angle brackets, from a committer's name
+    key = cloud.create_access_key(user, {"Action": "codecommit:*", "Resource": "*"}, path="/web/<50%25>/")
+    api = boto3.client("codecommit", REGION, None, True, None, cloud.system.url, *key)
+    api.put_file(repositoryName=name, branchName="main", **build_put("a"))
+    [push] = [event for event in cloud.events(GitPushed) if event.repository == name]
+    mirrored_push = msgspec.structs.replace(push, pusher="github:ann", pusher_id=NO_PRINCIPAL)
+    cloud.loop.call(Publisher(bus, source="/test").publish, mirrored_push)
+
+    async def read_arns() -> list[str]:
+        async with bus.assign([TopicPartition("sns.pushers", 0)]) as consumer:
+            records = await collect(consumer, 2)
+        return [json.loads(record.value or b"")["Records"][0]["userIdentityARN"] for record in records]
+
+    assert cloud.loop.call(read_arns) == [cloud.iam.get_user(UserName=user)["User"]["Arn"], ""]
 
 
 @pytest.mark.slow

@@ -57,7 +57,7 @@ def get_actor(request: CodeCommitRequest) -> Actor:
     principal = request.call.principal
     assert principal is not None
     return Actor(
-        principal=f"{principal.kind}:{principal.name}",
+        principal=iam.format_actor(principal),
         arn=iam.format_session_arn(request.session),
         id=iam.get_principal_id(principal),
         session_id=iam.get_session_id(request.session),

@@ -375,7 +375,7 @@ async def _test_triggers(request: CodeCommitRequest) -> Result:
             ref=HEADS + branch.removeprefix(HEADS),
             old="1" * 40,
             new="2" * 40,  # as at AWS, the commit does not exist
-            pusher=f"{call.principal.kind}:{call.principal.name}" if call.principal else "",
+            pusher=iam.format_actor(call.principal),
             pushed_at_ms=int(request.now_s * 1000),
         )
         outcome = await triggers.deliver(

@@ -14,7 +14,6 @@ from typing import Literal
 import msgspec
 
 from sixfold import errors
-from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.git import CommitStatusPosted
 from sixfold_functions.git import client, merge, object_database, reflog
@@ -33,6 +32,7 @@ from sixfold_functions.git.review.entries import (
 )
 from sixfold_functions.git.storage import packing
 from sixfold_functions.git.storage.repositories import require_deleted
+from sixfold_functions.iam import client as iam
 
 _REFLOG_TAIL_BYTES = 4096
 
@@ -145,21 +145,10 @@ def find_last_pusher(repositories: client.GitRepositories, repository: str, ref:
                 tail = file.read().partition(b"\n")[2] if start else file.read()
                 for line in reversed(reflog.parse_log(tail)):
                     if line.new == commit:
-                        return Actor(line.pusher, _to_arn(line.pusher), line.pusher_id)
+                        return Actor(line.pusher, iam.to_actor_arn(line.pusher), line.pusher_id)
     except OSError as error:
         errors.raise_if_transient(error)  # an unknown pusher could approve the pull request
     return Actor("")
-
-
-def _to_arn(principal: str) -> str:
-    kind, _, name = principal.partition(":")
-    service, resource = {
-        "operator": ("iam", "root"),
-        "user": ("iam", f"user/{name}"),
-        "role": ("sts", f"assumed-role/{name}"),
-        "federated": ("sts", f"federated-user/{name}"),
-    }.get(kind, ("", ""))
-    return service and f"arn:aws:{service}::{account.ACCOUNT}:{resource}"
 
 
 async def pin_commits(repositories: client.GitRepositories, repository: str, *commits: str | None) -> None:

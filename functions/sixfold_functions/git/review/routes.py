@@ -125,7 +125,7 @@ async def _post_status(call: _ReviewCall) -> Response:
         state=new_status.state,
         description=new_status.description or "",
         url=new_status.target_url or "",
-        creator=f"{call.principal.kind}:{call.principal.name}",
+        creator=iam.format_actor(call.principal),
         at_ms=clocks.now_ms(call.process.clock),
     )
     await call.api.record(details={"commitId": commit, "context": new_status.context, "state": new_status.state})

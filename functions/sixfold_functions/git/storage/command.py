@@ -87,7 +87,7 @@ def build_serving_environment(
     only the hooks in the directory `hooks`.
     """
     address = reflog.encode_address(options, pusher_id)
-    variables = {"GIT_COMMITTER_NAME": pusher or "sixfold", "GIT_COMMITTER_EMAIL": address}
+    variables = {"GIT_COMMITTER_NAME": reflog.encode_name(pusher) or "sixfold", "GIT_COMMITTER_EMAIL": address}
     variables["GIT_NO_REPLACE_OBJECTS"] = "1"  # a pushed replace ref must not change what counts as a fast-forward
     if protocol and _PROTOCOL.fullmatch(protocol):
         variables["GIT_PROTOCOL"] = protocol

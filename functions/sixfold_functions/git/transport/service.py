@@ -359,7 +359,7 @@ class GitService:
         principal = exchange.call.call.principal
         name = exchange.repository
         refs = commands.refs
-        pusher = f"{principal.kind}:{principal.name}" if principal is not None else ""
+        pusher = iam.format_actor(principal)
         if deleted := [ref for ref, change in commands.changes if change == "delete"]:
             await self._maintenance.event_publisher.prepare_deletion(name, deleted, pusher, commands.options)
         packing.remove_stale_ref_locks(path, refs, self.repositories.clock_guard)
