@@ -126,7 +126,7 @@ def _iter_holders(directory: Directory, session: sessions.Session, rename: Renam
     if session.policies or session.policy_arns:
         session_policies = authorization.collect_policies(directory, session).session_policies
         statements = [statement for named_policy in session_policies for statement in named_policy.policy]
-        yield _Holder("this session", statements, {}, {})
+        yield _Holder("the caller's session", statements, {}, {})
 
 
 def _list_statements(directory: Directory, entity: Role | User) -> list[document.Statement]:

@@ -117,7 +117,7 @@ def test_the_documented_policy_starts_and_approves_and_no_more(cloud: Cloud) -> 
         "InvalidApprovalToken" in rejection(api.put_approval_result, **approval, actionName="Approve", token=other)[0]
     )
     api.put_approval_result(**approval, actionName="Approve", token=own)
-    assert cloud.runs(name)["Approve"]["updatedBy"].startswith("role:")
+    assert cloud.runs(name)["Approve"]["updatedBy"].startswith("arn:aws:sts::000000000000:assumed-role/")
     api.start_pipeline_execution(name=name)
     assert rejection(api.delete_pipeline, name=name)[0] == "AccessDeniedException"
     calls = cloud.loop.call(cloud.system.events, IamCallRecorded)

@@ -11,6 +11,7 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled, PipelineTriggered
+from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import catalog, client
 from sixfold_functions.pipeline.model import Declaration
 from sixfold_functions.shared.aws.operation import ApiContext, ApiRequest
@@ -51,7 +52,7 @@ class CodePipelineRequest(ApiRequest[catalog.Catalog]):
         super().__init__(context, call, pipeline_catalog)
         assert call.principal is not None, "ApiCall rejects a call without a caller"
         self.region = call.region or account.REGION
-        self.actor = f"{call.principal.kind}:{call.principal.name}"
+        self.actor = iam.format_actor(call.principal)
 
     def is_recorded(self, member: str) -> bool:
         return member not in _UNRECORDED

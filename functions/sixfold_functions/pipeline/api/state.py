@@ -10,6 +10,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.deploy import client as deploy
+from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client, model, work
 from sixfold_functions.pipeline.api import artifact_store
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
@@ -63,7 +64,7 @@ async def _get_state(request: CodePipelineRequest) -> Result:
         disabled = pipeline.disabled.get(f"Inbound/{stage.name}")
         transition: Document = {"enabled": disabled is None}
         if disabled:
-            transition |= {"disabledReason": disabled.reason, "lastChangedBy": disabled.actor}
+            transition |= {"disabledReason": disabled.reason, "lastChangedBy": _format_actor(disabled.actor)}
             transition["lastChangedAt"] = _to_seconds(disabled.at_ms)
         inbound = [
             _format_stage_execution(execution, model.IN_PROGRESS)
@@ -143,7 +144,7 @@ def _format_run_state(execution: Execution, run: Run | None) -> Document:
         "summary": run.summary or None,
         "lastStatusChange": _to_seconds(run.changed_at_ms),
         "token": run.id if is_approval and run.status == model.IN_PROGRESS else None,
-        "lastUpdatedBy": run.actor or None,
+        "lastUpdatedBy": _format_actor(run.actor),
         "percentComplete": run.percent or None,
     }
     is_source = run.kind == model.ACTION and run.stage == execution.declaration.stages[0].name
@@ -275,7 +276,7 @@ def _format_run_detail(execution: Execution, run: Run, region: str) -> Document:
         "stageName": run.stage,
         "startTime": _to_seconds(run.started_at_ms),
         "lastUpdateTime": _to_seconds(run.changed_at_ms),
-        "updatedBy": run.actor or None,
+        "updatedBy": _format_actor(run.actor),
         "status": run.status,
         "input": {
             **dict.fromkeys(("actionTypeId", "ruleTypeId"), type_id),
@@ -349,3 +350,8 @@ OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
     "ListPipelineExecutions": Operation(_list_executions, Access.READ),
     "ListRuleExecutions": Operation(_list_runs, Access.READ),
 }
+
+
+def _format_actor(actor: str) -> str | None:
+    """Returns the ARN of a caller, or the name of an actor that has none."""
+    return iam.to_actor_arn(actor) or actor or None
