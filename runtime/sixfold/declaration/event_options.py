@@ -50,6 +50,8 @@ class KeyFunction:
         self.takes_record = not handler_types.accepts_arguments(compute, 1)
         if self.takes_record and not handler_types.accepts_arguments(compute, 2):
             raise ValueError("key_by=: expected a function that takes (event) or (event, record)")
+        if self.takes_record and (mismatch := handler_types.find_mismatch(compute, 1, ["Record"])):
+            raise ValueError(f"key_by=: {mismatch}; annotate it as that, or remove it")
         self._compute = compute
 
     def __call__(self, value: Any, record: Record) -> bytes | None:

@@ -2,6 +2,8 @@
 
 A type is reduced to its shapes: the kinds of JSON values that a filter can see for it. A type that this module does
 not know has any shape, so a pattern that can match is never rejected.
+
+A filter sees a plain record before its validation, which can convert values. So only the names of its fields are checked.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import msgspec
 
 from sixfold.declaration import filters
 from sixfold.declaration.filters import Pattern, PatternError
-from sixfold_events import models, plain
+from sixfold_events import conversion, models, plain
 
 _TEXT = "text"
 _NUMBER = "a number"
@@ -75,26 +77,29 @@ def check(patterns: Sequence[Pattern], classes: Sequence[Any], *, has_topic_patt
     metadata = dict(_METADATA)
     if classes and not has_topic_patterns:
         metadata["topic"] = typing.Literal[tuple(cls.__event__.topic for cls in classes)]
-    event_classes = () if any(map(plain.is_plain, classes)) else classes  # a filter sees all of a plain record
+    is_plain = any(map(plain.is_plain, classes))
+    value_hints = [hint for cls in classes for hint in (cls.hints if plain.is_plain(cls) else [cls])]
+    if not value_hints or bytes in value_hints or str in value_hints:  # the filter parses such a record itself
+        value_hints = [Any]
     for pattern in patterns:
         for name, inner in filters.list_items(pattern):
-            hints = (event_classes or [Any]) if name == "value" else [metadata[name]]
+            hints = value_hints if name == "value" else [metadata[name]]
             with contextlib.suppress(models.UnresolvedTypeError):  # a class that is defined later
-                _check_field(name, inner, hints)
-            if name == "attributes" and event_classes and isinstance(inner, Mapping) and "type" in inner:
+                _check_field(name, inner, hints, is_plain=is_plain and name == "value")
+            if name == "attributes" and classes and not is_plain and isinstance(inner, Mapping) and "type" in inner:
                 event_types = tuple(cls.__event__.type for cls in classes)
                 _check_field("attributes.type", inner["type"], [typing.Literal[event_types]])
 
 
-def _check_field(path: str, pattern: Any, hints: Sequence[Any]) -> None:
+def _check_field(path: str, pattern: Any, hints: Sequence[Any], *, is_plain: bool = False) -> None:
     shapes = _collect_shapes(hints)
-    if shapes is None:
+    if shapes is None or (is_plain and not _has_known_names(shapes)):
         return
     if isinstance(pattern, Mapping):
         for name, inner in filters.list_items(pattern):
-            _check_member(f"{path}.{name}", name, inner, shapes)
+            _check_member(f"{path}.{name}", name, inner, shapes, is_plain=is_plain)
         return
-    for alternative in () if path == "value" else pattern:  # the value of a tombstone is None
+    for alternative in () if path == "value" or is_plain else pattern:  # the value of a tombstone is None
         if alternative == {"exists": True} and shapes.kinds <= {"None"} and not shapes.constants:
             raise PatternError(f"{path}: `exists` never matches an object; apply it to one of the object's fields")
         if not _can_match(alternative, shapes):
@@ -104,13 +109,19 @@ def _check_field(path: str, pattern: Any, hints: Sequence[Any]) -> None:
             )
 
 
-def _check_member(path: str, name: str, pattern: Any, shapes: _Shapes) -> None:
-    fields = [field for cls in shapes.classes for field in models.list_fields(cls)]
+def _has_known_names(shapes: _Shapes) -> bool:
+    """Whether the names in a plain record must be those that `shapes` has. A validator can read an object as text."""
+    return bool(shapes.classes or shapes.mapping_values) and not any(map(models.reads_any_field, shapes.classes))
+
+
+def _check_member(path: str, name: str, pattern: Any, shapes: _Shapes, *, is_plain: bool) -> None:
+    fields = [field for cls in shapes.classes for field in models.list_declared_fields(cls)]
     tag_fields = [cls.__struct_config__.tag_field for cls in shapes.classes if issubclass(cls, msgspec.Struct)]
-    if name in tag_fields:
+    if name in tag_fields or (is_plain and any(name in models.list_excluded_names(cls) for cls in shapes.classes)):
         return
-    if hints := [*(field.type for field in fields if field.encode_name == name), *shapes.mapping_values]:
-        _check_field(path, pattern, hints)
+    named = [field for field in fields if name in (conversion.list_names(field) if is_plain else [field.encode_name])]
+    if hints := [*(field.type for field in named), *shapes.mapping_values]:
+        _check_field(path, pattern, hints, is_plain=is_plain)
         return
     for field in fields:
         if name in (field.name, *field.other_names):
@@ -122,7 +133,8 @@ def _check_member(path: str, name: str, pattern: Any, shapes: _Shapes) -> None:
     names = sorted({field.encode_name for field in fields}.union(filter(None, tag_fields)))
     similar = difflib.get_close_matches(str(name), names, n=1)
     guess = f"did you mean {similar[0]!r}? " if similar else ""
-    raise PatternError(f"{path}: no consumed event has this field; {guess}expected one of {names}")
+    advice = "; if records have it, add it to the class" if is_plain else ""
+    raise PatternError(f"{path}: no consumed event has this field; {guess}expected one of {names}{advice}")
 
 
 def _can_match(alternative: Any, shapes: _Shapes) -> bool:
@@ -164,7 +176,7 @@ def _collect_shapes(hints: Sequence[Any]) -> _Shapes | None:
         hint = models.get_plain_type(pending.pop())
         origin = typing.get_origin(hint)
         arguments = [argument for argument in typing.get_args(hint) if argument is not ...]
-        if origin is typing.Annotated:
+        if origin in (typing.Annotated, typing.Required, typing.NotRequired):
             pending.append(arguments[0])
         elif isinstance(hint, typing.NewType):
             pending.append(hint.__supertype__)
@@ -190,4 +202,6 @@ def _collect_shapes(hints: Sequence[Any]) -> _Shapes | None:
 def _has_fixed_fields(hint: Any) -> bool:
     if isinstance(hint, msgspec.StructMeta):
         return not hint.__struct_config__.array_like
+    if isinstance(hint, type) and hasattr(hint, "__total__"):  # a TypedDict
+        return True
     return models.is_model(hint) and not models.is_root_model(hint) and models.get_config(hint).get("extra") != "allow"

@@ -1119,6 +1119,13 @@ def _check_types(function: Function[Any, Any]) -> None:
     if not any(accepts_arguments(function.handler, count) for count in counts):
         signature = handler_types.get_signature(function.handler)
         raise FunctionDefinitionError(f"{name}: the handler takes {signature}, expected (event) or (event, ctx)")
+    contexts = handler_types.CONTEXTS if function.batch is None else handler_types.BATCH_CONTEXTS
+    takes_context = handler_types.count_arguments(function.handler) == 2
+    if takes_context and (mismatch := handler_types.find_mismatch(function.handler, 1, contexts)):
+        raise FunctionDefinitionError(
+            f"{name}: {mismatch}; annotate it as that, or remove it. The first parameter gets the whole value, so take "
+            "a model or a dict for several fields"
+        )
     if _is_generator_function(function.handler):
         raise FunctionDefinitionError(f"{name}: the handler has `yield`; return a list, or call ctx.emit")
     for option in ("on", "emits", "replies", "reads"):
@@ -1152,6 +1159,10 @@ def check_resources(name: str, resources: Iterable[Opener]) -> None:
                 f"{name}: resources= contains {format_callable(opener)}, expected a function without "
                 "parameters that opens the resource; pass the function and not its result"
             )
+        if not accepts_arguments(opener, 0) and (mismatch := handler_types.find_mismatch(opener, 0, ["Process"])):
+            raise FunctionDefinitionError(
+                f"{name}: resources= contains {format_callable(opener)}, but {mismatch}; give it a default"
+            )
 
 
 def _check_resources_and_hooks(function: Function[Any, Any]) -> None:
@@ -1168,6 +1179,10 @@ def check_hooks(name: str, hooks: Sequence[Hook], *, is_plain: bool) -> None:
             raise FunctionDefinitionError(
                 f"{name}: around= contains {format_callable(hook)}, expected a function (event, ctx) with a "
                 "`yield`, at which the handler runs"
+            )
+        if mismatch := handler_types.find_mismatch(hook, 1, handler_types.ALL_CONTEXTS):
+            raise FunctionDefinitionError(
+                f"{name}: around= contains {format_callable(hook)}, but {mismatch}; annotate it as that"
             )
     if is_plain:
         for outer, inner in itertools.pairwise(hooks):

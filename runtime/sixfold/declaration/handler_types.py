@@ -9,11 +9,17 @@ import re
 import sys
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 _UNIONS = (typing.Union, types.UnionType)
 _SEQUENCES = (list, tuple, collections.abc.Sequence, collections.abc.Collection, collections.abc.Iterable)
+
+CONTEXTS = ("Context", "SyncContext", "BaseContext")
+"""The names of the classes that can annotate the context of one event. Their modules import this one."""
+BATCH_CONTEXTS = ("BatchContext", "SyncBatchContext", "BaseBatchContext")
+STEP_CONTEXTS = ("StepContext", "SyncStepContext", "BaseStepContext")
+ALL_CONTEXTS = (*CONTEXTS, *BATCH_CONTEXTS, *STEP_CONTEXTS)
 
 
 class Annotation(NamedTuple):
@@ -79,12 +85,48 @@ def count_arguments(handler: Callable[..., Any]) -> int:
     """Returns how many of the arguments `(event, ctx)` a handler gets. Another parameter keeps its default."""
     if not accepts_arguments(handler, 2):
         return int(accepts_arguments(handler, 1))
-    with contextlib.suppress(ValueError):  # no signature, or only `*args`
-        _, second, *_ = get_signature(handler).parameters.values()
-        is_context = re.search("ctx|context", f"{second.name} {second.annotation}", re.IGNORECASE)
-        if second.default is not second.empty and not is_context:
-            return 1
-    return 2
+    second = _find_parameter(handler, 1)
+    if second is None or not accepts_arguments(handler, 1):
+        return 2
+    is_named_context = re.search("ctx|context", f"{second.name} {second.annotation}", re.IGNORECASE)
+    keeps_default = second.default is not second.empty and not is_named_context
+    return 1 if keeps_default or find_mismatch(handler, 1, ALL_CONTEXTS) else 2
+
+
+def find_mismatch(target: Callable[..., Any], index: int, class_names: Sequence[str]) -> str:
+    """Describes the parameter for the argument at `index`, if its annotation excludes Sixfold's classes `class_names`."""
+    parameter = _find_parameter(target, index)
+    if parameter is None or parameter.annotation is parameter.empty:
+        return ""
+    annotation = _evaluate(parameter.annotation, target)
+    if annotation.problem:  # a name that only type checkers import
+        is_match = bool(
+            re.search("|".join(("ctx", *class_names)), f"{parameter.name} {annotation.text}", re.IGNORECASE)
+        )
+    else:
+        is_match = any(_may_be_class(hint, class_names) for hint in list_members(annotation.hint))
+    return "" if is_match else f"the parameter `{parameter}` would get a {class_names[0]}"
+
+
+def _find_parameter(target: Callable[..., Any], index: int) -> inspect.Parameter | None:
+    """Returns the parameter that gets the positional argument at `index`."""
+    try:
+        signature = get_signature(target)
+        *_, name = signature.bind_partial(*[None] * (index + 1)).arguments
+    except (TypeError, ValueError):  # it has fewer parameters, or is written in C
+        return None
+    return signature.parameters[name]
+
+
+def _may_be_class(hint: Any, class_names: Sequence[str]) -> bool:
+    cls = typing.get_origin(hint) or hint
+    if hint in (Any, object) or isinstance(hint, typing.TypeVar | typing.ParamSpecArgs):
+        return True
+    if cls in (collections.abc.Sequence, collections.abc.Iterable) and "BatchContext" in class_names:
+        return all(_may_be_class(item, CONTEXTS) for item in typing.get_args(hint))
+    if not isinstance(cls, type):
+        return False
+    return typing.Protocol in cls.__bases__ or (cls.__module__.startswith("sixfold.") and cls.__name__ in class_names)
 
 
 def read_annotations(handler: Callable[..., Any]) -> tuple[Annotation, Annotation]:

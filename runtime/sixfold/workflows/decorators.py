@@ -143,6 +143,8 @@ def workflow(
         workflow_name = name or format_callable(body).replace("_", "-")
         if not inspect.iscoroutinefunction(body) or not handler_types.accepts_arguments(body, 2):
             raise FunctionDefinitionError(f"{workflow_name}: expected `async def` with the parameters (event, run)")
+        if mismatch := handler_types.find_mismatch(body, 1, ["Run"]):
+            raise FunctionDefinitionError(f"{workflow_name}: {mismatch}; annotate it as that")
         trigger = _select_trigger(workflow_name, body, on)
         starting_types = _to_event_classes(workflow_name, "signal_with_start", signal_with_start)
         signal_types = _to_event_classes(workflow_name, "signals", [*to_tuple(signals), *starting_types])
@@ -194,6 +196,8 @@ def _split_parameters(
     if len(parameters) == 2 and not takes_context:
         is_unannotated = parameters[-1].annotation is inspect.Parameter.empty
         takes_context = is_unannotated and parameters[-1].default is inspect.Parameter.empty
+    if takes_context and handler_types.find_mismatch(handler, len(parameters) - 1, handler_types.STEP_CONTEXTS):
+        takes_context = False
     arguments = parameters[:-1] if takes_context else parameters[:1]
     if not handler_types.accepts_arguments(handler, len(arguments) + takes_context):
         raise FunctionDefinitionError(
