@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from sixfold import errors
 from sixfold.clock import Clock
-from sixfold.files import system_file
+from sixfold.files import system_file, text_files
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
@@ -202,8 +202,8 @@ async def open_session(
 
 def _read_token(path: Path) -> str:
     try:
-        return path.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
+        return text_files.read(path).strip()
+    except (OSError, text_files.EncodingError) as error:
         raise TokenFileError(f"cannot read the token {path}: {error}") from error
 
 

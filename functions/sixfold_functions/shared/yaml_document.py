@@ -5,12 +5,14 @@ Text is never converted to other types: `mode: 0644` stays the text that the aut
 
 from __future__ import annotations
 
+import io
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 import yaml
 
 from sixfold.errors import SixfoldError
+from sixfold.files import text_files
 
 TEXT_BYTES_MAX = 64 * 1024
 """Maximum size of a document, also with its aliases expanded; a hundred times that of a long AppSpec or pipeline."""
@@ -146,14 +148,13 @@ class Value:
 
 
 def read(text: bytes, file: str, *, strict: bool = True) -> Value:
-    """Parses a single YAML document in UTF-8. Raises DocumentError. For `strict`, see `Value.tolerate`."""
+    """Parses a single YAML document. Raises DocumentError. For `strict`, see `Value.tolerate`."""
     if len(text) > TEXT_BYTES_MAX:
         raise DocumentError(file, 1, f"{len(text)} bytes; expected at most {TEXT_BYTES_MAX}")
     try:
-        decoded = text.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = text.count(b"\n", 0, error.start) + 1
-        raise DocumentError(file, line, f"not UTF-8 text (byte 0x{text[error.start]:02x}); save it as UTF-8") from None
+        decoded = text_files.read(io.BytesIO(text))
+    except text_files.EncodingError as error:
+        raise DocumentError(file, error.line, error.problem) from None
     try:
         _reject_unsafe(decoded, file)
         nodes = list(yaml.compose_all(decoded, Loader=_LOADER))

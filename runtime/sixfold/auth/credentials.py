@@ -21,7 +21,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, zones
-from sixfold.files import private_files
+from sixfold.files import private_files, text_files
 from sixfold.files.state_file import DamagedFileError, StateFile
 
 DIRECTORY = "credentials"
@@ -105,12 +105,12 @@ def bootstrap(data_dir: Path) -> Path:
 def read_token(path: Path) -> str:
     """Reads the token in a credential file. Raises CredentialError if it is missing."""
     try:
-        text = path.read_text().strip()
+        text = text_files.read(path).strip()
     except OSError as error:
         raise CredentialError(
             f"no credential at {path} ({error.strerror}); the first `sixfold up` creates it. Otherwise check --data-dir"
         ) from error
-    except UnicodeDecodeError:
+    except text_files.EncodingError:
         raise CredentialError(f"{path} is not text; delete it, and the next `sixfold up` creates a new one") from None
     if not text:
         raise CredentialError(f"{path} is empty; delete it, and the next `sixfold up` creates a new one")
@@ -126,7 +126,7 @@ def get_dashboard_token_file() -> Path | None:
 def read_dashboard_token(path: Path) -> str:
     """Reads the token in the file of SIXFOLD_DASHBOARD_TOKEN_FILE. Raises CredentialError if it is missing or weak."""
     try:
-        token = path.read_text(errors="replace").strip()
+        token = text_files.read(path).strip()
     except OSError as error:
         raise CredentialError(f"{DASHBOARD_TOKEN_VARIABLE}: cannot read {path}: {error.strerror}") from error
     if not re.fullmatch(f"[!-~]{{{_TOKEN_CHARS_MIN},{_TOKEN_CHARS_MAX}}}", token):

@@ -27,7 +27,7 @@ from sixfold.cli import liveness, output, progress
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UnknownNameError, UsageError
-from sixfold.files import system_file
+from sixfold.files import system_file, text_files
 from sixfold.process import Process
 from sixfold.telemetry import logs, tracing
 from sixfold_events import Event
@@ -210,12 +210,33 @@ def serve_program(coroutine: Coroutine[Any, Any, object]) -> None:
 
 
 @contextlib.contextmanager
-def open_standard_input() -> Iterator[BinaryIO]:
-    """Yields standard input. If it is a terminal, says so once, and shows no spinner over what the user types."""
-    if sys.stdin.isatty():
-        output.errors.print("reading standard input; end it with Ctrl-D", highlight=False)
-    with Wait("" if sys.stdin.isatty() else "reading standard input"):
-        yield sys.stdin.buffer
+def open_input(file: str | Path) -> Iterator[BinaryIO]:
+    """Opens `file`, or standard input for `-`. Raises UsageError.
+
+    If the input is a terminal, says so once, and shows no spinner over what the user types.
+    """
+    try:
+        if str(file) != "-":
+            with open(file, "rb") as stream:
+                yield stream
+            return
+        if sys.stdin.isatty():
+            output.errors.print("reading standard input; end it with Ctrl-D", highlight=False)
+        with Wait("" if sys.stdin.isatty() else "reading standard input"):
+            yield sys.stdin.buffer
+    except OSError as error:
+        raise UsageError(f"cannot read {file}: {error.strerror}") from error
+
+
+def name_input(file: str | Path) -> str:
+    """Returns the name of an input for messages."""
+    return "standard input" if str(file) == "-" else str(file)
+
+
+def read_input(file: str | Path, *, chars_max: int = -1) -> str:
+    """Returns the text of `file`, or of standard input for `-`, up to `chars_max` characters. Raises UsageError."""
+    with open_input(file) as stream:
+        return text_files.read(stream, name_input(file), chars_max=chars_max)
 
 
 @contextlib.asynccontextmanager

@@ -274,8 +274,6 @@ class _NoAliasDumper(yaml.SafeDumper):
 
 def _read_document(path: Path) -> Any:
     try:
-        return yaml.safe_load(path.read_text())  # JSON is valid YAML
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}") from error
+        return yaml.safe_load(base.read_input(path))  # JSON is valid YAML
     except yaml.YAMLError as error:
         raise UsageError(f"{path} is neither YAML nor JSON: {error}") from error

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Sequence
-from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
@@ -176,11 +175,7 @@ async def _process(ctx: typer.Context, *, emit: bool) -> AsyncIterator[Process]:
 
 
 def _read(event: str) -> bytes:
-    try:
-        with base.open_standard_input() if event == "-" else Path(event).open("rb") as file:
-            data = file.read(EVENT_BYTES_MAX + 1)
-    except OSError as error:
-        raise UsageError(f"cannot read {event}: {error.strerror}") from error
+    data = base.read_input(event, chars_max=EVENT_BYTES_MAX + 1).encode()
     if len(data) > EVENT_BYTES_MAX:
         raise UsageError(f"{event} is larger than {EVENT_BYTES_MAX:,} bytes; expected a single event")
     return data

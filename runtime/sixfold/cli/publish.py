@@ -6,11 +6,11 @@
 from __future__ import annotations
 
 import contextlib
-import functools
+import itertools
+import os
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from types import TracebackType
 from typing import Annotated, Any, Self
 
@@ -22,9 +22,10 @@ from rich.table import Table
 
 from sixfold import bus, encryption, publisher, released
 from sixfold import clock as clocks
-from sixfold.bus import binding
-from sixfold.cli import base, completion, output, schema, topics
+from sixfold.bus import binding, validation
+from sixfold.cli import base, completion, input_files, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command, table
+from sixfold.cli.input_files import InputError
 from sixfold.concurrency.waits import Wait
 from sixfold.devtools.repair import output_files
 from sixfold.devtools.samples import build_sample
@@ -35,21 +36,17 @@ from sixfold_events import Event, Tombstone, avro, cloudevents, json_format, mod
 from sixfold_events.errors import EventDataError
 
 CHECKED_BYTES_MAX = 64 * 1024 * 1024
-"""Input up to this size is checked completely before the first event is published; longer input in parts of this
-size."""
+"""Input is held in parts of this size. A longer file is read twice, to check it first; a pipe is checked by parts."""
 CHECKED_EVENTS_MAX = 50_000
 """The same limit as a number of events. A small event takes about a kilobyte of memory until it is published."""
-LINE_BYTES_MAX = 16 * 1024 * 1024
 BATCH_SIZE = 500
 PRINTED_EVENTS_MAX = 20
 SOURCE = "/cli"
 
 RecordChunk = list[tuple[int, bus.NewRecord]]
 """Checked records that are not published yet, with their line numbers."""
-
-
-class InputError(UsageError):
-    """A line of the input is not a valid event of the type. The message names the line and the field."""
+Reader = Callable[[str], Iterator[input_files.Entry]]
+Encoder = Callable[[bytes], Awaitable[bus.NewRecord]]
 
 
 class PublishError(SixfoldError):
@@ -68,11 +65,12 @@ def publish(
     ] = None,
     data: Annotated[str | None, typer.Option("--data", help="The event's fields as one JSON object.")] = None,
     file: Annotated[
-        str | None, typer.Option("--file", help="File with one JSON object per line, or - for standard input.")
+        str | None, typer.Option("--file", help="File with JSON or with one record per line, or - for standard input.")
     ] = None,
+    binary: input_files.BinaryOption = False,
     count: Annotated[int, typer.Option("--count", min=1, help="Publish --data this many times.")] = 1,
     topic: Annotated[
-        str | None, typer.Option("--topic", help="In place of TYPE: publish the bytes of --data or each line to TOPIC.")
+        str | None, typer.Option("--topic", help="In place of TYPE: publish --data or --file to TOPIC as it is.")
     ] = None,
     key: Annotated[str | None, typer.Option("--key", help="With --topic: the record's key.")] = None,
     delete: Annotated[
@@ -85,12 +83,14 @@ def publish(
 ) -> None:
     """Publish events of one type, raw records, or with only --file the missing outputs of `tables repair`.
 
-    Events are checked first, in parts of 50,000 or 64 MiB. If one is invalid, none of its part is stored.
+    If one event is invalid, nothing is stored. A pipe is checked and stored in parts of 50,000 events or 64 MiB.
 
     Example:  sixfold events sample git.pushed | sixfold publish git.pushed --file -
 
     Example:  sixfold publish --topic orders --key o-1 --data '{"id": "o-1"}'
     """
+    if binary and (topic is None or file is None):
+        raise UsageError("--binary works only with --topic and --file")
     if file is not None and count == 1 and not any((event_type, topic, data, key, delete, header)):
         base.run(_publish_missing(ctx, file, as_json=as_json))
         return
@@ -107,7 +107,7 @@ def publish(
         raise UsageError("--count works only with --data; with --file, repeat the lines")
     headers = _parse_headers(header or ())
     if topic is not None:
-        base.run(_publish_raw(ctx, topic, None if delete else (data, file), key, count, headers, as_json=as_json))
+        base.run(_publish_raw(ctx, topic, data, file, key, count, headers, is_binary=binary, as_json=as_json))
     else:
         assert event_type is not None
         base.run(
@@ -124,53 +124,85 @@ def _parse_headers(options: Sequence[str]) -> dict[str, str]:
 
 
 async def _publish_missing(ctx: typer.Context, file: str, *, as_json: bool) -> None:
-    chunks = _read_records(file, output_files.decode_record)
+    async def decode(line: bytes) -> bus.NewRecord:
+        return output_files.decode_record(line)
+
+    chunks = _read_records(file, _read_json, decode)
     ahead: list[RecordChunk] = [await anext(chunks, [])]
     async with base.process(ctx, ()) as process:
         with _PublishTracker(as_json=as_json) as tracker:
             await _store(process, ahead, chunks, tracker)
 
 
-async def _read_records(file: str, decode: Callable[[bytes], bus.NewRecord]) -> AsyncIterator[RecordChunk]:
-    """Raises InputError if `decode` raises ValueError for a line."""
+async def _read_records(file: str, read: Reader, encode: Encoder) -> AsyncIterator[RecordChunk]:
+    """Yields the records of `file` in parts. Unless it is a pipe, all are checked before the first part is yielded."""
+    is_rest_unchecked = file != "-" and os.path.isfile(file)  # noqa: ASYNC240 (a command, which does nothing else)
     chunk: RecordChunk = []
-    for line_number, line in _read_lines(file):
-        try:
-            chunk.append((line_number, decode(line.rstrip(b"\r\n"))))
-        except ValueError as error:
-            raise InputError(f"{file} line {line_number}: {error}") from error
-        if len(chunk) >= CHECKED_EVENTS_MAX:
-            yield chunk
-            chunk = []
+    size = 0
+    for entry in read(file):
+        chunk.append((entry.line, await _encode_entry(file, entry, encode)))
+        size += len(entry.value)
+        if size < CHECKED_BYTES_MAX and len(chunk) < CHECKED_EVENTS_MAX:
+            continue
+        if is_rest_unchecked:
+            for later_entry in itertools.islice(read(file), len(chunk), None):
+                await _encode_entry(file, later_entry, encode)
+            is_rest_unchecked = False
+        yield chunk
+        chunk = []
+        size = 0
     yield chunk
+
+
+async def _encode_entry(file: str, entry: input_files.Entry, encode: Encoder) -> bus.NewRecord:
+    try:
+        return await encode(entry.value)
+    except (ValueError, bus.RecordTooLargeError) as error:
+        raise InputError(f"{entry.describe(file)}: {error}") from error
+
+
+def _read_json(file: str) -> Iterator[input_files.Entry]:
+    values = input_files.split_values(file, input_files.read_text(file))
+    return itertools.chain.from_iterable(map(input_files.split_array, values))
+
+
+def _read_plain(file: str) -> Iterator[input_files.Entry]:
+    return input_files.split_values(file, input_files.read_unchecked_text(file))
+
+
+def _read_binary(file: str) -> Iterator[input_files.Entry]:
+    return (line._replace(value=line.value.rstrip(b"\r\n")) for line in input_files.read_bytes(file))
 
 
 async def _publish_raw(
     ctx: typer.Context,
     topic: str,
-    source: tuple[str | None, str | None] | None,
+    data: str | None,
+    file: str | None,
     key: str | None,
     count: int,
     headers: Mapping[str, str],
     *,
+    is_binary: bool,
     as_json: bool,
 ) -> None:
-    """Publishes records to `topic` without encoding or checking their values.
-
-    `source` holds the options (`--data`, `--file`), of which one is set. If `source` is None, publishes a tombstone.
-    """
+    """Publishes records to `topic` without encoding their values. Without `data` and `file`, it is a tombstone."""
     encoded = [(name, value.encode()) for name, value in headers.items()]
 
-    def record(value: bytes | None) -> bus.NewRecord:
-        return bus.NewRecord(topic=topic, value=value, key=None if key is None else key.encode(), headers=encoded)
+    async def build_record(value: bytes | None) -> bus.NewRecord:
+        record = bus.NewRecord(topic=topic, value=value, key=None if key is None else key.encode(), headers=encoded)
+        size = validation.compute_size_bytes(record.key, value, encoded)
+        if size > spec.record_bytes_max:
+            raise validation.record_too_large_error(spec, size)
+        return record
 
-    data, file = source or (None, None)
-    if file is not None:
-        chunks = _read_records(file, record)
-    else:
-        chunks = _repeat(record(None if data is None else data.encode(errors="surrogateescape")), count)
     async with base.process(ctx) as process:
         await topics.list_partitions(process.require_bus(), topic, advice=f"`sixfold topics create {topic}` creates it")
+        spec = (await process.require_bus().topics([topic]))[topic]
+        if file is None:
+            chunks = _repeat(await build_record(None if data is None else data.encode(errors="surrogateescape")), count)
+        else:
+            chunks = _read_records(file, _read_binary if is_binary else _read_plain, build_record)
         with _PublishTracker(as_json=as_json) as tracker:
             await _store(process, [await anext(chunks, [])], chunks, tracker)
 
@@ -201,11 +233,13 @@ async def _publish(
         if deleted_key is not None:
             chunks = _repeat(encoder.encode(Tombstone(cls, deleted_key)), 1)
         elif data is not None:
-            record = await encoder.encode_line(data.encode(errors="surrogateescape"), "--data")
-            chunks = _repeat(record, count)
+            try:
+                chunks = _repeat(await encoder.encode_json(data.encode(errors="surrogateescape")), count)
+            except EventDataError as error:
+                raise InputError(f"--data: {error}") from error
         else:
             assert file is not None
-            chunks = encoder.read_chunks(file)
+            chunks = _read_records(file, _read_json, encoder.encode_json)
         # All events, unless the input is very long. They are checked before the bus is opened, unless fields must be
         # encrypted.
         ahead: list[RecordChunk] = [await anext(chunks, [])]
@@ -242,7 +276,7 @@ async def _find_class(ctx: typer.Context, name: str) -> type[Event]:
 
 @dataclass
 class _Encoder:
-    """Checks lines of JSON against one event type, and encodes them as records."""
+    """Checks JSON against one event type, and encodes it as records."""
 
     cls: type[Event]
     spec: bus.TopicSpec | None
@@ -251,14 +285,10 @@ class _Encoder:
     process: Process | None = None
     """The process that encrypts fields; None if the type has no encrypted fields."""
 
-    async def encode_line(self, line: bytes, location: str) -> bus.NewRecord:
-        """Encodes one line of JSON as a record. Raises InputError, whose message starts with `location`."""
-        try:
-            event = json_format.decode(self.cls, line)
-            return self.encode(event if self.process is None else await encryption.encrypt(self.process, event))
-        except EventDataError as error:
-            hint = "; write each event on one line" if line.strip() == b"{" else ""
-            raise InputError(f"{location}: {error}{hint}") from error
+    async def encode_json(self, text: bytes) -> bus.NewRecord:
+        """Encodes one JSON object as a record. Raises EventDataError."""
+        event = json_format.decode(self.cls, text)
+        return self.encode(event if self.process is None else await encryption.encrypt(self.process, event))
 
     def encode(self, event: Event | Tombstone) -> bus.NewRecord:
         """Encodes an event as a record with a new id."""
@@ -267,36 +297,6 @@ class _Encoder:
             id=uuid.uuid4().hex, type=self.cls.__event__.type, source=SOURCE, time_ms=time_ms, microsecond=microsecond
         )
         return publisher.encode(event, attributes, self.spec, self.schema_prefix, self.headers)
-
-    async def read_chunks(self, file: str) -> AsyncIterator[RecordChunk]:
-        """Yields the lines of `file` as (line number, record), in lists of limited size. Raises InputError."""
-        name = "standard input" if file == "-" else file
-        chunk: RecordChunk = []
-        size = 0
-        for line_number, line in _read_lines(file):
-            if len(line) > LINE_BYTES_MAX:
-                raise InputError(
-                    f"{name} line {line_number}: longer than {LINE_BYTES_MAX:,} bytes; write one event per line"
-                )
-            if not line.strip():
-                continue
-            chunk.append((line_number, await self.encode_line(line, f"{name} line {line_number}")))
-            size += len(line)
-            if size >= CHECKED_BYTES_MAX or len(chunk) >= CHECKED_EVENTS_MAX:
-                yield chunk
-                chunk = []
-                size = 0
-        if chunk:
-            yield chunk
-
-
-def _read_lines(file: str) -> Iterator[tuple[int, bytes]]:
-    """Yields the lines of `file` with their numbers. A line longer than `LINE_BYTES_MAX` comes in several parts."""
-    try:
-        with base.open_standard_input() if file == "-" else Path(file).open("rb") as stream:
-            yield from enumerate(iter(functools.partial(stream.readline, LINE_BYTES_MAX + 1), b""), 1)
-    except OSError as error:
-        raise UsageError(f"cannot read {file}: {error.strerror}") from error
 
 
 async def _repeat(record: bus.NewRecord, count: int) -> AsyncIterator[RecordChunk]:
@@ -385,7 +385,7 @@ async def _store(
             chunk.clear()  # before the next part is read, so that only one is in memory
             try:
                 ahead.append(await anext(chunks, []))
-            except InputError as error:
+            except UsageError as error:
                 raise InputError(f"{error}; {tracker.describe_progress()}, the rest was not") from error
             total += len(ahead[0])
 

@@ -291,9 +291,7 @@ def _load_local(catalog: Catalog, reference: str, directory: Path) -> _NamedSche
 
 def _read_schema_file(path: Path) -> Any:
     try:
-        return canonical.parse(path.read_text())
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}") from error
+        return canonical.parse(base.read_input(path))
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
 

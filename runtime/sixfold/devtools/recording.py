@@ -24,6 +24,7 @@ from sixfold import errors
 from sixfold.bus import base, binding, offset_metadata, reader
 from sixfold.bus.base import Bus, OffsetAndMetadata, State, TopicPartition
 from sixfold.declaration.functions import AnyFunction
+from sixfold.files import text_files
 from sixfold.operations.tables import row_store
 from sixfold.operations.tables.snapshot import Snapshot, read_checkpoint
 from sixfold.process import Process
@@ -211,7 +212,7 @@ def read(path: Path) -> Recording:
     try:
         if path.stat().st_size > BYTES_MAX * 2:
             raise CaptureError(f"{path} is too large for a capture; expected a file made by `sixfold record`")
-        data = path.read_bytes()
+        data = text_files.read(path).encode()
     except OSError as error:
         raise CaptureError(f"cannot read {path}: {error.strerror}") from error
     decoder: msgspec.json.Decoder[Line] = msgspec.json.Decoder(Line)

@@ -30,6 +30,7 @@ from sixfold.bus.base import EARLIEST, NewRecord, Record, State
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
 from sixfold.devtools.replayer import RecordClock, Replayer, find_next_due_ms, get_time_ms
+from sixfold.files import text_files
 from sixfold.process import Process
 from sixfold.state import rows as state_rows
 from sixfold.state import timers, windows
@@ -372,7 +373,7 @@ def write(path: Path, expected: Expectation) -> None:
 def read(path: Path) -> Expectation:
     """Reads a file of expected results. Raises ExpectationError."""
     try:
-        expectation = msgspec.json.decode(path.read_bytes(), type=Expectation)
+        expectation = msgspec.json.decode(text_files.read(path), type=Expectation)
     except OSError as error:
         raise ExpectationError(f"cannot read {path} ({error.strerror}); create it with --update") from error
     except msgspec.MsgspecError as error:

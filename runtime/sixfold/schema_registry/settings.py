@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from sixfold import addresses, errors, kubernetes
+from sixfold.files import text_files
 from sixfold_events import canonical
 
 E = TypeVar("E", bound=enum.Enum)
@@ -170,11 +171,9 @@ def _split(url: str) -> urllib.parse.SplitResult | None:
 
 def _read_secret(path: str, name: str) -> str:
     try:
-        return Path(path).read_text().strip()
+        return text_files.read(Path(path)).strip()
     except OSError as error:
         raise errors.UsageError(f"{name}: cannot read {path}: {error.strerror}") from error
-    except UnicodeDecodeError:
-        raise errors.UsageError(f"{name}: expected text in {path}, found other data") from None
 
 
 def _parse_flag(text: str, name: str) -> bool:

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import serialization
 
 from sixfold import clock as clocks
 from sixfold import errors, times
-from sixfold.files import private_files
+from sixfold.files import private_files, text_files
 from sixfold.tls import authority, settings, trust
 from sixfold.tls.authority import KeyPair
 from sixfold.tls.settings import TlsSettings
@@ -213,7 +213,9 @@ def _read_files(tls_settings: TlsSettings) -> tuple[bytes, bytes]:
 
 def _read_file(path: str) -> bytes:
     try:
-        return Path(path).read_bytes()
+        return text_files.read(Path(path)).encode()
+    except text_files.EncodingError as error:
+        raise CertificateError(f"{error}; expected PEM") from error
     except OSError as error:
         raise CertificateError(f"cannot read {path} ({error.strerror}); check the path and its permissions") from error
 

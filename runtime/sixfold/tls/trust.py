@@ -51,7 +51,8 @@ def create_context(url: str, data_dir: Path | None, *, ca_file: str = "") -> ssl
             context.load_verify_locations(path)
         except OSError as error:
             raise errors.UsageError(
-                f"expected PEM certificates in {path} ({error.strerror}); `sixfold tls ca` prints those of a gateway"
+                f"expected PEM certificates in {path}, saved as UTF-8 ({error.strerror}); `sixfold tls ca` prints "
+                "those of a gateway"
             ) from error
     if not (paths and url.startswith("https://127.0.0.1:")):  # loading them is slow, and none of them covers loopback
         context.load_default_certs()

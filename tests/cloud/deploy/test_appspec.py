@@ -93,7 +93,7 @@ HEAD = b"version: 0.0\nos: linux\n"
         (HEAD + b"hooks:\n  AfterInstall:\n    - location: a\n      timeout: 0\n", 6, "from 1 to 3600, found '0'"),
         (HEAD + b"hooks: [}\n", 3, "not valid YAML"),
         (HEAD + b"a: " + b"[" * 40 + b"]" * 40, 3, "more than 16 nested collections"),
-        (HEAD + b"files: \xff\n", 3, "not UTF-8 text (byte 0xff)"),
+        (HEAD + b"files: \xff\n", 3, "not UTF-8 text; save it as UTF-8"),
         (HEAD + b"files: \x07\n", 3, "a control character"),
         (b"#" * 70_000, 1, "70000 bytes; expected at most 65536"),
     ],

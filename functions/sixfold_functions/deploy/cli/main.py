@@ -410,7 +410,8 @@ async def github_token(
             raise UsageError(f"there is no token {name!r}; found {', '.join(names) or 'none'}")
         await shared.call_api(process, "DeleteGitHubAccountToken", tokenName=name)
     else:
-        token = typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.read(4096)
+        is_typed = sys.stdin.isatty()
+        token = typer.prompt("Token", hide_input=True, err=True) if is_typed else base.read_input("-", chars_max=4096)
         await shared.call_local(process, revisions.put_token, name=name, token=token.strip())
     view = f"The token for {name} was {'deleted' if delete else 'stored'}"
     return Result({"name": name, "stored": not delete}, view)

@@ -92,11 +92,7 @@ async def _call_iam(ctx: typer.Context, method: str, **parameters: str) -> dict[
 
 
 def _read_public_key(file: Path) -> str:
-    try:
-        with file.open(errors="replace") as stream:
-            text = stream.read(KEY_BYTES_MAX)
-    except OSError as error:
-        raise errors.UsageError(f"cannot read {file}: {error.strerror}; check the path") from error
+    text = base.read_input(file, chars_max=KEY_BYTES_MAX)
     if "PRIVATE KEY" in text or not text.strip():
         raise errors.UsageError(f"expected a public key in {file}, found a private key or nothing; use the .pub file")
     return text.encode("latin-1", errors="replace").decode("latin-1")  # IAM's API has no other characters

@@ -11,6 +11,7 @@ import typer
 from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
+from sixfold.files import text_files
 from sixfold_functions.iam import policy_check
 from sixfold_functions.shared.aws import gateway_client
 from sixfold_functions.shared.policy import document
@@ -26,8 +27,8 @@ async def call_iam(ctx: typer.Context, method: str, **parameters: Any) -> dict[s
 def read_document(path: Path, description: str) -> str:
     """Reads a policy from a file. Raises UsageError."""
     try:
-        return path.read_text()
-    except (OSError, UnicodeDecodeError) as error:
+        return text_files.read(path)
+    except OSError as error:
         raise errors.UsageError(f"cannot read {description} {path}: {error}; check the path") from error
 
 

@@ -364,7 +364,7 @@ async def read_trail(
 def read_entries(path: Path) -> list[AuditRecordAppended]:
     """Reads a file with the output of `sixfold audit tail --json`. Raises UsageError."""
     audit_entries = []
-    for number, line in enumerate(_read(path).splitlines(), 1):
+    for number, line in enumerate(base.read_input(path).encode().splitlines(), 1):
         try:
             audit_entries.append(entries.parse(line))
         except entries.InvalidAuditEntryError as error:
@@ -379,7 +379,7 @@ def read_checkpoints(path: Path) -> list[AuditCheckpointed]:
     """
     events = []
     try:
-        for note in split_checkpoints(_read_text(path)):
+        for note in split_checkpoints(base.read_input(path)):
             checkpoint = parse_checkpoint(note.rpartition("\n\n")[0] + "\n")
             chain = checkpoint.origin.rpartition("/")[2]
             events.append(AuditCheckpointed(chain=chain, size=checkpoint.size, note=note, signed_at_ms=0))
@@ -399,7 +399,7 @@ def load_verifiers(ctx: typer.Context, path: Path | None) -> tuple[Verifier, ...
         except root_key.RootKeyError as error:
             raise errors.UsageError(f"there is no verifier key: {error}; specify a file with --key") from error
     try:
-        verifiers = tuple(parse_verifier(line) for line in _read_text(path).splitlines() if line.strip())
+        verifiers = tuple(parse_verifier(line) for line in base.read_input(path).splitlines() if line.strip())
     except NoteError as error:
         raise errors.UsageError(f"{path}: {error}") from error
     if not verifiers:
@@ -412,24 +412,9 @@ def load_saved_checkpoints(path: Path | None, verifiers: tuple[Verifier, ...]) -
     if path is None:
         return []
     try:
-        verified = [open_checkpoint(note, verifiers) for note in split_checkpoints(_read_text(path))]
+        verified = [open_checkpoint(note, verifiers) for note in split_checkpoints(base.read_input(path))]
     except NoteError as error:
         raise errors.UsageError(f"{path}: {error}") from error
     if not verified:
         raise errors.UsageError(f"{path} contains no checkpoint; create it with `sixfold audit list-checkpoints`")
     return verified
-
-
-def _read(path: Path) -> bytes:
-    """Reads a file. Raises UsageError."""
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise errors.UsageError(f"cannot read {path}: {error.strerror}") from error
-
-
-def _read_text(path: Path) -> str:
-    try:
-        return _read(path).decode()
-    except UnicodeDecodeError as error:
-        raise errors.UsageError(f"cannot read {path}: it is not UTF-8") from error

@@ -17,6 +17,7 @@ from sixfold import errors
 from sixfold.cli.command import Result, command
 from sixfold.clock import SystemClock
 from sixfold.clock_guard import ClockGuard
+from sixfold.files import text_files
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.iam import client as identity
@@ -320,9 +321,9 @@ async def check(process: Process) -> Result:
 
 def _read_policy(path: Path) -> str:
     try:
-        text = path.read_text()
+        text = text_files.read(path)
         parse_permission_policy(text)
-    except (OSError, UnicodeDecodeError) as error:
+    except OSError as error:
         raise errors.UsageError(f"cannot read the session policy {path}: {error}") from error
     except MalformedPolicyError as error:
         raise errors.UsageError(f"the session policy {path}: {error}") from error

@@ -18,6 +18,7 @@ from sixfold import clock as clocks
 from sixfold import errors, zones
 from sixfold.cli import base, output, progress, system
 from sixfold.concurrency.waits import Wait
+from sixfold.files import text_files
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
@@ -271,9 +272,8 @@ def format_option_file(**options: object) -> bytes:
 def read_password_file(path: Path) -> str:
     """Returns the password in the file `path`. Raises UsageError."""
     try:
-        with path.open() as file:
-            password = file.read(1024).rstrip("\r\n")
-    except (OSError, UnicodeError) as error:
+        password = text_files.read(path, chars_max=1024).rstrip("\n")
+    except OSError as error:
         raise errors.UsageError(f"expected a text file at {path}, found: {type(error).__name__}") from None
     if not password or not password.isprintable() or len(password) > 256:
         raise errors.UsageError(f"expected a password of one line with up to 256 characters in {path}")

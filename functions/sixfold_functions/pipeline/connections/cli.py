@@ -14,7 +14,6 @@ import typer
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.concurrency.waits import Wait
-from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.tls import settings as tls_settings
@@ -40,14 +39,6 @@ def _describe(data_dir: Path, link: Connection) -> dict[str, Any]:
     return {**fields, "webhook_url": f"{gateway}/pipeline/connections/{link.repository}"}
 
 
-def _read_token(file: Path) -> str:
-    try:
-        with base.open_standard_input() if file == Path("-") else file.open("rb") as stream:
-            return stream.read(_TOKEN_BYTES_MAX).decode(errors="replace").strip()
-    except OSError as error:
-        raise UsageError(f"--token-file: {file} cannot be read: {error.strerror}") from error
-
-
 @command(app)
 def create(
     ctx: typer.Context,
@@ -71,7 +62,9 @@ def create(
     from sixfold_functions.pipeline.api import connections, service
     from sixfold_functions.shared.aws import frame
 
-    token = _read_token(token_file)  # before the event loop starts, so that Ctrl-C ends the read
+    token = base.read_input(
+        token_file, chars_max=_TOKEN_BYTES_MAX
+    ).strip()  # before the event loop starts, so that Ctrl-C ends the read
 
     async def fetch() -> tuple[Connection, str]:
         async with base.process(ctx) as process:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from sixfold.files import text_files
 from sixfold.supervisor import formats
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.shared import archive
@@ -96,10 +97,16 @@ _Filters = tuple[tuple[Path, "IgnoreFilter"], ...]
 
 
 def _read_filter(directory: Path) -> _Filters:
-    from dulwich.ignore import IgnoreFilter  # the controller on Kubernetes lacks it
+    from dulwich.ignore import IgnoreFilter, read_ignore_patterns  # the controller on Kubernetes lacks it
 
     path = directory / ".gitignore"
-    return ((directory, IgnoreFilter.from_path(path)),) if path.is_file() and not path.is_symlink() else ()
+    if not path.is_file() or path.is_symlink():
+        return ()
+    try:
+        content = io.BytesIO(text_files.read(path).encode())
+    except text_files.EncodingError as error:
+        raise BuildError(str(error)) from error
+    return ((directory, IgnoreFilter(read_ignore_patterns(content))),)
 
 
 def _find_working_copy(directory: Path) -> Path | None:

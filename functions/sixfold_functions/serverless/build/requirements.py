@@ -20,6 +20,7 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from sixfold.files import text_files
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.system_packages import SIXFOLD
 
@@ -170,9 +171,10 @@ class _Reader:
         if path.stat().st_size > FILE_BYTES_MAX or len(self.names) >= INCLUDES_MAX:
             raise BuildError(f"{name}: expected at most {INCLUDES_MAX} files of at most {FILE_BYTES_MAX} bytes")
         self.names.append(name)
-        data = path.read_bytes()
-        # Windows PowerShell writes the output of `pip freeze` as UTF-16.
-        return data.decode("utf-16" if data.startswith(b"\xff\xfe") else "utf-8-sig", errors="replace")
+        try:
+            return text_files.read(path, name)
+        except text_files.EncodingError as error:
+            raise BuildError(str(error)) from error
 
     def read_toml(self, name: str) -> dict[str, Any]:
         try:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from sixfold.errors import UsageError
+from sixfold.files import text_files
 from sixfold_functions.serverless.model import Code
 
 TEMPLATE_BYTES_MAX = 64 * 1024
@@ -57,8 +58,7 @@ def read_pod_template(path: Path) -> str:
     import yaml  # slow
 
     try:
-        with path.open("rb") as file:
-            data = file.read(TEMPLATE_BYTES_MAX + 1)
+        data = text_files.read(path, chars_max=TEMPLATE_BYTES_MAX + 1).encode()
         if len(data) > TEMPLATE_BYTES_MAX:
             raise UsageError(f"{path}: expected a pod template of at most {TEMPLATE_BYTES_MAX:,} bytes, found more")
         template = yaml.safe_load(data)

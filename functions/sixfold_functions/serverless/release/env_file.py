@@ -8,6 +8,7 @@ from pathlib import Path
 
 from sixfold import extras
 from sixfold.errors import UsageError
+from sixfold.files import text_files
 
 
 def parse_options(options: Iterable[str], environ: Mapping[str, str], flag: str = "--env") -> dict[str, str]:
@@ -27,11 +28,9 @@ def read(path: Path) -> dict[str, str]:
     from dotenv.parser import parse_stream  # `dotenv_values` skips invalid lines
 
     try:
-        text = path.read_text(encoding="utf-8-sig")
+        text = text_files.read(path)
     except OSError as error:
         raise UsageError(f"--env-file {path} cannot be read: {error}") from None
-    except UnicodeDecodeError as error:
-        raise UsageError(f"--env-file {path}: expected UTF-8, found an invalid byte at {error.start}") from None
     variables = {}
     for binding in parse_stream(io.StringIO(text)):
         if binding.key is None and not binding.error:  # a comment

@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from sixfold import zones
-from sixfold.files import private_files
+from sixfold.files import private_files, text_files
 from sixfold.files.lock import FileLock
 from sixfold_functions.shared.root_key import file_format, unseal_secrets
 from sixfold_functions.shared.root_key.file_format import KeySet as KeySet
@@ -191,8 +191,8 @@ def read_line(path: Path, description: str) -> str:
     try:
         with translate_file_errors():
             private_files.check(path)
-        return path.read_text().rstrip("\r\n")
-    except (OSError, UnicodeDecodeError) as error:
+        return text_files.read(path).rstrip("\n")
+    except (OSError, text_files.EncodingError) as error:
         raise RootKeyError(f"{path}: cannot read the {description}: {error}") from error
 
 

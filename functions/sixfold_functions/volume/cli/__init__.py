@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from sixfold import errors
-from sixfold.cli import base, output, progress
+from sixfold.cli import base, input_files, output, progress
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
@@ -51,6 +51,7 @@ def append(
     file: Annotated[
         Path | None, typer.Option("--file", help="File with one record per line; - for standard input.")
     ] = None,
+    binary: input_files.BinaryOption = False,
     count: Annotated[int | None, typer.Option("--count", min=1, help="Number of generated records.")] = None,
     size: Annotated[int, typer.Option("--size", min=1, max=500_000, help="Bytes of each generated record.")] = 300,
     timeout_s: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the quorum.")] = 30.0,
@@ -62,7 +63,7 @@ def append(
     Example:  sixfold volume append --data "hello"
     """
     unit = "record" if file is None else "line"
-    records = record_commands.validate_sizes(_load_records(data, file, count, size), unit)
+    records = record_commands.validate_sizes(_load_records(data, file, count, size, binary=binary), unit)
     if skip >= len(records):
         raise errors.UsageError(f"--skip {skip} skips all {len(records)} records")
     appended, seconds = base.run(_append(ctx, volume, record_commands.split_into_parts(records, skip=skip), timeout_s))
@@ -75,7 +76,9 @@ def append(
     return Result(report, view)
 
 
-def _load_records(data: str | None, file: Path | None, count: int | None, size: int) -> Iterable[bytes]:
+def _load_records(
+    data: str | None, file: Path | None, count: int | None, size: int, *, binary: bool
+) -> Iterable[bytes]:
     if sum(option is not None for option in (data, file, count)) != 1:
         raise errors.UsageError("use one of --data TEXT, --file FILE, or --count N (with --size BYTES)")
     if data is not None:
@@ -83,12 +86,9 @@ def _load_records(data: str | None, file: Path | None, count: int | None, size: 
     if count is not None:
         return (f"{number:020d} ".encode().ljust(size, b".")[:size] for number in range(count))
     assert file is not None
-    try:
-        with progress.report_waits(), base.open_standard_input() if str(file) == "-" else file.open("rb") as stream:
-            raw = stream.read()
-    except OSError as error:
-        raise errors.UsageError(f"cannot read {file}: {error.strerror}") from error
-    lines = raw.splitlines()
+    read = input_files.read_bytes if binary else input_files.read_unchecked_text
+    with progress.report_waits():
+        lines = b"".join(line.value for line in read(str(file))).splitlines()
     if not lines:
         raise errors.UsageError(f"{file} is empty; expected one record per line")
     return lines

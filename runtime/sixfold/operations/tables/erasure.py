@@ -11,6 +11,7 @@ import msgspec
 from sixfold.bus import changelog_topics
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TABLES
+from sixfold.files import text_files
 from sixfold.operations.tables import lines
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.state import rows
@@ -41,14 +42,14 @@ def list_warnings(paths: Sequence[Path], stores: Iterable[RowStore]) -> list[str
                 warnings.append(f"{path} still holds deleted rows. To erase them, delete this file.")
         except FileNotFoundError:  # it has expired meanwhile
             continue
-        except (OSError, ValueError, msgspec.DecodeError) as error:
+        except (OSError, ValueError, text_files.EncodingError, msgspec.DecodeError) as error:
             warnings.append(f"{path} cannot be read ({error}), and may still hold deleted rows.")
     return warnings
 
 
 def _has_any_row(path: Path, keys: Collection[tuple[str, bytes]]) -> bool:
-    with Wait(f"searching {path}"), path.open("rb") as file:
-        for line in map(lines.decode, file):
+    with Wait(f"searching {path}"):
+        for line in map(lines.decode, map(str.encode, text_files.read_lines(path))):
             if isinstance(line, lines.Row) and (line.table, line.key.encode()) in keys:
                 return True
             if isinstance(line, lines.Internal) and (line.internal, line.key) in keys:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
-import functools
 import re
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -16,6 +15,7 @@ from sixfold.bus.base import ROW_BYTES_MAX, OffsetAndMetadata, TopicPartition
 from sixfold.bus.partitioner import NULL_KEY_PARTITION, PARTITIONERS
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
+from sixfold.files import text_files
 from sixfold.operations.tables import json_values, lines, timer_data
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.operations.tables.snapshot import Snapshot
@@ -31,13 +31,15 @@ LINE_BYTES_MAX = 16 * ROW_BYTES_MAX
 
 def read_export_name(path: Path) -> str | None:
     """Returns the function of which `path` is a whole export. `FileReader.read` reports what is wrong with a file."""
-    with contextlib.suppress(OSError, *json_values.ERRORS):
+    with contextlib.suppress(OSError, text_files.EncodingError, *json_values.ERRORS):
         if path.is_file():
-            with path.open("rb") as file:
-                texts = iter(functools.partial(file.readline, LINE_BYTES_MAX), b"")
-                line = lines.decode(next(filter(bytes.strip, texts), b"").removeprefix(codecs.BOM_UTF8))
+            line = lines.decode(next(filter(bytes.strip, _read_lines(path)), b""))
             return line.export if isinstance(line, lines.Head) else None
     return None
+
+
+def _read_lines(path: Path) -> Iterator[bytes]:
+    return map(str.encode, text_files.read_lines(path, chars_max=LINE_BYTES_MAX))
 
 
 class FileReader:
@@ -85,11 +87,11 @@ class FileReader:
                 raise errors.UsageError(
                     f"expected a regular file, which a repeated command can read again, found {self.path}"
                 )
-            with self.path.open("rb") as file, Wait(f"checking {self.path}", lambda: f"{self._line_number:,} lines"):
-                for text in iter(functools.partial(file.readline, LINE_BYTES_MAX), b""):
+            with Wait(f"checking {self.path}", lambda: f"{self._line_number:,} lines"):
+                for text in _read_lines(self.path):
                     self._line_number += 1
                     if text.strip():
-                        self._add(lines.decode(text.removeprefix(codecs.BOM_UTF8)))
+                        self._add(lines.decode(text))
                     self.checksum.update(text)
         except OSError as error:
             raise errors.UsageError(f"cannot read {self.path}: {error.strerror}") from error

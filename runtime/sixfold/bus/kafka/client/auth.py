@@ -21,6 +21,7 @@ from sixfold.bus.kafka.client import aiokafka_internals, settings
 from sixfold.bus.kafka.client.connection import format_address, probe_broker
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency import commands
+from sixfold.files import text_files
 
 if TYPE_CHECKING:
     import httpx
@@ -138,8 +139,9 @@ async def _run_token_command(command: str) -> str:
 
 def _read_token_file(path: Path) -> str:
     try:
-        with path.open("rb") as file:
-            return file.read(TOKEN_BYTES_MAX + 1).decode(errors="replace").strip()
+        return text_files.read(path, chars_max=TOKEN_BYTES_MAX + 1).strip()
+    except text_files.EncodingError as error:
+        raise TokenError(f"{settings.PREFIX}TOKEN_FILE: {error}") from error
     except OSError as error:
         raise TokenError(f"{settings.PREFIX}TOKEN_FILE: cannot read {path}: {error.strerror}") from error
 
@@ -252,7 +254,7 @@ def _create_tls_context(security: settings.Security, _mtimes: tuple[int, ...]) -
         context = ssl.create_default_context(cafile=security.ca_file or None)
     except ssl.SSLError as error:
         raise errors.UsageError(
-            f"{_PREFIX}CA_FILE: {security.ca_file} has no certificates; expected PEM ({error.reason})"
+            f"{_PREFIX}CA_FILE: {security.ca_file} has no certificates; expected PEM in UTF-8 ({error.reason})"
         ) from error
     if security.certificate_file:
         key = security.key_file or security.certificate_file
@@ -262,7 +264,7 @@ def _create_tls_context(security: settings.Security, _mtimes: tuple[int, ...]) -
         except ssl.SSLError as error:
             raise errors.UsageError(
                 f"cannot use {_PREFIX}CERTIFICATE_FILE {security.certificate_file} with the key in {key}: "
-                f"{error.reason or error}; expected a certificate and its own key in PEM, and the key's "
+                f"{error.reason or error}; expected a certificate and its own key as PEM in UTF-8, and the key's "
                 f"password, if any, in {_PREFIX}KEY_PASSWORD"
             ) from error
     return context

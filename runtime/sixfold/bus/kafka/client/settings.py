@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from sixfold import addresses, errors, kubernetes
+from sixfold.files import text_files
 
 # Access to a secured cluster. Only this module reads it from the environment and the data directory.
 # Each setting is a variable `SIXFOLD_KAFKA_…`, or a key in `kafka.toml` in the data directory, which only its owner may
@@ -147,7 +148,7 @@ def _read_file(path: Path) -> dict[str, str]:
             if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 mode = stat.S_IMODE(status.st_mode)
                 raise errors.UsageError(f"other users may read {path} (mode {mode:04o}); run chmod 600 {path}")
-            entries = tomllib.load(file)
+            entries = tomllib.loads(text_files.read(file, path))
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
@@ -276,11 +277,11 @@ def _parse_session_timeout_s(text: str) -> float:
 
 def _read_text(path: str, name: str) -> str:
     try:
-        return Path(path).read_text().strip()
+        return text_files.read(Path(path)).strip()
     except OSError as error:
         raise errors.UsageError(f"{PREFIX}{name}: cannot read {path}: {error.strerror}") from error
-    except UnicodeDecodeError:
-        raise errors.UsageError(f"{PREFIX}{name}: {path} is not text; expected PEM, or a secret in one line") from None
+    except text_files.EncodingError as error:
+        raise errors.UsageError(f"{PREFIX}{name}: {error}; expected PEM, or a secret in one line") from None
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
