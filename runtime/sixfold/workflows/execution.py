@@ -31,6 +31,7 @@ from sixfold.workflows.run import Run, call_body
 
 _CANCEL_ROUNDS_MAX = 100
 _UNFINISHED_STEPS_MAX = 100
+_SUCCESSES = ("completed", "again")
 _DEFAULT_ADVICE = (
     "if its default has changed, pass the old one. If it has a default factory, pass a value from run.uuid(), run.now() "
     "or a step"
@@ -60,6 +61,8 @@ class Execution:
         self._unawaited_calls: list[str] = []
         self._closing_tasks: list[asyncio.Task[Any]] = []
         """The tasks that close async generators."""
+        self._detached_steps: set[Task] = set()
+        """The tasks that are only a step, and that the body has not waited for. Its successful end cancels none."""
         self._changed_values: dict[bytes, str] = {}
         """Default values that an emitted event has in this replay and did not have before, each with its field."""
         self._new_defaults: dict[int, checksum.FieldChecksums] = {}
@@ -134,13 +137,6 @@ class Execution:
         if (new_checksum := self._operations.compute_random_checksum()) != random_checksum:
             entry.random_checksum = new_checksum
         entry.unfinished_steps = tuple(self._operations.unfinished_steps.values())[:_UNFINISHED_STEPS_MAX]
-        for task, error in self._loop.take_new_unretrieved_errors():
-            self._run.log.warning(
-                "a task has failed, and the body has not retrieved its error; await the task, or use a TaskGroup",
-                action="task.unretrieved",
-                task=history.escape_surrogates(task),
-                reason=str(failures.to_failure(error)),
-            )
         return actions
 
     def replay(self, entries: Iterable[Entry]) -> None:
@@ -154,7 +150,6 @@ class Execution:
                 if entry.new_defaults:
                     self._check_new_defaults(position, entry)
                 actions = self._advance(entry)
-                self._loop.take_new_unretrieved_errors()  # they were logged at that time
                 if tuple(action.command for action in actions) != entry.commands:
                     self._reconcile(position, entry, actions)
                 if entry.random_checksum and entry.random_checksum != self._operations.compute_random_checksum():
@@ -198,7 +193,7 @@ class Execution:
             with self._workflow.checker.watch(entry.kind, entry.name):
                 self._run_until_idle()
                 if self._main is not None and self._main.done():
-                    self._finish(self._main)
+                    self._finish(self._main, entry)
         except DeterminismWarning as warning:  # the user has made it an error
             raise StuckError(str(warning)) from warning
         self._check_awaited()
@@ -243,8 +238,10 @@ class Execution:
             case "cancel" if self._main is not None:
                 self._is_cancel_requested = True
                 self._main.cancel()
-                if self._body_outcome is not None and self._body_outcome.status == "again":
+                is_unfinished = not self._detached_steps.isdisjoint(self._loop.tasks)
+                if self._body_outcome is not None and (self._body_outcome.status == "again" or is_unfinished):
                     self._body_outcome = Outcome("cancelled")
+                    self._detached_steps = set()
 
     def _check_start(self, start: Entry) -> None:
         workflow = self._workflow
@@ -293,19 +290,23 @@ class Execution:
         if self._loop.problem is not None:
             raise self._loop.problem
 
-    def _finish(self, main: Task) -> None:
+    def _finish(self, main: Task, entry: Entry) -> None:
         """As `asyncio.run` does, cancels the remaining tasks and closes async generators. Ends the run after them."""
         if self._body_outcome is None:
             self._body_outcome = self._read_outcome(main)
+            if self._body_outcome.status in _SUCCESSES and (entry.awaits_steps or not self._operations.is_replaying):
+                self._detached_steps = set(filter(_is_detached_step, self._loop.tasks))
+                entry.awaits_steps = bool(self._detached_steps)
         rounds = itertools.count()
         while self._loop.tasks or self._loop.generators:
             if next(rounds) == _CANCEL_ROUNDS_MAX:
                 raise StuckError("the body has ended, but its tasks restart when they are cancelled; let them end")
             is_undoing = any(task.is_being_cancelled or task in self._closing_tasks for task in self._loop.tasks)
-            if is_undoing or self._operations.compensations:
+            leftovers = [task for task in self._loop.tasks if task not in self._detached_steps]
+            if is_undoing or self._operations.compensations or (self._loop.tasks and not leftovers):
                 return
-            self._operations.add_unfinished_steps(self._operations.open)
-            for task in self._loop.tasks:
+            self._operations.is_ending = True
+            for task in leftovers:
                 task.cancel()
             if not self._loop.tasks:
                 self._loop.close_generators()
@@ -315,8 +316,26 @@ class Execution:
         for number in list(self._operations.open):  # timers of `loop.call_later`
             self._operations.cancel_timer(number)
         signals = tuple(map(history.reset, self._operations.signals.values()))
-        self.outcome = self._body_outcome._replace(signals=signals)
+        self.outcome = self._add_unretrieved_error(self._body_outcome)._replace(signals=signals)
+        if self.outcome.status == "completed":
+            self._emit_result(main.result())
         self._operations.issue("end", self.outcome.status)
+
+    def _add_unretrieved_error(self, outcome: Outcome) -> Outcome:
+        """Turns a success into a failure. Until the end, the body could still have retrieved the error."""
+        unretrieved = self._loop.list_unretrieved_errors()
+        if not unretrieved or outcome.status not in _SUCCESSES:
+            return outcome
+        task, error = unretrieved[0]
+        note = f"the body has not retrieved this error of {task}; await it, or use a TaskGroup"
+        return self._to_failed_outcome(failures.list_leaves(error)[0], note)
+
+    def _emit_result(self, result: object) -> None:
+        """Publishes the returned events of `emits=`, as a function does, unless the body has emitted equal ones."""
+        values = result if isinstance(result, list | tuple) else [result]
+        events: list[Any] = [value for value in values if type(value) in self._workflow.emits]
+        for event in [event for event in events if not self._operations.has_emitted(event)]:
+            self._operations.emit(event)
 
     def _read_outcome(self, main: Task) -> Outcome:
         if main.cancelled():
@@ -337,10 +356,13 @@ class Execution:
         if isinstance(first, Again):
             is_cancelled = self._is_cancel_requested and main.has_pending_cancellation
             return Outcome("cancelled") if is_cancelled else Outcome("again", first.data)
-        failure = failures.to_failure(first, self._workflow.raises)
-        if first is not error:
-            note = "(it left the body inside an ExceptionGroup, where only `except*` catches it)"
-            failure = msgspec.structs.replace(failure, message=f"{failure.message} {note}".lstrip())
+        note = "it left the body inside an ExceptionGroup, where only `except*` catches it"
+        return self._to_failed_outcome(first, "" if first is error else note)
+
+    def _to_failed_outcome(self, error: BaseException, note: str) -> Outcome:
+        failure = failures.to_failure(error, self._workflow.raises)
+        if note:
+            failure = msgspec.structs.replace(failure, message=f"{failure.message} ({note})".lstrip())
         return Outcome("failed", failure=failure)
 
     def _is_expected(self, error: BaseException) -> bool:
@@ -413,6 +435,11 @@ class Execution:
             "use `sixfold workflows resume --version N`. If the code is unchanged, it depends on the time, randomness or the "
             "order of a set"
         )
+
+
+def _is_detached_step(task: Task) -> bool:
+    is_step = getattr(task.get_coro(), "cr_code", None) is Run.step.__code__
+    return is_step and not task.is_watched and not task.cancelling()
 
 
 def _describe_entry(entry: Entry) -> str:

@@ -124,6 +124,8 @@ class Entry(msgspec.Struct, omit_defaults=True):
     """Positions in the history of the signals that the code received after this entry."""
     unfinished_steps: tuple[str, ...] = ()
     """Names of the steps that were in progress when the body or the run ended after this entry."""
+    awaits_steps: bool = False
+    """Whether the body has ended after this entry, and the run waits for steps that it has left to tasks."""
     has_replied: bool = False
     """Whether the code answered a request after this entry."""
     random_checksum: int = 0
@@ -178,5 +180,12 @@ def find_unreceived(entries: Sequence[Entry]) -> dict[int, Entry]:
 def reset(entry: Entry) -> Entry:
     """Returns a copy of `entry` as it was before a run applied it."""
     return msgspec.structs.replace(
-        entry, commands=(), received=(), unfinished_steps=(), has_replied=False, random_checksum=0, new_defaults=()
+        entry,
+        commands=(),
+        received=(),
+        awaits_steps=False,
+        unfinished_steps=(),
+        has_replied=False,
+        random_checksum=0,
+        new_defaults=(),
     )

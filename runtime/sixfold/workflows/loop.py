@@ -12,6 +12,7 @@ import asyncio
 import collections
 import contextlib
 import contextvars
+import inspect
 import itertools
 import math
 import sys
@@ -32,6 +33,7 @@ _NEVER_S = 253_402_300_800
 """The year 10000, which `datetime` cannot represent. A later timer never fires."""
 _UNFINISHED_HANDOVER = "a run.compensation() was not left by the task that entered it; use it in one `async with`"
 _TIMEOUT_CALLBACKS = ("_on_timeout", "_release_waiter")
+_GATHER_CALLBACK = "gather.<locals>._done_callback"
 _AS_COMPLETED_PARAMETERS = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
 _IO_METHODS = """
     add_reader add_signal_handler add_writer connect_accepted_socket connect_read_pipe connect_write_pipe
@@ -57,6 +59,10 @@ class Future(asyncio.Future[Any]):
         self._hash = next(loop.future_numbers)
         super().__init__(loop=loop)
 
+    def set_exception(self, exception: type | BaseException) -> None:
+        super().set_exception(exception)
+        cast("WorkflowLoop", self.get_loop()).failed_futures.append(self)
+
     def __hash__(self) -> int:
         return self._hash
 
@@ -78,6 +84,12 @@ class Task(asyncio.Task[Any]):
         """How often other code has cancelled it, and not a timeout or a task group inside it."""
         self.creator: Task | None = None
         """The task that has created it. None for the body and for the task of a `Handover`."""
+        self.is_watched = False
+        """Whether it was passed to `gather`, `wait` or a similar function of asyncio."""
+
+    def add_done_callback(self, callback: Any, /, **options: Any) -> None:
+        self.is_watched |= sys._getframe(1).f_globals is vars(asyncio.tasks)
+        super().add_done_callback(callback, **options)
 
     @property
     def has_pending_cancellation(self) -> bool:
@@ -211,7 +223,7 @@ def list_handovers() -> list[Handover]:
 
 
 class TaskError(NamedTuple):
-    """The exception of a task. `task` has the names of the task and its coroutine."""
+    """The exception of a task or a future. `task` has the names of the task and its coroutine."""
 
     task: str
     error: BaseException
@@ -243,11 +255,11 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         self.is_closing = False
         self.has_interrupted_task = False
         """Whether a task has ended with an error or a cancellation."""
+        self.failed_futures: list[asyncio.Future[Any]] = []
+        """The tasks and futures that may have an unretrieved error, in the order of their failures."""
         self._timers = timers
         self._handles: dict[int, _Timer] = {}
         self._ready: collections.deque[asyncio.Handle] = collections.deque()
-        self._failed_tasks: list[asyncio.Task[Any]] = []
-        self._newly_failed_tasks: list[asyncio.Task[Any]] = []
         self._unordered_coroutines: list[Any] = []
 
     @property
@@ -296,6 +308,9 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
+        if getattr(callback, "__qualname__", "") == _GATHER_CALLBACK and args[0]._exception is not None:
+            # `gather` retrieves the error, and passes it to a future that this loop has not created.
+            self.failed_futures.append(inspect.getclosurevars(callback).nonlocals["outer"])
         handle = asyncio.Handle(callback, args, self, context)
         self._ready.append(handle)
         return handle
@@ -346,16 +361,15 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         raise error
 
     def list_unretrieved_errors(self) -> list[TaskError]:
-        """Returns the exceptions of tasks that no code has awaited."""
-        return _list_unretrieved(self._failed_tasks)
-
-    def take_new_unretrieved_errors(self) -> list[TaskError]:
-        """As `list_unretrieved_errors`, for the tasks that have failed since the last call."""
-        tasks, self._newly_failed_tasks = self._newly_failed_tasks, []
-        self._failed_tasks = (
-            [task for task in self._failed_tasks if task._log_traceback] if tasks else self._failed_tasks
-        )
-        return _list_unretrieved(tasks)
+        """Returns the exceptions of tasks and futures that no code has retrieved, oldest first."""
+        # `future.exception()` would count as a retrieval.
+        return [
+            TaskError(_describe_future(future), future._exception)
+            for future in self.failed_futures
+            if future._log_traceback
+            and future._exception is not None
+            and not isinstance(future._exception, asyncio.CancelledError)
+        ]
 
     def run_until_idle(self) -> None:
         """Runs callbacks until all tasks wait, or until there is a `problem`."""
@@ -368,6 +382,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         sys.set_asyncgen_hooks(firstiter=self._on_generator_start, finalizer=_ignore_generator)
         try:
             self._run_ready()
+            self.failed_futures = [future for future in self.failed_futures if future._log_traceback]
         finally:
             sys.set_asyncgen_hooks(*outer_hooks)
             asyncio._set_running_loop(outer_loop)
@@ -397,8 +412,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
             self.run_until_idle()
         self._ready.clear()
         self._handles.clear()
-        self._failed_tasks.clear()
-        self._newly_failed_tasks.clear()
+        self.failed_futures.clear()
         del self._timers  # it refers to this loop, and such a cycle stays in memory until a rare full collection
 
     def _restore_order(self, coroutine: Any) -> Any:
@@ -447,8 +461,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         task.creator = None  # otherwise a chain of tasks would stay in memory
         self.has_interrupted_task |= task.cancelled() or task._exception is not None
         if task._log_traceback:
-            self._failed_tasks.append(task)
-            self._newly_failed_tasks.append(task)
+            self.failed_futures.append(task)
 
     def _on_generator_start(self, generator: AsyncGenerator[Any, Any]) -> None:
         if len(self.generators) % 64 == 63:
@@ -503,13 +516,10 @@ def bug_error(error: BaseException) -> StuckError:
     return stuck
 
 
-def _list_unretrieved(tasks: list[asyncio.Task[Any]]) -> list[TaskError]:
-    # `task.exception()` would count as a retrieval.
-    return [
-        TaskError(f"{task.get_name()} ({getattr(task.get_coro(), '__name__', 'coroutine')})", task._exception)
-        for task in tasks
-        if task._log_traceback and task._exception is not None
-    ]
+def _describe_future(future: asyncio.Future[Any]) -> str:
+    if isinstance(future, asyncio.Task):
+        return f"{future.get_name()} ({getattr(future.get_coro(), '__name__', 'coroutine')})"
+    return "a future, such as that of gather or shield"
 
 
 def _find_as_completed_argument() -> Any:

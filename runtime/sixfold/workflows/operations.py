@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, cast
 
 import msgspec
 
-from sixfold.workflows.checksum import Checksums
+from sixfold.workflows.checksum import Checksums, compute_checksums
 from sixfold.workflows.failures import ErrorClasses
 from sixfold.workflows.history import Action, Command, CommandKind, Entry, Waiting
 from sixfold.workflows.loop import Future, Task, WorkflowLoop
-from sixfold_events import Event
+from sixfold_events import Event, models
 
 _CANCELLATIONS: dict[CommandKind, CommandKind] = {
     "step": "cancel_step",
@@ -62,13 +62,14 @@ class Operations:
         self.random: random.Random | None = None
         """The generator of `run.random`, after its first use."""
         self.is_ending = False
-        """Whether `run.again` was called. A `TaskGroup` then cancels its steps before the body has ended."""
+        """Whether the body has ended, or has called `run.again`, after which a `TaskGroup` cancels its steps."""
         self.unfinished_steps: dict[int, str] = {}
         """The names of the steps that the end of the body has interrupted after the current entry, by number."""
         self.is_replaying = False
         self._completions: dict[int, _Completion] = {}
         self._waiters: dict[Future, tuple[str, ...]] = {}
         self._new_actions: dict[int, Action] = {}
+        self._emitted: set[tuple[type, Checksums]] = set()
         self._last_number = 0
 
     def issue(
@@ -90,6 +91,17 @@ class Operations:
         if kind != "timer" or due_ms:
             self._new_actions[number] = action
         return number
+
+    def emit(self, event: Event) -> None:
+        """Adds the command to publish `event`."""
+        snapshot: Event = models.snapshot(event)  # a replay compares it, and does not encode it
+        checksums = compute_checksums(snapshot)
+        self._emitted.add((type(event), checksums))
+        self.issue("emit", snapshot.__event__.type, checksums=checksums, event=snapshot)
+
+    def has_emitted(self, event: Event) -> bool:
+        """Whether this history has emitted an equal event."""
+        return (type(event), compute_checksums(event)) in self._emitted
 
     def take_actions(self) -> list[Action]:
         """Returns the actions since the last call, ordered by number."""
@@ -148,13 +160,6 @@ class Operations:
                     return self.signals.pop(position)
             await self._wait(event_types)
 
-    def add_unfinished_steps(self, numbers: Iterable[int]) -> None:
-        """Notes those of these open commands that are steps, and were not cancelled."""
-        for number in numbers:
-            command = self.open[number].command
-            if command.kind == "step" and number not in self.cancelling:
-                self.unfinished_steps[number] = command.name
-
     def compute_random_checksum(self) -> int:
         """Returns a number that tells how far the random generator has advanced; 0 before its first use."""
         if self.random is None:
@@ -176,8 +181,8 @@ class Operations:
         """Returns whether the step or child has ended at once, because it was never started."""
         if number in self.cancelling and not self.loop.is_closing:
             return False
-        if self.is_ending:
-            self.add_unfinished_steps([number])
+        if self.is_ending and self.open[number].command.kind == "step":
+            self.unfinished_steps[number] = self.open[number].command.name
         if self.loop.is_closing or self._new_actions.pop(number, None) is not None:
             del self.open[number], self._completions[number]
             self.cancelling.pop(number, None)

@@ -190,8 +190,7 @@ class Run:
         self._check_caller()
         if type(event) not in self._workflow.emits:
             self._reject_undeclared("event", type(event).__name__, "emits", _list_names(self._workflow.emits))
-        snapshot: Event = models.snapshot(event)  # a replay compares it, and does not encode it
-        self._operations.issue("emit", snapshot.__event__.type, checksums=compute_checksums(snapshot), event=snapshot)
+        self._operations.emit(cast("Event", event))
 
     def again(self, event: AnyEvent) -> NoReturn:
         """Ends the body, and starts it again with `event` and an empty history, like Temporal's continue-as-new.

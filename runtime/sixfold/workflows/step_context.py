@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 import structlog
@@ -28,6 +28,12 @@ class BaseStepContext(msgspec.Struct, eq=False):
 
     def __repr__(self) -> str:
         return f"<StepContext of {self._task.name} in the run {self.run_id!r}, attempt {self.attempt}>"
+
+    if not TYPE_CHECKING:  # a type checker must still reject unknown names
+
+        def __getattr__(self, name: str) -> NoReturn:
+            cure = "; to publish, return the event, and let the body return it or pass it to run.emit"
+            raise AttributeError(f"the context of a step has no {name!r}" + (cure if name == "emit" else ""))
 
     @property
     def event_id(self) -> str:

@@ -92,7 +92,7 @@ async def test_a_step_without_an_argument_gets_its_default_or_is_stuck() -> None
         assert "pack takes an argument, but got none" in repr(await describe(harness, call))
 
 
-def test_an_unretrieved_error_is_logged_once_and_named_in_a_deadlock() -> None:
+def test_an_unretrieved_error_is_named_in_a_deadlock() -> None:
     @workflow(steps=[charge], signals=[Approved])
     async def forget(order: Order, run: Run) -> None:
         tasks = [asyncio.create_task(run.step(charge), name=name) for name in ("forgotten", "awaited")]
@@ -101,14 +101,9 @@ def test_an_unretrieved_error_is_logged_once_and_named_in_a_deadlock() -> None:
         await asyncio.Event().wait()
 
     driver = Driver(forget)
-    with capture_logs() as logs:
-        driver.start()
-        driver.fail("charge", PermanentError("first"))
-        driver.execution = driver.replay(forget)
-        driver.fail("charge", PermanentError("second"))
-    assert [(log["run_id"], log["task"], log["reason"]) for log in logs] == [
-        ("o-1", "forgotten (step)", "StepError: charge: PermanentError: first")
-    ]
+    driver.start()
+    driver.fail("charge", PermanentError("first"))
+    driver.fail("charge", PermanentError("second"))
     with pytest.raises(StuckError, match=r"deadlock.*error of forgotten.*first"):
         driver.signal(Approved())
 
