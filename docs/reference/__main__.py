@@ -18,9 +18,9 @@ from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.catalog import load_catalog
 from sixfold.cli import main
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
+from sixfold.outcomes import SkipReason
 from sixfold.supervisor import plan
 from sixfold.telemetry import metrics
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold_functions.backup.metrics import METRICS as BACKUP_METRICS
 from sixfold_functions.deploy.api.metrics import METRICS as DEPLOY_METRICS
 from sixfold_functions.mysql.metrics import METRICS as MYSQL_METRICS
@@ -251,7 +251,8 @@ def metric_names() -> str:
             "The gateway serves these at `/metrics`. See [monitoring](../operations/monitoring.md).",
             table(("metric", "type", "description"), rows),
             "## Skipped records",
-            "`sixfold_function_skipped_total` counts records that did not reach the handler, by `reason`:",
+            "`sixfold_function_skipped_total` counts the records that were left out, by `reason`. For `other_type`, "
+            "the label `type` has the name of the type.",
             table(("reason", "description"), ((f"`{name}`", text) for name, text in texts.items())),
         )
     )

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from sixfold_events import models
-from sixfold_events.errors import EventDataError
+from sixfold_events.errors import EventDataError, OtherTypeError
 from sixfold_events.event import EventDefinitionError
 
 
@@ -21,24 +21,25 @@ class Discriminator(NamedTuple):
     """By each value of the field."""
 
     def select(self, data: Any) -> Any:
-        """Returns the class of the parsed JSON `data`; None if no class has its value. Raises EventDataError."""
+        """Returns the class of the parsed JSON `data`. Raises EventDataError, and OtherTypeError."""
         tag = data.get(self.field) if isinstance(data, dict) else None
         if not isinstance(tag, str | int):
             tags = ", ".join(map(repr, self.classes))
             raise EventDataError(f"expected one of {tags}, which selects the class, found none", field=self.field)
-        return self.classes.get(tag)
+        if tag not in self.classes:
+            raise OtherTypeError(str(tag))
+        return self.classes[tag]
 
 
 def find(classes: Sequence[Any]) -> Discriminator | None:
-    """Returns the first field that tells `classes` apart. That of a single class must have a single text as its value."""
-    if not classes or not all(map(models.has_fields, classes)):
+    """Returns the first field that tells `classes` apart. The `Literal` of a single class only validates."""
+    if len(classes) < 2 or not all(map(models.has_fields, classes)):
         return None
     literals = {cls: _index_literals(cls) for cls in classes}
     for field in literals[classes[0]]:
         if all(field in fields for fields in literals.values()):
             pairs = [(tag, cls) for cls, fields in literals.items() for tag in fields[field]]
-            is_constant = len(pairs) == 1 and all(isinstance(tag, str) for tag, _ in pairs)
-            if len(dict(pairs)) == len(pairs) and (len(classes) > 1 or is_constant):
+            if len(dict(pairs)) == len(pairs):
                 return Discriminator(field, dict(pairs))
     return None
 

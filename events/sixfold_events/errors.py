@@ -38,6 +38,14 @@ class EventDataError(DecodeError):
         self.field = field
 
 
+class OtherTypeError(DecodeError):
+    """A record of a topic with several types names one that the reader has no class for."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"expected a declared type, found {name!r}")
+        self.name = name
+
+
 def describe_read_error(error: Exception) -> str:
     """Says why fastavro could not read a value. Its own text for truncated data may contain a memory address."""
     if isinstance(error, EOFError):

@@ -18,7 +18,7 @@ import msgspec
 
 from sixfold_events import avro, cloudevents, connect_json, discriminator, json_dialects, json_format, models
 from sixfold_events.conversion import Converter, has_name, is_union
-from sixfold_events.errors import DecodeError, EventDataError
+from sixfold_events.errors import DecodeError, EventDataError, OtherTypeError
 from sixfold_events.event import Declaration, EventDefinitionError
 from sixfold_events.type_registry import TypeRegistry
 
@@ -98,7 +98,7 @@ class Reader:
         self.cls: Any = cls
         self._is_forwarded = is_forwarded
         self.discriminator = discriminator.find(cls.hints)
-        self._is_union = self.discriminator is not None and len(cls.hints) > 1
+        self._is_union = self.discriminator is not None
         self._ambiguity = ""
         """Why only the name of an Avro record tells the classes apart."""
         try:
@@ -115,8 +115,8 @@ class Reader:
         """A class describes the `data` of a CloudEvent. A dict has all of it."""
         self._unwraps_envelopes = self._has_models and not any(map(_has_payload_field, cls.hints))
 
-    def read(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> PlainEvent | None:
-        """Returns None if the discriminator or the Avro record names another class. Raises DecodeError."""
+    def read(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> PlainEvent:
+        """Raises DecodeError; OtherTypeError if the discriminator or the Avro record names another class."""
         if self._hint is bytes:
             return self.cls(value)  # type: ignore[no-any-return]
         if self._hint is str:
@@ -148,22 +148,18 @@ class Reader:
         except DecodeError:
             return value.decode(errors="replace")
 
-    def _read_json(self, text: bytes) -> PlainEvent | None:
-        hint = self._hint
-        if self._is_union and (hint := self._select(json_format.parse(text))) is None:
-            return None
+    def _read_json(self, text: bytes) -> PlainEvent:
+        hint = self._select(json_format.parse(text)) if self._is_union else self._hint
         try:
             value = self._decoders[hint](text)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            if not self._is_union and is_other_class(self.discriminator, text):
-                return None
             raise _explain(json_format.to_decode_error(error, text), hint, text) from None
         event: PlainEvent = self.cls(value, text)
         if self._is_forwarded and self._has_models and models.may_change_values(type(value)):
             event.snapshot = models.snapshot(value)
         return event
 
-    def _convert(self, datum: Any, converter: Converter) -> PlainEvent | None:
+    def _convert(self, datum: Any, converter: Converter) -> PlainEvent:
         """Reads a value that has a schema."""
         hint = self._hint
         branches = map(converter.get_definition, converter.schema) if is_union(converter.schema) else ()
@@ -172,10 +168,10 @@ class Reader:
             if self._ambiguity and "name" not in schema:
                 raise DecodeError(self._ambiguity)
             hint = next((member for member in self.cls.hints if has_name(schema, member)), None)
+            if hint is None:
+                raise OtherTypeError(schema.get("name") or str(schema["type"]))
         elif self._is_union:
             hint = self._select(converter.read(datum, Any))
-        if hint is None:
-            return None
         event: PlainEvent = self.cls(converter.read(datum, hint))
         if self._is_forwarded and self._has_models:
             event.source = msgspec.json.encode(converter.read(datum, Any))
@@ -186,14 +182,6 @@ class Reader:
         if self.discriminator is None:
             raise DecodeError(self._ambiguity)
         return self.discriminator.select(data)
-
-
-def is_other_class(field: discriminator.Discriminator | None, text: bytes) -> bool:
-    """Whether `text` is a JSON object whose `field` names none of its classes."""
-    try:
-        return field is not None and field.select(json_format.parse(text)) is None
-    except EventDataError:
-        return False
 
 
 def _join_hints(hints: tuple[Any, ...]) -> Any:

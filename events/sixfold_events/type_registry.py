@@ -356,6 +356,13 @@ class TypeRegistry:
             return False
         return self.get_record_names(f"{topic}-value", identifier) != {name}
 
+    def name_type(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> str:
+        """Returns the name of the Avro record or Protobuf message in `value`, which is not of the class `cls`."""
+        value, headers = cloudevents.unwrap(cls, value, headers)
+        if cls.__event__.format == "protobuf":
+            return self._find_message(value, headers)[0] or "(another Protobuf message)"
+        return self.record_name(value, headers) or "(no Avro record)"
+
     def decode_any(
         self, value: bytes, headers: Iterable[cloudevents.Header], topic: str = "", *, is_exact: bool = False
     ) -> Any:

@@ -6,12 +6,11 @@ import contextlib
 import functools
 from typing import TYPE_CHECKING, Any
 
-from sixfold import errors
+from sixfold import errors, outcomes
 from sixfold.bus import binding, reader
 from sixfold.bus.base import Bus, Record
 from sixfold.declaration import handler_types
 from sixfold.declaration.functions import Function
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import DecodeError, is_event_class, plain
 from sixfold_events.event import EVENT_CLASS_HINT
@@ -45,9 +44,9 @@ async def read_values(
             event = call() if schemas is None else await schemas.decode_with_lookup(call)
         except DecodeError as error:
             raise DecodeError(f"{record.topic}:{record.partition}:{record.offset}: {error}") from None
-        if event is SkipReason.TOMBSTONE:
+        if event is outcomes.DELETION:
             values.append(None)
-        elif not isinstance(event, SkipReason):
+        elif not isinstance(event, outcomes.Skip):
             values.append(plain.get_value(event))
     return values
 

@@ -19,6 +19,7 @@ outside `$or` match. If decoding fails, the record goes to the dead-letter topic
 from __future__ import annotations
 
 import contextlib
+import functools
 import ipaddress
 import math
 import re
@@ -460,6 +461,7 @@ class Filter:
     """
 
     def __init__(self, patterns: Sequence[Pattern]) -> None:
+        self._patterns = patterns
         self._tests = []
         for pattern in patterns:
             if isinstance(pattern, Mapping):
@@ -480,6 +482,22 @@ class Filter:
         """
         view = _RecordView(record, decode)
         return any(test(view) for test in self._tests)
+
+    def admits_deletion(self, record: Record) -> bool:
+        """Whether a tombstone passes. The value that it deletes may have matched, so only the other fields are tested."""
+        view = _RecordView(record, lambda: None)
+        return any(test is None or test(view) for test in self._deletion_tests)
+
+    @functools.cached_property
+    def _deletion_tests(self) -> list[Callable[[Any], bool] | None]:
+        return [compile_pattern(pattern) if pattern else None for pattern in map(_omit_value, self._patterns)]
+
+
+def _omit_value(pattern: Pattern) -> dict[str, Any]:
+    """Returns `pattern` as if each test of the record's value had matched."""
+    others = {name: inner for name, inner in pattern.items() if name not in ("value", "$or")}
+    choices = [_omit_value(choice) for choice in pattern.get("$or", ())]
+    return others | {"$or": choices} if choices and all(choices) else others
 
 
 def collect_event_fields(patterns: Sequence[Pattern]) -> set[str]:

@@ -461,11 +461,6 @@ class Function(Generic[P, R]):
         """The consumed types with `rows=True`."""
         return tuple(cls for cls in self.on if cls.__event__.rows)
 
-    @property
-    def ordered_classes(self) -> tuple[type[Event], ...]:
-        """The types of which no record may become a dead letter, because its redrive would undo later changes."""
-        return self.filtered_classes if self.tombstones and self.tables else self.row_classes
-
     def is_regrouped(self, cls: type[Event]) -> bool:
         """Whether `key_by=` gives the events of `cls` another key than their own."""
         key = self.key_by.get(cls, ALL)

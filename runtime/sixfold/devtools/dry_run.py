@@ -29,15 +29,15 @@ from sixfold.invocation.context import BatchContext
 from sixfold.invocation.dry_run_mode import MODE, DryRunError, Mode, inbox_error
 from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
 from sixfold.invocation.resources import FunctionResources
+from sixfold.outcomes import Skip, judge_repeat
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows as state_rows
 from sixfold.state import timers
-from sixfold.state.deduplication import compute_identity_digests
+from sixfold.state.deduplication import Digests, compute_digests
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner, Ownership
 from sixfold.state.table import TableReader
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry, settings
 from sixfold.worker.decoder import create_decoder
 from sixfold.worker.partition import Partition
@@ -168,8 +168,14 @@ class DryRun:
         for result in results:
             if result.error is None:
                 self.rows.apply_writes(result.rows)
-                if self.function.skips_duplicates:
-                    self._handled_digests.update(compute_identity_digests(result.record))
+                self._handled_digests.update(self._compute_digests(result.record))
+
+    def _compute_digests(self, record: Record) -> Digests:
+        if not self.function.skips_duplicates:
+            return ()
+        return compute_digests(
+            record, dict(record.headers), has_ciphertext=encryption.has_encrypted_fields(self.function.on)
+        )
 
     def _parse_retry(self, record: Record) -> retry.RetriedRecord:
         is_retry = record.topic == self.function.retry_topic
@@ -260,7 +266,7 @@ class DryRun:
     async def _create_owner(self, record: Record, event: Any) -> Owner:
         number = record.partition
         if number not in self._ownerships:
-            ownership = Ownership(is_join=self.function.is_join)
+            ownership = Ownership()
             for table in self.function.tables:
                 if row := await self.rows.get_row(table, number, state_rows.USAGE_KEY):
                     ownership.load(table, row)
@@ -268,11 +274,13 @@ class DryRun:
         return Owner(record, event, self._ownerships[number], is_broadcast(self.function, record))
 
     async def _decode(self, record: Record) -> Any:
-        """Decodes `record`; None if it must be skipped. Raises DecodeError."""
-        if self.function.skips_duplicates and self._handled_digests.intersection(compute_identity_digests(record)):
+        """Decodes `record`; None if it must be skipped. Raises DecodeError, and ConflictError."""
+        digests = self._compute_digests(record)
+        if digests and digests[0] in self._handled_digests:
+            judge_repeat(record, has_same_content=digests[1] in self._handled_digests)
             return None
         event = await resolver.decode_with_lookup(self._process, functools.partial(self._decoder.decode, record))
-        if isinstance(event, SkipReason):
+        if isinstance(event, Skip):
             return None
         return await encryption.decrypt(self._process, self.function, event) if isinstance(event, Event) else event
 

@@ -26,11 +26,11 @@ from sixfold.declaration.event_options import Broadcast
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run
 from sixfold.invocation.dry_run_mode import Mode, timers_error
+from sixfold.outcomes import Skip
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state.partitioners import Partitioners
 from sixfold.state.table import TableReader
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import output_topics
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import AnyEvent, DecodeError, Event, cloudevents, is_event, json_format, plain, plain_encoding
@@ -107,7 +107,7 @@ async def invoke(
     mode = Mode.COMMIT if is_delivery else _select_mode(emit=emit)
     async with open_tables(function, [record], process) as rows:
         dry_runner = dry_run.DryRun(function, process, rows, mode=mode)
-        (result,) = await dry_runner.call([record], events=None if isinstance(parsed, SkipReason) else [parsed])
+        (result,) = await dry_runner.call([record], events=None if isinstance(parsed, Skip) else [parsed])
         if result.timers and is_delivery:
             error = timers_error(function.name)
             result = dry_run.DryRunResult(
@@ -222,7 +222,7 @@ async def _apply_key_by(function: AnyFunction, record: Record, process: Process)
     verified = binding.verify(record)
     decoder = create_decoder(companion, process.registry)
     event = await resolver.decode_with_lookup(process, lambda: decoder.decode(verified))
-    if isinstance(event, SkipReason):
+    if isinstance(event, Skip):
         return record if record.topic in function.topics else None
     topic = function.by_key_topic
     partitions = 1 if process.bus is None else (await process.bus.count_partitions([topic])).get(topic, 1)

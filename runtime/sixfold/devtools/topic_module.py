@@ -18,7 +18,7 @@ from sixfold.bus import Record
 from sixfold.declaration.functions import Function
 from sixfold.devtools import event_class, inferred_schema
 from sixfold.errors import UsageError
-from sixfold.telemetry.skipped_records import SkipReason
+from sixfold.outcomes import Skip
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import DecodeError, avro, canonical, cloudevents, connect, conversion, debezium, references
 from sixfold_events.avro import Schema
@@ -296,8 +296,8 @@ def _find_problem(source: str, records: Sequence[Record], registry: TypeRegistry
         decoder = create_decoder(function, registry)
         for record in records:
             event = decoder.decode(record)
-            if event is SkipReason.OTHER_TYPE or event is SkipReason.UNKNOWN_TYPE:
-                return f"it skips the record {record.partition}:{record.offset} ({event.value})"
+            if isinstance(event, Skip) and event.type_name:
+                return f"it skips the record {record.partition}:{record.offset} (of the type {event.type_name})"
     except Exception as error:
         return str(error) or type(error).__name__
     finally:

@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
-from sixfold import errors
 from sixfold.bus.base import Record
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.declaration.functions import BY_KEY_SUFFIX, NAMED_TIMERS_TABLE
+from sixfold.outcomes import RecordKeyError
 from sixfold.row_codec import RowValueError
 from sixfold_events import cloudevents, is_event, plain
 from sixfold_events.event import NULL_KEY_NAME, find_key_text, get_key
@@ -36,7 +36,7 @@ _SHARING = (
 )
 
 
-class RowKeyError(errors.DeclarationError):
+class RowKeyError(RecordKeyError):
     """A handler used a row, a window or a named timer that does not belong to the key of its event alone."""
 
 
@@ -54,10 +54,9 @@ _UNUSED = Usage()
 class Ownership:
     """The `Usage` of each table in one partition number. The threads of plain handlers share it."""
 
-    def __init__(self, partitions: int = 1, *, is_join: bool = False) -> None:
+    def __init__(self, partitions: int = 1) -> None:
         self.partitions = partitions
         """The number of partitions of the function's input."""
-        self.is_join = is_join
         self._usages: dict[str, Usage] = {}
         self._changed: set[str] = set()
         self._lock = threading.Lock()
@@ -101,16 +100,13 @@ class Owner(msgspec.Struct, frozen=True):
     def check(self, table: str, row_key: bytes) -> None:
         """Raises RowKeyError unless the event may use the row `row_key`.
 
-        Raises PermanentError if the record's key is not text, or is not the key field of its event. Such a record
-        stops only a join, whose other events would miss the row.
-
         The caller may omit the call for the record's own key, unless that has a slash or is `NULL_KEY_NAME`.
         """
         key = self.record.key
         if key is None:
             self._check_keyless(table, row_key)
         elif key == NULL_KEY_NAME.encode():
-            raise errors.PermanentError(
+            raise RowKeyError(
                 f"{_describe(table)}: the key {NULL_KEY_NAME!r} is reserved for the rows of events whose key field is "
                 "None; publish the event with None"
             )
@@ -168,11 +164,11 @@ class Owner(msgspec.Struct, frozen=True):
         else:
             return RowKeyError(
                 f"table {table!r}: expected the event's key {_show(key)} or a key that begins with {_show(key + b'/')}, "
-                f"found {_show(row_key)}. The rows of other keys are in other partitions. To give the events this key, "
+                f"found {_show(row_key)}. The rows of other keys are in other partitions. If only this record has a wrong "
+                f"key, publish it again with the right one. To give all events this key, "
                 f'declare {option}; for a result over all keys, key_by=lambda event: "all". {_SHARING}. {_NEW_NAME}'
             )
-        error_class = RowKeyError if self.ownership.is_join else errors.PermanentError
-        return error_class(
+        return RowKeyError(
             f"{_describe(table)}: cannot use the row {_show(row_key)}, because the record's key is "
             f"{key[:_SHOWN_MAX]!r}; {problem}. Fix the producer, or declare {option}. {_NEW_NAME}"
         )
@@ -193,13 +189,14 @@ def explain_missing_key(record: Record, event: Any, state: str) -> str:
     """Returns the message for a record without a key that needs `state`, with the cure."""
     field = event.__event__.key if is_event(event) else None
     name = type(event).__name__
-    cure = f'Declare key_by={{{name}: "{field or "FIELD"}"}}. {_NEW_NAME}'
+    cure = f'declare key_by={{{name}: "{field or "FIELD"}"}}. {_NEW_NAME}'
     source = (
         "set the key in the producer" if field or isinstance(event, plain.PlainEvent) else f'give {name} key="FIELD"'
     )
     return (
         f"expected a record with a key, found none at {record.topic}:{record.partition}:{record.offset}. The topic has "
-        f"several partitions, so {state} would be split among them. {cure}. Or {source}, which helps only for new records"
+        f"several partitions, so {state} would be split among them. Publish it again with a key, and {source}. "
+        f"If no record has one, {cure}"
     )
 
 

@@ -39,7 +39,7 @@ class QueuedRecord(msgspec.Struct, eq=False, gc=False):
     record: Record
     partition: Partition
     event: Any = None
-    """The decoded event or a `SkipReason`, if the record was decoded ahead of its next attempt."""
+    """The decoded event or a `Skip`, if the record was decoded ahead of its next attempt."""
     cause: Cause | None = None
     """Set when it is decoded ahead, if the function needs it and the headers have it."""
     digests: Digests = ()

@@ -21,9 +21,9 @@ from sixfold.bus import binding, reader
 from sixfold.bus.base import LATEST, BusError, BusRejectedError, Record, TopicPartition, UnknownTopicError
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
+from sixfold.outcomes import Skip
 from sixfold.process import Process
 from sixfold.state.deduplication import Digests, compute_identity_digests
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import dead_letters, decoder, retry
 from sixfold.worker.queues import QueuedRecord
 from sixfold_events import cloudevents
@@ -180,7 +180,7 @@ class RedriveOrder:
             if record.key not in scan.events:
                 continue
             with contextlib.suppress(Exception):  # a record that cannot be decoded here may have been handled
-                if isinstance(self._decode(record), SkipReason):
+                if isinstance(self._decode(record), Skip):
                     continue
             event = self._identify(record, record.key)
             scan.events[record.key][event if event in scan.redrive_offsets else partition] = event

@@ -21,12 +21,12 @@ from sixfold import Event, Field, function
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record, TopicSpec
 from sixfold.devtools import event_class, invoke
+from sixfold.outcomes import Skip, SkipReason
 from sixfold.process import Process
 from sixfold.schema_registry import RegistryUnavailableError, UnusableSchemaError, resolver
 from sixfold.schema_registry.resolver import SchemaResolver
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.supervisor import listener
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.testing import Harness
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import DecodeError, avro, plain, protobuf_format
@@ -69,7 +69,7 @@ SCHEMAS: dict[int, Any] = {
 SCHEMAS[70_010] = SCHEMAS[2]
 FORBIDDEN_ID = 403
 MESSAGE = b"\0\n\3o-1"
-SKIPPED = SkipReason.UNKNOWN_TYPE
+SKIPPED = SkipReason.OTHER_TYPE
 
 
 @contextlib.asynccontextmanager
@@ -115,7 +115,8 @@ async def read(hint: Any, *records: Record, versions: tuple[int, ...] = ()) -> l
         resolver = SchemaResolver(Process(name="test", data_dir=Path(), registry=registry), settings)
         try:
             calls = [functools.partial(decoder.decode, record) for record in records]
-            return [plain.get_value(await resolver.decode_with_lookup(call)) for call in calls]
+            events = [plain.get_value(await resolver.decode_with_lookup(call)) for call in calls]
+            return [event.reason if isinstance(event, Skip) and event.type_name else event for event in events]
         finally:
             await resolver.close()
 

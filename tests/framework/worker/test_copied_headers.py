@@ -8,18 +8,16 @@ from typing import Any
 
 import msgspec
 import pytest
-from structlog.testing import capture_logs
-from tests.framework.sample_events import batched, filter_logs
+from tests.framework.sample_events import batched
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, PermanentError, Retry, function, origin, publisher
+from sixfold import Context, Event, PermanentError, Retry, function, origin, outcomes, publisher
 from sixfold.bus import NewRecord, TopicSpec, binding, reader
 from sixfold.bus.base import Header, Record
 from sixfold.cli import output
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation import request_reply
 from sixfold.search import tree
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker.dead_letters import DeadLetters
 from sixfold_events import avro, cloudevents
@@ -178,22 +176,20 @@ async def test_an_id_that_another_producer_has_set_still_identifies_duplicates(o
 
 
 @pytest.mark.parametrize("in_batches", [False, True])
-async def test_a_skipped_duplicate_with_other_content_is_reported(in_batches: bool) -> None:
+async def test_a_repeated_id_with_other_content_is_a_dead_letter(in_batches: bool) -> None:
     events: list[Line] = []
     note = create_reader(events, [Line, Booked])
     foreign = NewRecord("lines", LINE.value, b"a", [("ce_id", b"1"), ("ce_source", b"/other")])
     async with Harness(batched(note) if in_batches else note, topics=TOPICS) as harness:
-        with capture_logs() as logs:
-            await deliver(harness, foreign, foreign, copy(foreign, value=OTHER_VALUE))
+        await deliver(harness, foreign, foreign, copy(foreign, value=OTHER_VALUE))
         await harness.stop()
         harness.start()
         await deliver(harness, foreign, copy(foreign, key=b"b"), copy(foreign, topic="booked"))
         counts = harness.worker(note).counters.skips.counts
+        letters = await harness.dead_letters(note)
     assert len(events) == 1
-    assert counts == {SkipReason.DUPLICATE: 2, SkipReason.CONFLICT: 3}
-    (warning,) = [line for line in filter_logs(logs, "skip") if line["log_level"] == "warning"]
-    assert (warning["reason"], warning["offset"]) == ("conflict", 2)
-    assert "its own ce_id" in warning["hint"]
+    assert counts == {outcomes.DUPLICATE: 2}
+    assert ["its own id" in letter.message for letter in letters] == [True] * 3
 
 
 async def test_a_structured_event_that_was_encoded_again_is_a_plain_duplicate() -> None:
@@ -203,7 +199,8 @@ async def test_a_structured_event_that_was_encoded_again_is_a_plain_duplicate() 
     ]
     async with Harness(note, topics=TOPICS) as harness:
         await deliver(harness, *records)
-        assert harness.worker(note).counters.skips.counts == {SkipReason.DUPLICATE: 1, SkipReason.CONFLICT: 1}
+        assert harness.worker(note).counters.skips.counts == {outcomes.DUPLICATE: 1}
+        assert [letter.offset for letter in await harness.dead_letters(note)] == [2]
 
 
 async def test_a_view_reads_records_with_copied_headers_as_the_type_of_their_topic() -> None:

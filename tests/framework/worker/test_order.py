@@ -115,7 +115,7 @@ async def test_records_finished_before_a_stop_or_a_crash_are_not_repeated() -> N
         clock.advance(20)
         harness.start()
         await harness.until_idle()
-        assert {reason.value for reason in harness.worker(bill).counters.skips.counts} == {"finished"}
+        assert not harness.worker(bill).counters.skips.counts
         assert await read_billed_numbers(harness) == list(range(300))
         assert await harness.bus.committed("bill") == {FIRST: 300}
     assert {number for number, count in handled.items() if count > 1} == {0, 77}

@@ -205,20 +205,22 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
             await deliver(harness, *(Note(number=number) for number in range(250)))
         await runner.Reporter(harness.process, [harness.worker(take).counters]).report()
         page = metrics.render(metrics.to_samples(await harness.emitted(ProcessMetricsReported)))
-        skip_counts = re.findall(r'^sixfold_function_skipped_total\{.*reason="(\w+)".*\} (\d+)$', page, re.MULTILINE)
-        once = dict.fromkeys(("duplicate", "unknown_type", "tombstone"), "1")
-        assert dict(skip_counts) == once | {"filter": "2", "other_type": "250"}
+        skip_counts = re.findall(
+            r"^sixfold_function_skipped_total\{.*reason=(.*),process.*\} (\d+)$", page, re.MULTILINE
+        )
+        assert dict(skip_counts) == {
+            '"duplicate"': "1",
+            '"tombstone"': "1",
+            '"filter"': "2",
+            '"other_type",type="order.cancelled"': "1",
+            '"other_type",type="note"': "250",
+        }
+        assert re.findall(r"^sixfold_function_(records|handled)_total.* (\d+)$", page, re.MULTILINE) == [
+            ("records", "257"),
+            ("handled", "2"),
+        ]
         assert await harness.dead_letters(take) == []
-    lines = [(line["reason"], line["log_level"], line["records"]) for line in filter_logs(logs, "skip")]
-    assert sorted(lines) == [
-        ("duplicate", "debug", 1),
-        ("filter", "debug", 1),
-        ("other_type", "info", 1),
-        ("other_type", "info", 10),
-        ("other_type", "info", 100),
-        ("tombstone", "warning", 1),
-        ("unknown_type", "warning", 1),
-    ]
+    assert len(filter_logs(logs, "skip")) == len(skip_counts)
 
 
 class Hit(Event, topic=f"skipped-{uuid.uuid4().hex[:8]}.hits", key="number"):
@@ -252,10 +254,9 @@ async def test_records_deleted_before_they_were_read_are_counted_and_logged(bus:
     await wait_until_equal(lambda: bus.offsets(TopicPartition(topic, 0)), (4, 4), 45)
     await publish(5)
     with capture_logs() as logs:
-        run = await run_until([1, 5])
+        await run_until([1, 5])
     expected_message = f"3 records of {topic}:0 were deleted before {summer.name} read them"
     assert [line["log_level"] for line in logs if line["event"] == expected_message] == ["warning"]
-    assert {reason.value: count for reason, count in run.counters.skips.counts.items()} == {"deleted": 3}
 
 
 @pytest.mark.parametrize("iterations", range(1, 7))

@@ -20,8 +20,8 @@ from sixfold.bus.own_events import UnknownFormatError
 from sixfold.catalog import load_catalog
 from sixfold.clock import SystemClock
 from sixfold.devtools.samples import build_sample
+from sixfold.outcomes import SkipReason, skip_other_type
 from sixfold.schema_registry import resolver
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker.decoder import create_decoder
 from sixfold.workflows import inbox, store
@@ -98,7 +98,7 @@ def test_each_function_of_the_services_reads_a_later_event_or_stops(change: str)
                 decode(to_stored(record))
             for garbage in create_garbage(record):
                 with contextlib.suppress(DecodeError):
-                    assert decode(binding.verify(to_stored(garbage))) is SkipReason.UNKNOWN_TYPE
+                    assert decode(binding.verify(to_stored(garbage))).reason is SkipReason.OTHER_TYPE
 
 
 def test_a_process_without_the_services_skips_the_other_types_of_their_topics() -> None:
@@ -107,7 +107,7 @@ def test_a_process_without_the_services_skips_the_other_types_of_their_topics() 
 
     decoder = create_decoder(handle, TypeRegistry([UserChanged, Order]))
     record = to_stored(encode(create_sample(GroupChanged)))
-    assert decoder.decode(record) is SkipReason.OTHER_TYPE
+    assert decoder.decode(record) == skip_other_type(GroupChanged.__event__.type)
     with pytest.raises(DecodeError, match="unknown type"):  # in a user's topic, it becomes a dead letter
         decoder.decode(replace(record, topic=Order.__event__.topic))
 

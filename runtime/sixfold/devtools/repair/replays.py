@@ -8,7 +8,7 @@ import math
 import random
 import sys
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, NoReturn, cast
+from typing import Any, cast
 
 from sixfold import encryption, errors, origin, tracebacks
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
@@ -19,21 +19,20 @@ from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.operations.tables.row_store import RowStore
+from sixfold.outcomes import DUPLICATE, ConflictError, DeletionError
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import rows, timers, window_store, windows
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.deduplication import Deduplicator
-from sixfold.state.ownership import Ownership
 from sixfold.telemetry.metrics import Counters
-from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry, settings
 from sixfold.worker.committer import Committer
 from sixfold.worker.executor import HandlerExecutor, WorkerSlot
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue
 from sixfold.worker.record_processor import RecordProcessor
-from sixfold.worker.run import Results
+from sixfold.worker.run import NO_RESULTS, Results
 
 _SETTINGS = dataclasses.replace(settings.DEFAULT, time_slice_s=math.inf, time_slice_records=settings.LONG_SLICE_RECORDS)
 
@@ -120,7 +119,6 @@ class PartitionReplay(RecordProcessor):
         self._store = store
         budget = window_store.WindowBudget(_SETTINGS.window_bytes_max)
         self._state = _State(number, store, batch_bytes_max=sys.maxsize, window_budget=budget)
-        self._state.ownership = Ownership(is_join=function.is_join)
         if function.skips_duplicates:
             topics = process.topology.list_lagging_topics(function)
             self._state.deduplicator = Deduplicator(number, store, function.dedupe_s, lagging_topics=topics)
@@ -225,7 +223,7 @@ class PartitionReplay(RecordProcessor):
         time_ms = replayer.get_time_ms(item.record)
         self._advance_to(time_ms)
         # The outputs of a duplicate's original may be older than the export.
-        is_duplicate = type(item.event) is SkipReason and self._find_duplicate(item) is not None
+        is_duplicate = item.event is DUPLICATE
         if self._calls is None and self._function.emits and not is_duplicate:
             self._causes.append((item.cause.id, item.cause.source_key) if item.cause else _identify(effects))
         for store in self._window_stores:
@@ -261,7 +259,11 @@ class PartitionReplay(RecordProcessor):
 
     async def _fail(
         self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, effects: Effects, error: BaseException
-    ) -> NoReturn:
+    ) -> bool:
+        if isinstance(error, ConflictError | DeletionError):  # no handler has seen it, also if it is no dead letter
+            self._end_run(slot, queue, None)
+            self._run.add(item.partition, item.record, NO_RESULTS)
+            return True
         if isinstance(error, _CodeError) or not isinstance(error, Exception):
             raise error
         raise _code_error(_format_position(item.record), error) from error
