@@ -9,14 +9,12 @@ from typing import Annotated, Any
 import msgspec
 import typer
 from rich.console import Group
-from rich.markup import escape
-from rich.text import Text
 
 from sixfold import user_code
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.aws_lambda.invoke import invoke_for_cli
 from sixfold.cli import base, completion, output, topics
-from sixfold.cli.command import Result, command
+from sixfold.cli.command import Markup, Result, command, styled
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import invoke as local_invoke
@@ -182,33 +180,30 @@ def _read(event: str) -> bytes:
 
 
 def _render(outcome: local_invoke.Invocation) -> Group:
-    parts: list[Text | str] = []
+    parts = []
     if outcome.position:
-        parts.append(f"[bold cyan]{escape(outcome.position)}[/bold cyan]")
+        parts.append(styled("[bold cyan]{}[/bold cyan]", outcome.position))
     if outcome.error is not None:
-        parts.append(f"[bold red]{escape(outcome.error.errorType)}[/bold red]: {escape(outcome.error.errorMessage)}")
-        parts.append(Text("\n".join(outcome.error.stackTrace), style="dim"))
-        parts.append(f"a worker would {outcome.verdict} it")
+        parts.append(styled("[bold red]{}[/bold red]: {}", outcome.error.errorType, outcome.error.errorMessage))
+        parts.append(styled("[dim]{}[/dim]", "\n".join(outcome.error.stackTrace)))
+        parts.append(styled("a worker would {} it", outcome.verdict))
     elif outcome.skipped:
-        parts.append("a worker would skip it because of its type or the filter")
+        parts.append(styled("a worker would skip it because of its type or the filter"))
     else:
-        parts.append(f"[bold]result[/bold] {escape(_to_json(outcome.result))}")
+        parts.append(styled("[bold]result[/bold] {}", _to_json(outcome.result)))
         word = "emitted" if outcome.emitted else "would emit"
-        parts += [
-            f"[bold]{word}[/bold] {escape(event['type'] or 'a record')} to {escape(event['topic'] + _format_key(event))}: {escape(_to_json(event['data']))}"
-            for event in outcome.outputs
-        ]
+        for event in outcome.outputs:
+            target = f"{event['type'] or 'a record'} to {event['topic']}{_format_key(event)}"
+            parts.append(styled("[bold]{}[/bold] {}: {}", word, target, _to_json(event["data"])))
         if outcome.reply is not None:
-            parts.append(
-                f"[bold]reply[/bold] {escape(outcome.reply['type'])}: {escape(_to_json(outcome.reply['data']))}"
-            )
+            parts.append(styled("[bold]reply[/bold] {}: {}", outcome.reply["type"], _to_json(outcome.reply["data"])))
         parts += [
-            f"[bold]row[/bold] {escape(table)} {escape(key)}: {escape(_to_json(value))}"
+            styled("[bold]row[/bold] {} {}: {}", table, key, _to_json(value))
             for table, rows in outcome.tables.items()
             for key, value in rows.items()
         ]
         parts += [_format_timer(timer) for timer in outcome.timers]
-    parts.append(f"[dim]{escape(outcome.function)} took {outcome.duration_ms:.1f} ms[/dim]")
+    parts.append(styled("[dim]{} took {} ms[/dim]", outcome.function, f"{outcome.duration_ms:.1f}"))
     return Group(*parts)
 
 
@@ -217,11 +212,11 @@ def _format_key(event: dict[str, Any]) -> str:
     return f" with the key {event['partitionkey']}" if "partitionkey" in event and not event["type"] else ""
 
 
-def _format_timer(timer: dict[str, Any]) -> str:
-    name = escape(timer["name"] or "(without a name)")
+def _format_timer(timer: dict[str, Any]) -> Markup:
+    name = timer["name"] or "(without a name)"
     if timer["at"] is None:
-        return f"[bold]timer[/bold] {name} cancelled"
-    return f"[bold]timer[/bold] {name} at {timer['at']}: {escape(timer['type'])} {escape(_to_json(timer['data']))}"
+        return styled("[bold]timer[/bold] {} cancelled", name)
+    return styled("[bold]timer[/bold] {} at {}: {} {}", name, timer["at"], timer["type"], _to_json(timer["data"]))
 
 
 def _to_json(value: object) -> str:

@@ -24,6 +24,7 @@ from rich.text import Text
 from sixfold import bus, times
 from sixfold.bus import binding
 from sixfold.errors import SixfoldError, UsageError
+from sixfold.telemetry.logs import escape_control as escape_control
 from sixfold_events import DecodeError, EventDefinitionError, avro, cloudevents, models, scalars
 from sixfold_events.errors import EventDataError
 from sixfold_events.json_dialects import Number
@@ -133,11 +134,6 @@ def _format_key(record: bus.Record, registry: TypeRegistry) -> str:
         if (data := decode_key(record, registry)) is not None:
             return data if isinstance(data, str) else msgspec.json.encode(data).decode()
     return (record.key or b"").decode(errors="backslashreplace")
-
-
-def escape_control(text: str) -> str:
-    """Escapes control characters, which a terminal would interpret."""
-    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
 
 
 def escape_markup(text: str) -> str:

@@ -9,6 +9,7 @@ errors of the standard library's logging (uvicorn, aiokafka) are included.
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import json
@@ -232,6 +233,23 @@ def _redact_value(name: str, value: Any, depth: int) -> Any:
     return value
 
 
+def escape_control(text: str) -> str:
+    """Escapes control characters, which a terminal would interpret."""
+    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
+
+
+def _escape_line(_logger: Any, _method: str, line: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    """A structlog processor after which no text of a record can control the terminal, or look like another line."""
+    return {escape_control(name): _escape_value(name, value) for name, value in line.items()}
+
+
+def _escape_value(name: str, value: Any) -> Any:
+    if name in ("event", "exception", "stack"):
+        return "\n  ".join(map(escape_control, str(value).split("\n")))
+    text = value if isinstance(value, str) else repr(value)
+    return value if text.isprintable() else collections.UserString(text)  # which the renderer prints with `repr`
+
+
 class BoundedFile:
     """A text file for appending, with a size limit. When it is full, it is renamed to `<name>.1` and a new file starts.
 
@@ -376,7 +394,8 @@ def to_terminal(*, level: int = logging.INFO, include_stdlib: bool = True) -> No
     renderer = structlog.dev.ConsoleRenderer(
         colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
     )
-    renderers = [structlog.processors.format_exc_info, redact, _as_json] if _is_json_format() else [redact, renderer]
+    renderers: list[Any] = [structlog.processors.format_exc_info, redact]
+    renderers += [_as_json] if _is_json_format() else [_escape_line, renderer]
     _configure(renderers, structlog.WriteLoggerFactory(_StandardError()), level)  # type: ignore[arg-type]
     if include_stdlib:
         _capture_stdlib()
@@ -440,7 +459,7 @@ def _forward_own_line(logger: Any, method: str, line: MutableMapping[str, Any]) 
     fields = _limit(logger, method, structlog.processors.add_log_level(logger, method, line))
     level = logging.getLevelNamesMapping()[fields.pop("level").upper()]
     exc_info = fields.pop("exc_info", method == "exception")
-    fields = redact(logger, method, fields)
+    fields = _escape_line(logger, method, redact(logger, method, fields))
     parts = [str(fields.pop("event", "")), *(f"{name}={value!r}" for name, value in fields.items())]
     logging.getLogger("sixfold").log(level, "%s", " ".join(parts), exc_info=exc_info or None)
     raise structlog.DropEvent

@@ -12,6 +12,31 @@ from tests.framework.cli.commands import ORDER, ORDERS, Sixfold, running
 
 from sixfold import bus
 
+ECHO = """
+import datetime
+from sixfold import Context, function
+
+@function(on="in", emits="out", tables={"rows": str}, timers=True, ordering="time")
+async def echo(value: dict, ctx: Context) -> dict:
+    ctx.log.info(f"got {ctx.key}", text=ctx.key, error=ValueError(ctx.key), exc_info=ValueError(ctx.key), **{ctx.key: 1})
+    ctx.log.info("two lines", text="one\\nforged")
+    if value:
+        raise ValueError(ctx.key)
+    ctx.table("rows", str).put(ctx.key, ctx.key)
+    ctx.schedule(datetime.timedelta(hours=1), {}, name=ctx.key)
+    return {"key": ctx.key}
+"""
+
+
+@pytest.mark.parametrize("data", ["{}", '{"fails": true}'])
+def test_a_record_controls_the_terminal_neither_in_the_outcome_nor_in_the_log(sixfold: Sixfold, data: str) -> None:
+    sixfold.rewrite(ECHO)
+    result = sixfold.run("invoke", f"{sixfold.app}:echo", "--data", data, "--key", "a\x1b[31m\x9bb\u202e")
+    for text in (result.stdout, result.stderr):
+        assert "\\u001b[31m" in text
+        assert text.replace("\n", "").isprintable()
+    assert "\nforged" not in result.stderr
+
 
 def test_invoke_shows_the_outcome_and_the_logs_and_stores_nothing(sixfold: Sixfold) -> None:
     logs = 'import structlog\n    structlog.get_logger().info("took it")\n    if order'
