@@ -57,7 +57,7 @@ def _unexpected(name: str) -> ErrorCode:
 
 
 _UNEXPECTED = "Sixfold does not expect this error; see the broker's log, and report it"
-_ACLS = "Add the ACLs that `sixfold generate acls` prints"
+_ACLS = "Add the ACLs that `sixfold generate acls` prints; `sixfold run --port` needs those with --run-port"
 _LOGIN = "Check the variables SIXFOLD_KAFKA_… against the broker's listener"
 _REPLICAS = "Fewer replicas are in sync than min.insync.replicas; start the missing brokers"
 _SIZE = "The broker rejected a record as too large; make it smaller, or raise its topic's max.message.bytes"
