@@ -5,8 +5,12 @@ from __future__ import annotations
 import contextlib
 import operator
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
+import lmdb
 import pytest
 from hypothesis import given, strategies
 from tests.support.examples import examples
@@ -52,14 +56,45 @@ def test_each_member_has_its_own_file_and_reuses_abandoned_ones(tmp_path: Path) 
         assert three.get_partition("topic", 0).get(b"k") == b"one"
 
 
-def test_a_full_file_reports_its_loss_and_keeps_rows_and_position_together(tmp_path: Path) -> None:
+def test_the_map_starts_small_and_grows_while_another_thread_reads(tmp_path: Path) -> None:
+    row = bytes(500_000)
+    with contextlib.closing(StateStore(tmp_path, "group.", CLOCK)) as state_store, ThreadPoolExecutor() as pool:
+        state_store.store("topic", 0, CHECKPOINT, {b"k": b"v"})
+        assert state_store.file.environment.info()["map_size"] == kafka_copies.MAP_BYTES_MIN
+        replica = state_store.get_partition("topic", 0)
+        done = threading.Event()
+        seen = pool.submit(lambda: {replica.get(b"k") for _ in iter(done.is_set, True)})
+        try:
+            for number in range(1, 80):  # a replica that gets its number in a transaction that is repeated
+                state_store.store("topic", number, CHECKPOINT, {b"%d" % number: row})
+        finally:
+            done.set()
+        assert (seen.result(), state_store.losses) == ({b"v"}, 0)
+    with contextlib.closing(StateStore(tmp_path, "group.", CLOCK)) as reopened:
+        reopened.drop("topic", 0)
+        reopened.store("topic", 80, CHECKPOINT, {b"80": row})
+        for number in range(1, 81):
+            assert read_rows(reopened, number) == [(b"%d" % number, row)]
+
+
+@pytest.mark.parametrize(("error", "cure"), [(lmdb.DiskError, "free space"), (lmdb.MemoryError, "ulimit -v")])
+def test_a_full_file_reports_its_loss_and_keeps_rows_and_position_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[Exception], cure: str
+) -> None:
+    def open_small(path: str, *, map_size: int, **options: Any) -> Any:
+        if map_size > 256 * 1024:
+            raise error("no room")
+        return lmdb.Environment(path, map_size=map_size, **options)
+
+    monkeypatch.setattr(kafka_copies, "MAP_BYTES_MIN", 128 * 1024)
+    monkeypatch.setattr(lmdb, "open", open_small)
     clock = ManualClock(0)
-    with contextlib.closing(StateStore(tmp_path, "group.", clock, bytes_max=256 * 1024)) as state_store:
+    with contextlib.closing(StateStore(tmp_path, "group.", clock)) as state_store:
         clock.advance(FLUSH_INTERVAL_S)
         state_store.store("topic", 0, CHECKPOINT, {b"k": b"written"})
         state_store.store("topic", 0, Checkpoint(b"id", 8, 1), {b"k": b"recent"})
         clock.advance(FLUSH_INTERVAL_S)
-        with pytest.raises(BusUnavailableError, match="If the disk is full, free space"):
+        with pytest.raises(BusUnavailableError, match=cure):
             state_store.store("topic", 1, CHECKPOINT, {b"%d" % number: bytes(1000) for number in range(1000)})
         assert (state_store.losses, read_rows(state_store), state_store.find("topic", 0)) == (
             1,

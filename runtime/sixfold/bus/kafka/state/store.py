@@ -17,9 +17,9 @@ import struct
 import threading
 import uuid
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import lmdb
 import msgspec
@@ -29,6 +29,8 @@ from sixfold import platform
 from sixfold.bus.base import BusUnavailableError, TopicPartition
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.state_file import StateFile
+
+T = TypeVar("T")
 
 # Rows of many replicas in one LMDB database, sorted by key.
 # LMDB's keys have at most 511 bytes. Longer keys with a common prefix share one entry, stored at this prefix, which
@@ -177,6 +179,8 @@ def _unpack_entry(entry: bytes) -> dict[bytes, bytes]:
 _FORMAT = "4"
 CHECKSUM_BYTES_MAX = 1 << 30
 """Larger files have no checksum as a whole, because reading them would delay a stop and a start by over a second."""
+MAP_BYTES_MIN = 16 * 1024 * 1024
+"""LMDB reserves addresses for the whole map at once, and a process may have few. So it starts small, and doubles."""
 
 
 class _FileState(msgspec.Struct, frozen=True):
@@ -210,7 +214,7 @@ def _write_state(path: Path, state: _FileState) -> None:
 class LmdbFile:
     """The LMDB file in which one group member keeps local replicas of state tables. It is locked while it is open."""
 
-    def __init__(self, path: Path, lock: FileLock, written_by: str, number_bytes: int, bytes_max: int) -> None:
+    def __init__(self, path: Path, lock: FileLock, written_by: str, number_bytes: int) -> None:
         """Opens the LMDB file at `path`. Raises lmdb.Error if the file is invalid.
 
         The method `close` will release `lock`.
@@ -218,18 +222,24 @@ class LmdbFile:
         self._path = path
         self._lock = lock
         self._written_by = written_by
+        self._number_bytes = number_bytes
+        self._open(MAP_BYTES_MIN, checks_size=True)
+
+    def _open(self, map_bytes: int, *, checks_size: bool = False) -> None:
+        """The map of a file that is larger than `map_bytes` gets the size of its content."""
+        path = self._path
         # `meminit` prevents that reused memory is written to disk. Read-ahead stays enabled, because many rows are
         # neighbours, and after a start they are read from disk.
         self.environment = lmdb.open(
-            str(path), map_size=bytes_max, subdir=False, lock=False, sync=False, metasync=False, max_dbs=4, mode=0o600
+            str(path), map_size=map_bytes, subdir=False, lock=False, sync=False, metasync=False, max_dbs=4, mode=0o600
         )
         try:
             info = self.environment.info()
-            if (info["last_pgno"] + 1) * self.environment.stat()["psize"] > path.stat().st_size:
+            if checks_size and (info["last_pgno"] + 1) * self.environment.stat()["psize"] > path.stat().st_size:
                 raise lmdb.CorruptedError("the file is truncated")  # reading beyond the end would kill the process
             self.checkpoints = self.environment.open_db(b"copies")
             self.dropped = self.environment.open_db(b"dropped")
-            self.rows = ReplicaRows(self.environment.open_db(b"rows"), number_bytes)
+            self.rows = ReplicaRows(self.environment.open_db(b"rows"), self._number_bytes)
         except BaseException:
             self.environment.close()
             raise
@@ -255,6 +265,16 @@ class LmdbFile:
         self.transaction.abort()
         self._begin()
 
+    def grow(self) -> None:
+        """Doubles the map, and discards all changes since the last commit. Raises lmdb.Error."""
+        map_bytes = self.environment.info()["map_size"]
+        self.environment.close()  # `set_mapsize` would leave no map at all if it failed
+        try:
+            self._open(2 * map_bytes)
+        except lmdb.Error:
+            self._open(map_bytes)
+            raise
+
     def close(self) -> None:
         """Closes the file and releases the lock."""
         self.transaction.abort()
@@ -264,7 +284,7 @@ class LmdbFile:
         self._lock.release()
 
 
-def try_open(path: Path, number_bytes: int, bytes_max: int) -> LmdbFile | None:
+def try_open(path: Path, number_bytes: int) -> LmdbFile | None:
     """Locks and opens the LMDB file at `path`. Returns None if another group member has locked it.
 
     The file is emptied if it is damaged, or from before the last reboot. It holds local replicas of tables: each row's key starts
@@ -288,10 +308,10 @@ def try_open(path: Path, number_bytes: int, bytes_max: int) -> LmdbFile | None:
             path.unlink(missing_ok=True)
         _write_state(path, _FileState(written_by))
         try:
-            return LmdbFile(path, lock, written_by, number_bytes, bytes_max)
+            return LmdbFile(path, lock, written_by, number_bytes)
         except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError):
             path.unlink()
-            return LmdbFile(path, lock, written_by, number_bytes, bytes_max)
+            return LmdbFile(path, lock, written_by, number_bytes)
     except BaseException:
         lock.release()
         raise
@@ -299,8 +319,6 @@ def try_open(path: Path, number_bytes: int, bytes_max: int) -> LmdbFile | None:
 
 DIRECTORY = "tables"
 """Directory in the data directory."""
-BYTES_MAX = 1 << 40
-"""Maximum size of a file. It reserves address space, not disk space or memory."""
 FLUSH_INTERVAL_S = 1.0
 """Buffered rows are written this long after the last write."""
 BUFFERED_ROWS_MAX = 4_096
@@ -371,12 +389,11 @@ class StateStore:
     `PartitionStore.get`.
     """
 
-    def __init__(self, data_dir: Path, group_prefix: str, clock: clocks.Clock, *, bytes_max: int = BYTES_MAX) -> None:
+    def __init__(self, data_dir: Path, group_prefix: str, clock: clocks.Clock) -> None:
         self._clock = clock
         self.directory = data_dir / DIRECTORY
         self._prefix = group_prefix
         self._path = self.directory
-        self._bytes_max = bytes_max
         self._partitions: dict[tuple[str, int], PartitionStore] = {}
         self._buffered_rows = self._buffered_bytes = 0
         self._written_s = -math.inf
@@ -413,18 +430,23 @@ class StateStore:
         """Returns the changelog partitions that have a replica. It opens no file, so the result is empty before that."""
         if "file" not in vars(self):
             return []
-        with self._open_write_transaction() as file, file.transaction.cursor(db=file.checkpoints) as cursor:
+        self._write()
+        with self._translate_errors(), self.file.transaction.cursor(db=self.file.checkpoints) as cursor:
             pairs = [key.decode().split("\0") for key in cursor.iternext(values=False) if key != _LAST]
         return [TopicPartition(topic, int(number)) for topic, number in pairs]
 
     def drop(self, topic: str, partition: int) -> None:
         """Discards the local replica of a partition. The method `sweep` deletes its rows later."""
-        with self._open_write_transaction() as file:
+
+        def mark_dropped(file: LmdbFile) -> None:
             replica = self.get_partition(topic, partition)
             if replica.number is not None:
                 file.transaction.put(replica.number, b"", db=file.dropped)
                 file.transaction.delete(_encode_partition_key(topic, partition), db=file.checkpoints)
-                replica.number = None
+
+        with self.lock:
+            self._transact(mark_dropped)
+            self.get_partition(topic, partition).number = None
 
     def store(self, topic: str, partition: int, checkpoint: Checkpoint, rows: Mapping[bytes, bytes | None]) -> None:
         """Writes `rows` to the local replica of a changelog partition. The value None deletes a row.
@@ -471,35 +493,38 @@ class StateStore:
 
     def sweep(self, count: int) -> bool:
         """Deletes about `count` rows of local table replicas that were discarded. Returns whether more may be left."""
-        with self._open_write_transaction() as file, file.transaction.cursor(db=file.dropped) as dropped:
-            if not dropped.first():
-                return False
-            number = dropped.key()
-            if not file.rows.delete(file.transaction, number, count):
-                dropped.delete()
-        return True
+
+        def delete_rows(file: LmdbFile) -> bool:
+            with file.transaction.cursor(db=file.dropped) as dropped:
+                if not dropped.first():
+                    return False
+                if not file.rows.delete(file.transaction, dropped.key(), count):
+                    dropped.delete()
+            return True
+
+        return self._transact(delete_rows)
 
     def _write(self) -> None:
         """Writes buffered changes to the file."""
         if any(replica.checkpoint is not None for replica in self._partitions.values()):
-            with self._open_write_transaction():
-                pass
+            self._transact(lambda _: None)
 
-    @contextlib.contextmanager
-    def _open_write_transaction(self) -> Iterator[LmdbFile]:
-        """Writes the buffered changes and runs the `with` block, in one LMDB transaction.
+    def _transact(self, change: Callable[[LmdbFile], T]) -> T:
+        """Writes the buffered changes and calls `change`, in one LMDB transaction. Repeats that if the map is full.
 
-        If the transaction fails, the buffered changes are lost.
+        If the transaction fails, the buffered changes are lost. Other threads cannot read while the map is replaced.
         """
         with self._translate_errors():
             file = self.file
+            unnumbered = [replica for replica in self._partitions.values() if replica.number is None]
             try:
-                for (topic, partition), replica in self._partitions.items():
-                    if replica.checkpoint is not None:
-                        self._put(file, topic, partition, replica, replica.checkpoint)
-                yield file
-                file.commit()
-                self._written_s = self._clock.monotonic()
+                while True:
+                    try:
+                        return self._commit(file, change)
+                    except lmdb.MapFullError:
+                        for replica in unnumbered:
+                            replica.number = None
+                        file.grow()
             except BaseException:
                 self.losses += 1
                 for replica in self._partitions.values():
@@ -511,6 +536,15 @@ class StateStore:
                 self._buffered_rows = self._buffered_bytes = 0
                 for replica in self._partitions.values():
                     replica.clear_buffer()
+
+    def _commit(self, file: LmdbFile, change: Callable[[LmdbFile], T]) -> T:
+        for (topic, partition), replica in self._partitions.items():
+            if replica.checkpoint is not None:
+                self._put(file, topic, partition, replica, replica.checkpoint)
+        result = change(file)
+        file.commit()
+        self._written_s = self._clock.monotonic()
+        return result
 
     def _put(self, file: LmdbFile, topic: str, partition: int, replica: PartitionStore, checkpoint: Checkpoint) -> None:
         transaction = file.transaction
@@ -540,7 +574,7 @@ class StateStore:
         try:
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             number = 0
-            while (file := try_open(self._build_path(number), _NUMBER.size, self._bytes_max)) is None:
+            while (file := try_open(self._build_path(number), _NUMBER.size)) is None:
                 number += 1
         except OSError as error:
             raise BusUnavailableError(
@@ -562,10 +596,16 @@ class StateStore:
 
     def unavailable_error(self, error: lmdb.Error) -> BusUnavailableError:
         """Converts an error of LMDB to a bus error."""
-        return BusUnavailableError(
-            f"cannot use the table replica {self._path}: {error}. If the disk is full, free space. Otherwise "
-            "stop the process and delete the file; the tables are restored from the cluster"
+        cure = (
+            "If the disk is full, free space. Otherwise stop the process and delete the file; the tables are restored "
+            "from the cluster"
         )
+        if isinstance(error, lmdb.MemoryError):
+            cure = (
+                "The process needs address space for up to twice the size of the file; raise its limit (`ulimit -v`, "
+                "LimitAS= of systemd), or spread the partitions over more processes"
+            )
+        return BusUnavailableError(f"cannot use the table replica {self._path}: {error}. {cure}")
 
 
 def _encode_partition_key(topic: str, partition: int) -> bytes:
