@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from sixfold import errors
-from sixfold.bus.base import NewRecord, Record
+from sixfold.bus.base import UNREAD_HEADER, NewRecord, Record
 from sixfold.concurrency.backoff import Backoff
 from sixfold.declaration.functions import AnyFunction, Breaker, Retry
 from sixfold.state import timers
@@ -102,6 +102,7 @@ def parse_retry_record(record: Record) -> RetriedRecord:
                 value=record.value,
                 headers=headers,
                 origin=record.origin,
+                defect=(dict(headers).get(UNREAD_HEADER) or b"").decode(errors="replace"),
             ),
             int(details["attempt"]),
             int(details.get("redrives", "0")),

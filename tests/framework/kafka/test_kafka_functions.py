@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import time
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import confluent_kafka
 import pytest
-from aiokafka import AIOKafkaProducer, codec
+from aiokafka import AIOKafkaProducer
 from aiokafka.admin import NewTopic
 from structlog.testing import capture_logs
 from tests.framework.cli.commands import Sixfold
@@ -20,15 +22,17 @@ from tests.support import brokers, buses, lambda_handlers, naming
 from tests.support.handler_messages import FILE, read_messages
 from tests.support.waiting import CLOCK, eventually
 
-from sixfold import Context, Event, Publisher, TableSpec, function
+from sixfold import Batch, Context, Event, Publisher, TableSpec, function
 from sixfold.aws_lambda import lambda_function
-from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec
+from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec, reader
+from sixfold.bus.packed_headers import PackedHeaders
 from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.testing import Harness
 from sixfold.worker import runner
+from sixfold.worker.dead_letters import DeadLetters, parse_dead_letter
 from sixfold_events.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
@@ -296,27 +300,56 @@ async def test_a_lambda_handler_learns_the_brokers_and_that_they_stamp_a_topic(
     assert record["timestamp"] > 7
 
 
-async def test_a_codec_that_is_missing_is_named_and_not_taken_for_the_network(
-    kafka: Bus, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("kind", ["plain", "batch", "typed"])
+async def test_a_record_that_cannot_be_read_is_a_dead_letter_and_a_huge_batch_is_handled(
+    kafka: Bus, tmp_path: Path, names: naming.Names, kind: str
 ) -> None:
     handled: list[int] = []
-    bootstrap = kafka.url.removeprefix("kafka://")
-    record = order(1, partition=0)
-    async with AIOKafkaProducer(bootstrap_servers=bootstrap, compression_type="snappy") as producer:
-        await producer.send_and_wait(ORDERS, record.value, headers=list(record.headers))
+    options: dict[str, Any] = {"name": names("unpack"), "start": "earliest"}
 
-    def reasons() -> list[str]:
-        return [log["reason"] for log in logs if log.get("action") in ("restart", "fetch.waiting")]
+    async def take_plain(value: dict[str, Any]) -> None:
+        handled.append(value["number"])
 
-    with capture_logs() as logs, monkeypatch.context() as changed:
-        changed.setattr(codec, "has_snappy", lambda: False)
-        async with running(kafka, tmp_path, recording_function("unpack", handled)):
-            await eventually(reasons, "the log says why nothing is handled")
-            assert "snappy" in reasons()[0]
-            assert "pip install cramjam" in reasons()[0]
-            assert "did not respond" not in reasons()[0]
-            changed.undo()
-            await eventually(lambda: handled == [1], "the record is handled", 60)
+    async def take_batch(values: list[Order]) -> None:
+        handled.extend(value.number for value in values)
+
+    async def take_typed(value: Order) -> None:
+        handled.append(value.number)
+
+    unpack = {
+        "plain": function(on=ORDERS, **options)(take_plain),
+        "batch": function(on=Order, batch=Batch(), **options)(take_batch),
+        "typed": function(on=Order, **options)(take_typed),
+    }[kind]
+    latin_header = PackedHeaders(1, b"\x0agr\xf6\xdfe\x021", 6)  # no client's interface takes it
+    await kafka.publish([NewRecord(ORDERS, b'{"number": 0}', b"c", latin_header, partition=0)])
+    sizes = [0, *[900_000] * 20, 70_000_000, 0]
+    settings = {"compression.type": "zstd", "batch.size": 10**8, "message.max.bytes": 10**8, "linger.ms": 60_000}
+    producer = confluent_kafka.Producer({"bootstrap.servers": kafka.url.removeprefix("kafka://"), **settings})
+    for number, size in enumerate(sizes, 1):
+        value = b'{"number": %d%b}' % (number, b" " * size)
+        producer.produce(ORDERS, value, b"c", 0)
+    assert await asyncio.to_thread(producer.flush, 60) == 0
+
+    async def read_letters(count: int) -> list[tuple[int, str]]:
+        records = reader.read_range(kafka, TopicPartition(unpack.dead_letter_topic, 0), 0, count)
+        return [(letter.offset, letter.error_message) async for r in records if (letter := parse_dead_letter(r))]
+
+    async with running(kafka, tmp_path, unpack) as (run,):
+        await eventually(lambda: 23 in handled, "the last record is handled", 60)
+        assert handled == [*range(1, 22), 23]
+        (first, name_error), (second, size_error) = await read_letters(2)
+        assert (first, second) == (0, 22)
+        assert "expected header names in UTF-8" in name_error
+        assert f"only at {ORDERS}:0:22" in size_error
+        async with DeadLetters(kafka, unpack) as letters:
+            await letters.redrive(None, out_of_order=True)
+        await eventually(lambda: 0 in handled, "the record is handled with a valid header name", 60)
+        assert (await read_letters(3))[-1] == (22, size_error)
+        assert run.counters.restarts == 0
+    command = ("--bus", kafka.url, "tail", ORDERS, "--json", "--key", "c")
+    output = await asyncio.to_thread(Sixfold(tmp_path / "data").run_ok, *command)
+    assert [json.loads(line)["offset"] for line in output.splitlines()] == list(range(24))
 
 
 class SeatBooked(Event, key="flight"):

@@ -18,6 +18,7 @@ from sixfold.bus.kafka import admin, leader_epochs, offsets, positions
 from sixfold.bus.kafka.client import (
     aiokafka_internals,
     api_versions,
+    batch_reader,
     connection,
     error_codes,
     raw_connection,
@@ -216,11 +217,13 @@ class Inbox:
             )
             if response.error == raw_protocol.NO_ERROR:
                 self._epochs.unconfirmed.clear()
-                records, self._offset = raw_protocol.decode_records(response.records, self._partition, self._offset)
+                fetched = batch_reader.FetchedRecords(self._partition, response.records, self._offset)
+                records = list(fetched)
+                self._offset = fetched.next_fetch_offset
                 if records:
                     self._record_bytes = len(response.records) / len(records)
                 return records
-        except (OSError, raw_protocol.ProtocolError):
+        except (OSError, raw_protocol.ProtocolError, batch_reader.DamagedBatchError):
             leader.close()
             return None
         await self._handle_error_code(response.error)

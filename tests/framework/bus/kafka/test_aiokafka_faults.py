@@ -34,7 +34,7 @@ T = TypeVar("T")
 ORDERS = TopicPartition("orders", 0)
 ALL_VERSIONS = dict.fromkeys(range(100), (0, 99))
 EXTENSIONS = set(
-    """Batch FetchInterrupter FetchedRecords _FetchResults _is_aborted _take_undecoded
+    """Batch FetchInterrupter _FetchResults _take_undecoded
     check_assignments check_produce_requests copy_fetch create_batch
     create_smallest_fetch defer_decoding fetch_high_watermarks mark_closed set_brokers set_fetch_bytes_max
     set_fetch_limits set_leader_timeout set_session_timeout take_over_request_timeout watch_coordinator_errors

@@ -95,8 +95,8 @@ async def test_every_private_member_that_the_adapter_uses_exists(
         (consumer._fetcher, "_fetch_task _isolation_level _records _set_error _update_preferred_read_replica"),
         (consumer._fetcher, "_get_actions_per_node _in_flight _notify _select_read_replica _wait_consume_future"),
         (TopicPartitionState(None), "_position"),
-        (result, "_assignment _backoff _partition_records _topic_partition"),
-        (records, "_aborted_producers _consume_aborted_up_to _contains_abort_marker _records"),
+        (result, "_assignment _partition_records _topic_partition"),
+        (records, "_aborted_transactions _records"),
     ]
     members = [(owner, name) for owner, names in members_by_owner for name in names.split()]
     assert [f"{type(owner).__name__}.{name}" for owner, name in members if not hasattr(owner, name)] == []

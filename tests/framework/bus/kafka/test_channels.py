@@ -159,6 +159,7 @@ class Batches:
     """Three records, the last of which cannot be decoded."""
 
     next_fetch_offset = 10
+    inflated_bytes = 0
 
     def __iter__(self) -> Iterator[Record]:
         for offset in (10, 11):

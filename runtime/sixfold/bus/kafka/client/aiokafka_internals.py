@@ -28,7 +28,7 @@ from aiokafka import errors as kafka
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import ConnectionGroup
 from aiokafka.conn import AIOKafkaConnection
-from aiokafka.consumer.fetcher import READ_COMMITTED, READ_UNCOMMITTED, FetchError, FetchResult, PartitionRecords
+from aiokafka.consumer.fetcher import READ_COMMITTED, READ_UNCOMMITTED, FetchError, FetchResult
 from aiokafka.producer.message_accumulator import BatchBuilder, MessageBatch
 from aiokafka.producer.transaction_manager import NO_PRODUCER_EPOCH, NO_PRODUCER_ID, PidAndEpoch
 from aiokafka.protocol.admin import SaslAuthenticateRequest
@@ -41,8 +41,9 @@ from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.protocol.transaction import AddOffsetsToTxnRequest, AddPartitionsToTxnRequest
 from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 
-from sixfold.bus.base import BusRejectedError, NewRecord, Record
+from sixfold.bus.base import BusRejectedError, NewRecord
 from sixfold.bus.kafka.client import error_codes
+from sixfold.bus.kafka.client.batch_reader import FetchedRecords
 from sixfold.bus.kafka.client.patches import PatchList
 from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.packed_headers import PackedHeaders
@@ -60,6 +61,7 @@ another broker for metadata. Without the delay, these requests slow down the ele
 CLIENT_SEND_PATCHES = PatchList(
     "send",
     (
+        "batch_data",  # sees the response that aiokafka gets
         "long_polling",  # may send a fetch several times, or not at all
         "fetch_scheduler",  # sees each fetch that is sent
         "leader_epochs",  # a fetch that has waited names the current epochs
@@ -68,7 +70,7 @@ CLIENT_SEND_PATCHES = PatchList(
         "newer_errors",  # sees each response as the broker has sent it
     ),
 )
-"""Of a network client. The first three belong to consumers, and the next two to producers."""
+"""Of a network client. The first four belong to consumers, and the next two to producers."""
 CONNECTION_SEND_PATCHES = PatchList("send", ("pacing", "guard"))
 METADATA_UPDATE_PATCHES = PatchList("_metadata_update", ("own_topics", "reachability"))
 COORDINATOR_SEND_PATCHES = PatchList("_send_req", ("assignment_check", "member_id", "offset_errors"))
@@ -1108,76 +1110,41 @@ def defer_decoding(consumer: AIOKafkaConsumer) -> None:
 
     aiokafka would decode all records of a response at once, and pass each through three Python functions.
     """
-    consumer._fetcher._records = _FetchResults()
+    results = consumer._fetcher._records = _FetchResults()
+
+    async def send_and_keep(send: Send, node_id: int, request: Request, **options: Any) -> Any:
+        response = await send(node_id, request, **options)
+        if isinstance(request, FetchRequest):
+            results.data = {(topic, entry[0]): entry[-1] for topic, entries in response.topics for entry in entries}
+        return response
+
+    CLIENT_SEND_PATCHES.add(consumer._client, "batch_data", send_and_keep)
 
 
 class _FetchResults(OrderedDict[TopicPartition, FetchResult | FetchError]):
     """Replaces the dictionary in which the fetcher keeps responses until they are read, and patches each response."""
 
+    data: dict[tuple[str, int], bytes]
+    """The batches of the last response, which aiokafka's objects do not reveal. It adds them without a wait."""
+
     def __setitem__(self, partition: TopicPartition, result: FetchResult | FetchError) -> None:
         if isinstance(result, FetchResult):
-            records = result._partition_records
-            batches = deque[Any]()
-            try:
-                while records._records.has_next():
-                    batches.append(records._records.next_batch())
-            except kafka.CorruptRecordException as error:
-                result = FetchError(error=error, backoff=result._backoff)
-            else:
-                records._records = None  # `records` is in a reference cycle, which would keep the response in memory
-                result.getall = functools.partial(_take_undecoded, result, batches)
+            source = result._partition_records
+            source._records = None  # `source` is in a reference cycle, which would keep the response in memory
+            data = self.data.pop(partition)
+            records = FetchedRecords(partition, data, source.next_fetch_offset, source._aborted_transactions)
+            result.getall = functools.partial(_take_undecoded, result, records)
         super().__setitem__(partition, result)
 
 
-def _take_undecoded(result: FetchResult, batches: deque[Any], records_max: int | None = None) -> list[FetchedRecords]:
+def _take_undecoded(
+    result: FetchResult, records: FetchedRecords, records_max: int | None = None
+) -> list[FetchedRecords]:
     """Returns all records of a response as one list item, and advances the position. Replaces `FetchResult.getall`."""
     del result.getall  # this reference cycle would keep the batches in memory
     partition = result._topic_partition
-    source = result._partition_records
     if not result.check_assignment(partition):
         return []
     result._partition_records = None
-    result._assignment.state_value(partition).consumed_to(batches[-1].next_offset)
-    return [FetchedRecords(partition, source, batches)]
-
-
-_LOG_APPEND_TIME = 1
-"""Kafka's flag in a batch's attributes."""
-
-
-class FetchedRecords:
-    """The committed records of one partition in a response, decoded on demand. A new loop continues the last one."""
-
-    def __init__(self, partition: TopicPartition, source: PartitionRecords, batches: deque[Any]) -> None:
-        self.next_fetch_offset: int = source.next_fetch_offset
-        """The offset after the last record that was returned or skipped."""
-        self.records = self.decode(partition, source, batches)
-
-    def __iter__(self) -> Iterator[Record]:
-        return self.records
-
-    def decode(self, partition: TopicPartition, source: PartitionRecords, batches: deque[Any]) -> Iterator[Record]:
-        topic, number = partition
-        while batches:
-            batch = batches.popleft()
-            if not batch.validate_crc():
-                raise kafka.CorruptRecordException(f"Invalid CRC - {partition}")
-            is_skipped = _is_aborted(source, batch) or batch.is_control_batch
-            for raw in () if is_skipped else batch:
-                offset = raw.offset
-                if offset >= self.next_fetch_offset:
-                    has_append_time = raw.timestamp_type == _LOG_APPEND_TIME
-                    headers = tuple(raw.headers)
-                    self.next_fetch_offset = offset + 1
-                    yield Record(topic, number, offset, raw.timestamp, raw.key, raw.value, headers, has_append_time)
-            self.next_fetch_offset = batch.next_offset  # compaction may have removed its last records
-
-
-def _is_aborted(source: PartitionRecords, batch: Any) -> bool:
-    """Follows the aborted transactions that the response lists. Call it for each batch, in their order."""
-    if batch.producer_id is None:  # a format from before transactions
-        return False
-    source._consume_aborted_up_to(batch.base_offset)
-    if batch.is_control_batch and source._contains_abort_marker(batch):
-        source._aborted_producers.discard(batch.producer_id)
-    return bool(batch.is_transactional and batch.producer_id in source._aborted_producers)
+    result._assignment.state_value(partition).consumed_to(records.end_offset)
+    return [records]

@@ -232,11 +232,6 @@ def to_bus_error(bootstrap: str, operation: str, error: BaseException) -> BusErr
         return BusRejectedError(
             f"Kafka at {bootstrap} rejected the request while {operation}: {error}. Retries do not help"
         )
-    if isinstance(error, kafka.UnsupportedCodecError):
-        return BusError(
-            f"while {operation}: the compression of a record is not supported here ({error}). Install cramjam "
-            "(`pip install cramjam`), then restart"
-        )
     return BusError(f"the Kafka client failed while {operation}: {error!r}. Sixfold does not expect this; report it")
 
 

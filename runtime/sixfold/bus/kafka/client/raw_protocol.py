@@ -13,9 +13,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
-from aiokafka.record.memory_records import MemoryRecords
 
-from sixfold.bus.base import NewRecord, Record, TopicPartition
+from sixfold.bus.base import NewRecord, TopicPartition
 
 PRODUCE = 0
 PRODUCE_VERSION = 7
@@ -129,28 +128,3 @@ def decode_fetch_response(response: bytes) -> FetchResponse:
     except struct.error as problem:
         raise ProtocolError(f"invalid Fetch response of {len(response)} bytes: {problem}") from problem
     return FetchResponse(error, response[position + 4 : position + 4 + size] if size > 0 else b"")
-
-
-def decode_records(data: bytes, partition: TopicPartition, offset: int) -> tuple[list[Record], int]:
-    """Decodes the Kafka record batches in `data`, which come from `partition`.
-
-    Returns the records from `offset` on, and the next offset to read. Raises ProtocolError if a batch is damaged.
-    """
-    topic, index = partition
-    records: list[Record] = []
-    batches = MemoryRecords(data)
-    while batches.has_next():
-        batch = batches.next_batch()
-        assert batch is not None
-        if not batch.validate_crc():
-            raise ProtocolError(f"{topic}:{index}: wrong checksum of a batch after offset {offset}")
-        if not batch.is_control_batch:
-            records.extend(
-                Record(
-                    topic, index, record.offset, record.timestamp or 0, record.key, record.value, tuple(record.headers)
-                )
-                for record in batch
-                if record.offset >= offset
-            )
-        offset = max(offset, batch.next_offset)
-    return records, offset

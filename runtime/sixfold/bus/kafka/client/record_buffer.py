@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Record, TopicPartition
-from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client import batch_reader
 
 
 class FetchedBatches(NamedTuple):
@@ -16,7 +16,7 @@ class FetchedBatches(NamedTuple):
 
     partition: TopicPartition
     records: Any
-    """See `aiokafka_internals.FetchedRecords`."""
+    """See `batch_reader.FetchedRecords`."""
     assignment: Collection[TopicPartition]
     """The consumer's partitions when the response was read. The same object until the assignment changes."""
 
@@ -106,29 +106,31 @@ class RecordBuffer:
         """
         await self._seek(batches.partition, batches.records.next_fetch_offset)
         self._decode_failure = None
-        with connection.translate_errors(
-            self._bootstrap, f"reading {batches.partition.topic}:{batches.partition.partition}"
-        ):
-            raise error
+        raise error
 
     def _take(self, records_max: int) -> dict[TopicPartition, list[Record]]:
         records_by_partition: dict[TopicPartition, list[Record]] = {}
         room_bytes = DECODED_BYTES_MAX
+        inflation_room_bytes = batch_reader.INFLATED_BYTES_MAX  # also keys and headers can be large
         for batches in list(self._fetched):
             if batches.partition in self._paused:
                 continue
             records: list[Record] = []
+            source = batches.records
+            inflated_bytes_max = source.inflated_bytes + inflation_room_bytes
             try:
-                for record in itertools.islice(batches.records, records_max):
+                for record in itertools.islice(source, records_max):
                     records.append(record)
                     room_bytes -= len(record.value or b"")
-                    if room_bytes <= 0:
+                    if room_bytes <= 0 or source.inflated_bytes >= inflated_bytes_max:
+                        room_bytes = 0
                         break
             except Exception as error:
                 self._fetched.remove(batches)
                 self._decode_failure = (batches, error)
                 return {**records_by_partition, batches.partition: records} if records else records_by_partition
             records_max -= len(records)
+            inflation_room_bytes = inflated_bytes_max - source.inflated_bytes
             if records:
                 records_by_partition[batches.partition] = records_by_partition.get(batches.partition, []) + records
             if not records_max or room_bytes <= 0:

@@ -17,20 +17,19 @@ import collections
 import dataclasses
 import functools
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from aiokafka import errors as kafka
-from aiokafka.consumer.fetcher import READ_COMMITTED, PartitionRecords
+from aiokafka.consumer.fetcher import READ_COMMITTED
 from aiokafka.protocol.fetch import FetchRequest
-from aiokafka.record.memory_records import MemoryRecords
 
 from sixfold.bus import changelog_topics, changes
 from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec, UnsupportedBrokerError
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin, offsets, topic_config
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import aiokafka_internals, connection, error_codes, topic_versions
+from sixfold.bus.kafka.client import aiokafka_internals, batch_reader, connection, error_codes, topic_versions
 
 SETTINGS_REFRESH_S = 30.0
 """Interval at which the settings and first offsets of topics are read. These are the most expensive requests."""
@@ -307,24 +306,17 @@ class KafkaExporter:
     def _add_records(
         self, partition: TopicPartition, read: _ReadRange, end: int, data: bytes, aborted: list[tuple[int, int]]
     ) -> None:
-        records = PartitionRecords(partition, MemoryRecords(data), aborted, read.next, None, None, True, READ_COMMITTED)
-        for record in _iter_checked(records, partition, self._context.bootstrap):
+        records = batch_reader.FetchedRecords(partition, data, read.next, aborted)
+        for record in records:
             if record.offset >= end:
                 break
             headers = list(record.headers)
-            read.entries.append((record.offset, (record.key, record.value, record.timestamp, headers)))
+            read.entries.append((record.offset, (record.key, record.value, record.timestamp_ms, headers)))
             self._remaining_bytes -= len(record.key or b"") + len(record.value or b"") + _RECORD_OVERHEAD_BYTES
             self._remaining_bytes -= sum(len(value or b"") for _, value in headers)
+            if self._remaining_bytes < -batch_reader.INFLATED_BYTES_MAX:  # the next page continues in this batch
+                break
         read.next = min(records.next_fetch_offset, end)
-
-
-def _iter_checked(records: Any, partition: TopicPartition, bootstrap: str) -> Iterator[Any]:
-    operation = f"reading {partition.topic}:{partition.partition}"
-    try:
-        with connection.translate_errors(bootstrap, operation):
-            yield from records
-    except ValueError as error:
-        raise BusError(f"while {operation}: invalid record at offset {records.next_fetch_offset}: {error}") from error
 
 
 def _get_writer_key(log: TopicPartition) -> tuple[str, int]:
