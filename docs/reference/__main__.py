@@ -251,8 +251,10 @@ def metric_names() -> str:
             "The gateway serves these at `/metrics`. See [monitoring](../operations/monitoring.md).",
             table(("metric", "type", "description"), rows),
             "## Skipped records",
-            "`sixfold_function_skipped_total` counts the records that were left out, by `reason`. For `other_type`, "
-            "the label `type` has the name of the type.",
+            (
+                "`sixfold_function_skipped_total` counts the records that were left out, by `reason`. For `other_type`, "
+                "the label `type` has the name of the type."
+            ),
             table(("reason", "description"), ((f"`{name}`", text) for name, text in texts.items())),
         )
     )

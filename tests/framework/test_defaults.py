@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 import structlog.testing
+from tests.support.letters import expect_dead_letter
 
 from sixfold import (
     ALL,
@@ -95,8 +96,7 @@ async def test_the_key_none_does_not_split_the_row_of_a_real_key() -> None:
         await harness.until_idle()
         assert len(await harness.dead_letters(counter)) == 1
         await harness.publish(Visit(page="a"), Visit(page=None, user="a"))
-        with pytest.raises(DeclarationError, match=r"expected the name '\(no key\)' .* found 'a'"):
-            await harness.until_idle()
+        await expect_dead_letter(harness, counter, r"expected the name '\(no key\)' .* found 'a'")
 
 
 @pytest.mark.parametrize("partition", [0, 1])
@@ -107,8 +107,7 @@ async def test_a_record_of_another_program_without_a_key_uses_no_rows_in_a_batch
 
     async with Harness(count_all) as harness:
         await harness.publish_records(NewRecord("defaults.visit", b'{"page": null}', partition=partition))
-        with pytest.raises(DeclarationError, match=r'key_by=\{Visit: "page"\}'):
-            await harness.until_idle()
+        await expect_dead_letter(harness, count_all, r'key_by=\{Visit: "page"\}')
 
 
 @pytest.mark.parametrize("pages", [("a", "a/b"), ("a/b", "a")])
@@ -131,8 +130,7 @@ async def test_two_keys_share_no_state_after_a_restart(state: str, pages: tuple[
         await harness.stop()
         harness.start()
         await harness.publish(Visit(page=pages[1]))
-        with pytest.raises(DeclarationError, match="could share rows with another key"):
-            await harness.until_idle()
+        await expect_dead_letter(harness, store, "could share rows with another key")
 
 
 async def test_a_client_finds_the_rows_of_a_percent_encoded_key() -> None:
@@ -204,11 +202,11 @@ async def test_a_batch_loses_no_change_of_a_row(steps: str) -> None:
         assert await harness.table(count_all, "counts") == {}
 
 
-async def test_a_join_stops_at_a_record_whose_key_is_not_its_key_field() -> None:
-    async with Harness(function(on=[Visit, Counted], tables="counts")(count)) as harness:
+async def test_a_record_of_a_join_whose_key_is_not_its_key_field_is_a_dead_letter() -> None:
+    join = function(on=[Visit, Counted], tables="counts")(count)
+    async with Harness(join) as harness:
         await harness.publish_records(NewRecord("defaults.visit", b'{"page": "a"}', b'"a"'))
-        with pytest.raises(DeclarationError, match=r"key_by=\{Visit"):
-            await harness.until_idle()
+        await expect_dead_letter(harness, join, r"key_by=\{Visit")
 
 
 @pytest.mark.parametrize("options", [{"ordering": "none"}, {"retry": Retry(mode="topic")}])
@@ -377,10 +375,10 @@ async def test_shared_tables_do_not_miss_a_duplicate_without_a_key() -> None:
     class Pinged(Event, type="defaults.pinged"):
         page: str
 
-    async with Harness(function(on=Pinged, tables=TableSpec("counts", shared=True))(count)) as harness:
+    counter = function(on=Pinged, tables=TableSpec("counts", shared=True))(count)
+    async with Harness(counter) as harness:
         await harness.publish(Pinged(page="a"))
-        with pytest.raises(DeclarationError, match=r'its duplicates.*delivery="at-least-once"'):
-            await harness.until_idle()
+        await expect_dead_letter(harness, counter, r'its duplicates.*delivery="at-least-once"')
 
 
 @pytest.mark.parametrize("is_emitted", [False, True], ids=["stored", "emitted"])

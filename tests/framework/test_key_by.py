@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import pytest
 from tests.support.buses import BusLocation
 from tests.support.examples import seeds
+from tests.support.letters import expect_dead_letter
 from tests.support.naming import Names
 from tests.support.pages import ROOT, Page
 
@@ -39,7 +40,6 @@ from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.declaration.topology import Topology
 from sixfold.devtools import asyncapi, invoke, kafka_acls
 from sixfold.state import queries
-from sixfold.state.ownership import RowKeyError
 from sixfold.testing import Faults, Harness
 from sixfold.topics import plan as topic_plan
 from sixfold.worker.dead_letters import DeadLetters
@@ -235,8 +235,7 @@ async def test_a_computed_row_key_behind_key_by_gets_advice_that_helps() -> None
 
     async with Harness(store) as harness:
         await harness.publish(Card(card="c-1", customer="Ada", number="1"))
-        with pytest.raises(RowKeyError, match="For a computed key"):
-            await harness.until_idle()
+        await expect_dead_letter(harness, store, "For a computed key")
 
 
 async def test_a_shared_topic_delivers_each_event_once_and_copies_stay_encrypted() -> None:

@@ -24,6 +24,7 @@ from sixfold.bus import NewRecord, Record
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.errors import DeclarationError
 from sixfold.testing import Harness, simulation
+from sixfold.testing.harness import UnexpectedDeadLetterError
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import DecodeError, EventDefinitionError, avro, cloudevents, keys
 from sixfold_events.event import EventMeta, get_key
@@ -203,7 +204,7 @@ def test_a_tombstone_deletes_its_row_in_each_form_of_the_key(key: bytes) -> None
     row = NewRecord("products", b'{"id":7}', key)
     assert apply_records(keep, [row]) == {"7/7": {"id": 7}}
     assert apply_records(keep, [row, NewRecord("products", None, key)]) == {}
-    with pytest.raises(DeclarationError, match="would delete another key"):
+    with pytest.raises(UnexpectedDeadLetterError, match="would delete another key"):
         apply_records(keep, [NewRecord("products", b'{"id":8}', key)])
 
 

@@ -18,6 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.framework.sample_events import StoredRows
 from tests.support.examples import examples, seeds
+from tests.support.letters import expect_dead_letter
 
 from sixfold import Batch, BatchContext, Context, Event, TableSpec, TimeOrder, function, publisher
 from sixfold.bus.base import Record
@@ -369,7 +370,7 @@ async def test_an_event_gets_only_the_rows_of_its_key() -> None:
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
-async def test_a_wrong_row_stops_the_function_and_a_wrong_record_does_not(*, is_batch: bool) -> None:
+async def test_a_wrong_row_and_a_wrong_key_are_dead_letters(*, is_batch: bool) -> None:
     async def count(sale: Sale, ctx: Context) -> None:
         ctx.table("seen").put("any", 1)
         ctx.table("counts").put(sale.shop if sale.cents else "other", sale.cents)
@@ -390,5 +391,4 @@ async def test_a_wrong_row_stops_the_function_and_a_wrong_record_does_not(*, is_
         assert await harness.table(counter, "counts") == {"": 1, "a/b": 1, "/": 1, "a": 1}
         assert len(await harness.dead_letters(counter)) == 3
         await harness.publish(Sale(shop="a", cents=0))
-        with pytest.raises(RowKeyError, match=r"expected the event's key 'a' .* found 'other'"):
-            await harness.until_idle()
+        await expect_dead_letter(harness, counter, r"expected the event's key 'a' .* found 'other'")

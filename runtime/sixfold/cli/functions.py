@@ -27,12 +27,14 @@ from sixfold import errors, platform, times
 from sixfold.bus import TopicPartition, open_bus, reader
 from sixfold.bus.base import Bus, BusRejectedError
 from sixfold.cli import base, output
-from sixfold.cli.command import Result, View, command
+from sixfold.cli.command import Result, View, command, table
 from sixfold.concurrency.waits import Wait
+from sixfold.declaration import key_by
 from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.process import Process
+from sixfold.telemetry.outcome_counts import count_outcomes
 from sixfold.worker.pause import PauseReader
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
@@ -43,7 +45,11 @@ if TYPE_CHECKING:
 
     from sixfold.gateway.function_status import FunctionsResponse, FunctionStatus
 
-_COLOURS = {"ok": "green", "waiting": "yellow", "paused": "yellow", "stalled": "red", "halted": "red", "gone": "red"}
+_COLOURS = {
+    "ok": "green",
+    **dict.fromkeys(("skipping", "waiting", "paused"), "yellow"),
+    **dict.fromkeys(("stalled", "halted", "gone"), "red"),
+}
 _BREAKERS = {"open": "red", "half-open": "yellow"}
 
 
@@ -205,15 +211,12 @@ async def read_latest_reports(process: Process, *, include_ended: bool = False) 
     topic = ProcessMetricsReported.__event__.topic
     if topic not in await bus.topics([topic]) or not (await bus.offsets(TopicPartition(topic, 0))).end:
         return {}
-    from sixfold.gateway.function_status import FORGOTTEN_S, LOST_AFTER_S, find_halted
+    from sixfold.gateway.function_status import FORGOTTEN_S, find_halted
 
     newest = await read_process_reports(bus)
-    since_ms = clocks.now_ms(process.clock) - LOST_AFTER_S * 1000
     by_name: dict[str, list[FunctionReport]] = {}
     for report in newest:
-        is_silent = report.reported_at_ms < since_ms
-        has_ended = report.stopped or is_silent or platform.has_process_ended(report.pid, report.pid_namespace)
-        if has_ended and not include_ended:
+        if _has_ended(report, process) and not include_ended:
             continue
         for function in report.functions:
             reports = by_name.setdefault(function.function, [])
@@ -223,6 +226,43 @@ async def read_latest_reports(process: Process, *, include_ended: bool = False) 
         if clocks.now_ms(process.clock) - report.reported_at_ms <= FORGOTTEN_S * 1000:
             by_name.setdefault(name, [function])
     return by_name
+
+
+def _has_ended(report: ProcessMetricsReported, process: Process) -> bool:
+    from sixfold.gateway.function_status import LOST_AFTER_S
+
+    is_silent = report.reported_at_ms < clocks.now_ms(process.clock) - LOST_AFTER_S * 1000
+    return report.stopped or is_silent or platform.has_process_ended(report.pid, report.pid_namespace)
+
+
+async def show_outcomes(ctx: typer.Context, name: str) -> Result:
+    """Implements `sixfold status NAME`. If no process runs the function, it shows the counts of the last ones."""
+    async with base.process(ctx, [ProcessMetricsReported]) as process:
+        bus = process.require_bus()
+        topic = ProcessMetricsReported.__event__.topic
+        reports = await read_process_reports(bus) if topic in await bus.topics([topic]) else []
+        names = {function.function for report in reports for function in report.functions}
+        if name not in names:
+            raise errors.unknown_name_error("function", name, names, "a function is known once it has run on this bus")
+        running = await read_latest_reports(process)
+        paused = await list_paused(process, [name + PAUSE_SUFFIX] if await bus.topics([name + PAUSE_SUFFIX]) else [])
+        entries = []
+        views: list[View] = []
+        for part in [name, *names & {name + key_by.SUFFIX}]:
+            status = RunningFunction(part, "stopped")
+            if part in running:
+                status = await _summarize(process, part, running[part])
+            if part in paused:
+                status = await _summarize_pause(process, part, status)
+            own_reports = [report for report in reports if any(entry.function == part for entry in report.functions)]
+            live_reports = [report for report in own_reports if not _has_ended(report, process)]
+            counts = count_outcomes(part, live_reports or own_reports)
+            entries.append({**msgspec.structs.asdict(status), "outcomes": counts})
+            rows = table(counts.list_rows(), {"Outcome": "outcome", "Records": lambda row: f"{row.records:,}"})
+            views += [render_running([status]), rows]
+    main, *companion = entries
+    views.append("counted since its processes started" + ("" if name in running else "; they have ended"))
+    return Result({**main, "key_by": next(iter(companion), None)}, views)
 
 
 async def read_status_from_bus(ctx: typer.Context) -> dict[str, RunningFunction]:

@@ -52,13 +52,20 @@ Names = Annotated[list[str], typer.Argument(help="Names of processes, or their b
 
 
 @command()
-async def status(ctx: typer.Context) -> Result:
+async def status(
+    ctx: typer.Context,
+    name: Annotated[str | None, typer.Argument(help="A function. Shows what has become of its records.")] = None,
+) -> Result:
     """Show all processes of the running system, all running or unhealthy functions, and stuck runs.
 
     Also shows the functions of `sixfold run`, and the processes of `sixfold run --detach`.
 
-    Example:  sixfold status --json
+    Example:  sixfold status      sixfold status total --json
     """
+    if name is not None:
+        from sixfold.cli.functions import show_outcomes
+
+        return await show_outcomes(ctx, name)
     result = await _read_status(ctx)
     stuck_runs = await _count_stuck_runs(base.get_settings(ctx))
     notes = [

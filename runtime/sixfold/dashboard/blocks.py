@@ -24,9 +24,8 @@ _TONES: dict[str, Tone] = {
         ("ok", "sleeping", "up", "running", "succeeded", "success", "enabled", "merged", "approved"), "good"
     ),
     **dict.fromkeys(("inprogress", "starting", "stopping", "catching up", "baking", "open"), "busy"),
-    **dict.fromkeys(
-        ("waiting", "paused", "ready", "stopped", "joining", "older epoch", "missing", "unknown", "warning"), "warning"
-    ),
+    **dict.fromkeys(("skipping", "waiting", "paused", "ready", "stopped", "joining"), "warning"),
+    **dict.fromkeys(("older epoch", "missing", "unknown", "warning"), "warning"),
     **dict.fromkeys(("failed", "failure", "error", "critical", "stalled", "halted", "gone"), "bad"),
     **dict.fromkeys(("down", "damaged", "full", "pendingdeletion"), "bad"),
 }

@@ -430,6 +430,8 @@ async def _show_function(
         page_blocks.append(Note(f"Its event time stands still. It waits {status.reason}.", "warning"))
     elif status.status == "paused":
         page_blocks.append(Note(f"It is paused {status.reason}.", "warning"))
+    elif status.status == "skipping":
+        page_blocks.append(Note("It has handled no record. Check its filter and its types.", "warning"))
     elif status.reason:
         page_blocks.append(Note(status.reason, "bad"))
     if status.breaker in ("open", "half-open"):
@@ -452,6 +454,8 @@ async def _show_function(
     else:
         partitions = records.list_partitions(view, snapshot.topics, entry.consumes)
         page_blocks.append(_build_graph(view, entry.function.summary or "Topics", [entry], snapshot, letter_counts))
+        outcomes = status.outcomes.list_rows()
+        page_blocks.append(Table("Outcomes since its processes started", ("Outcome", "Records"), outcomes, ""))
         page_blocks.append(await (await process.resources.get(Inventory)).rates.build_chart(partitions))
         page_blocks.append(await records.build_events_table(process, partitions))
     tabs = [_link_to_function(status.name, name, text) for name, text in _TABS.items()]

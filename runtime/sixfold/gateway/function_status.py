@@ -8,7 +8,8 @@ so it is `stalled` as soon as a problem holds up its records.
 
 A time-ordered function is `waiting` while its time stands still. It counts as healthy: it works, the cause is upstream,
 and each backfill has such a phase. A function that an operator has `paused` is healthy too, even if no process runs it.
-A released function without a worker is `sleeping`. The host reports it, so it is `gone` if the host is, and `stalled` if
+A function that has left records out and handled none is `skipping`. It is healthy, but its filter or its types are
+probably wrong. A released function without a worker is `sleeping`. The host reports it, so it is `gone` if the host is, and `stalled` if
 an event does not wake it.
 """
 
@@ -19,7 +20,9 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from sixfold.bus import own_events
 from sixfold.telemetry import metrics
+from sixfold.telemetry.outcome_counts import OutcomeCounts, count_outcomes
 from sixfold_events.types.system import Blocker, FunctionReport, ProcessMetricsReported
 
 STALL_TIMEOUT_S = 60.0
@@ -35,8 +38,8 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     status: str
-    """`ok`, `sleeping`, `waiting`, `paused`, `stalled`, `halted`, `gone`, or `idle` if no process runs it and no records
-    are waiting."""
+    """`ok`, `sleeping`, `skipping`, `waiting`, `paused`, `stalled`, `halted`, `gone`, or `idle` if no process runs it and
+    no records are waiting."""
     reason: str = ""
     """Why it is unhealthy, or what it waits for."""
     processes: tuple[str, ...] = ()
@@ -46,7 +49,8 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     age_s: float | None = None
     """Age of the oldest unhandled record; 0 if there is none, None if the bus does not report it."""
     records: int = 0
-    """Records handled since its processes started. All counters here start then."""
+    """Records read since its processes started. All counters here start then."""
+    outcomes: OutcomeCounts = OutcomeCounts()
     attempts: int = 0
     failures: int = 0
     dead_letters: int = 0
@@ -69,12 +73,12 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_healthy(self) -> bool:
         """Whether the function is healthy."""
-        return self.status in ("ok", "idle", "sleeping", "waiting", "paused")
+        return self.status in ("ok", "idle", "sleeping", "skipping", "waiting", "paused")
 
     @property
     def needs_attention(self) -> bool:
-        """Whether the function is unhealthy, paused, waits for another one, or has a blocker."""
-        return not self.is_healthy or self.status in ("waiting", "paused") or bool(self.blockers)
+        """Whether the function is unhealthy, paused, leaves out everything, waits for another one, or has a blocker."""
+        return not self.is_healthy or self.status in ("skipping", "waiting", "paused") or bool(self.blockers)
 
 
 class FunctionsResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -297,7 +301,19 @@ def summarize_reports(function_reports: Sequence[FunctionReport]) -> tuple[str, 
             return "waiting", f"for {report.waiting_for}"
     if function_reports and all(report.is_sleeping for report in function_reports):
         return "sleeping", ""
+    if skipped_count := _count_if_all_skipped(function_reports):
+        name = function_reports[0].function
+        return "skipping", f"it has handled no record, and left out {skipped_count:,}; see `sixfold status {name}`"
     return "ok" if function_reports else "idle", ""
+
+
+def _count_if_all_skipped(function_reports: Sequence[FunctionReport]) -> int:
+    """Returns the number of left-out records if none was handled. Sixfold's own topics have many types, some rare."""
+    skipped_count = sum(report.skipped for report in function_reports)
+    if not skipped_count or any(map(metrics.count_handled, function_reports)):
+        return 0
+    inputs = {topic for report in function_reports for topic in report.topics if topic != f"{report.function}.retry"}
+    return 0 if all(map(own_events.is_own_topic, inputs)) else skipped_count
 
 
 def select_blockers(function_reports: Sequence[FunctionReport]) -> tuple[Blocker, ...]:
@@ -342,6 +358,7 @@ def _compute_status(
         lag=None if backlog is None else backlog.lag,
         age_s=None if backlog is None else backlog.age_s,
         records=sum(function_report.records for function_report in function_reports),
+        outcomes=count_outcomes(name, [report for report, _ in instances]),
         attempts=sum(function_report.attempts for function_report in function_reports),
         failures=sum(function_report.failures for function_report in function_reports),
         dead_letters=sum(function_report.dead_letters for function_report in function_reports),

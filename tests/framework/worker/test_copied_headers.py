@@ -189,7 +189,7 @@ async def test_a_repeated_id_with_other_content_is_a_dead_letter(in_batches: boo
         letters = await harness.dead_letters(note)
     assert len(events) == 1
     assert counts == {outcomes.DUPLICATE: 2}
-    assert ["its own id" in letter.message for letter in letters] == [True] * 3
+    assert ["its own id" in letter.error_message for letter in letters] == [True] * 3
 
 
 async def test_a_structured_event_that_was_encoded_again_is_a_plain_duplicate() -> None:
