@@ -60,12 +60,20 @@ async def test_only_the_same_event_of_another_app_is_skipped(count: AnyFunction)
         assert await publish(harness, "/apps/branch", Deposited(account="bob", number=1)) == 5
 
 
-async def test_another_value_under_a_known_id_is_not_skipped_silently(count: AnyFunction) -> None:
-    with capture_logs() as logs:
-        async with Harness(count) as harness:
-            await publish(harness, "/apps/bank")
-            assert await publish(harness, "/apps/repair", Deposited(account="ada", number=2)) == 1
-    assert any(log["log_level"] == "warning" and "skip" in log["event"] for log in logs), logs
+@pytest.mark.parametrize("sources", [("/apps/bank", "/apps/bank"), ("/apps/bank", "/apps/repair"), ("/shop", "/shop")])
+async def test_another_value_under_a_known_id_is_a_dead_letter(count: AnyFunction, sources: tuple[str, str]) -> None:
+    async with Harness(count, allow_dead_letters=True) as harness:
+        await publish(harness, sources[0])
+        assert await publish(harness, sources[1], Deposited(account="ada", number=2)) == 1
+        assert await publish(harness, sources[1]) == 1
+        [letter] = await harness.dead_letters(count)
+    assert "the id 'd-1' of a handled event" in letter.error_message
+
+
+async def test_an_inbox_trusts_a_derived_id(count: AnyFunction) -> None:
+    async with Harness(count) as harness:
+        await publish(harness, "/functions/stamp")
+        assert await publish(harness, "/functions/stamp", Deposited(account="ada", number=2)) == 1
 
 
 async def test_an_inbox_reports_copies_that_the_function_before_it_has_passed_on(bank: Bank) -> None:
