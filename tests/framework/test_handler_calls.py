@@ -309,6 +309,24 @@ async def test_a_likely_mistake_as_result_stops_the_function_as_a_dry_run_predic
             await deliver(harness, Placed())
 
 
+@pytest.mark.parametrize(("result", "emits"), [({"cents": 5}, False), ({"cents": 5}, True), ({"status": 200}, False)])
+async def test_the_fields_of_an_event_as_a_dict_are_not_dropped(result: dict[str, int], emits: bool) -> None:
+    class Charged(Event):
+        cents: int
+
+    @function(emits=Charged)
+    async def charge(event: Placed, ctx: Context) -> dict[str, int]:
+        if emits:
+            ctx.emit(Charged(cents=5))
+        return result
+
+    is_mistake = "cents" in result and not emits
+    async with Harness(charge) as harness:
+        assert ((await invoke(charge, Placed(), process=harness.process)).verdict == "halt") == is_mistake
+        with pytest.raises(ResultError, match=r"return Charged\(") if is_mistake else contextlib.nullcontext():
+            await deliver(harness, Placed())
+
+
 async def test_a_result_for_direct_invocations_is_logged_once_by_a_worker() -> None:
     @function(emits=Billed)
     async def count(event: Placed, ctx: Context) -> int:

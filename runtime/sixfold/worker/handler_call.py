@@ -21,7 +21,8 @@ from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal, SyncBatchContext, SyncContext
 from sixfold.worker import django_connections
-from sixfold_events import Tombstone, is_event, is_event_class, models, plain
+from sixfold_events import Tombstone, is_event, is_event_class, json_format, models, plain
+from sixfold_events.errors import EventDataError
 
 Submit = Callable[[Callable[[], Any]], futures.Future[Any]]
 """Starts a call in a thread."""
@@ -194,6 +195,8 @@ def apply_result(effects: Effects | BatchEffects, result: Any) -> bool:
     """
     unawaited.check(effects.function.name, effects.unawaited_calls)
     events = _list_returned_events(effects.function, result)
+    if events is None and isinstance(result, dict) and effects.function.batch is None:
+        _check_not_event(cast("Effects", effects), result)
     if not events:
         return events is not None
     assert isinstance(effects, Effects)
@@ -240,6 +243,20 @@ def _log_dropped_value(function: AnyFunction, type_name: str) -> None:
         function=function.name,
         type=type_name,
     )
+
+
+def _check_not_event(effects: Effects, result: dict[Any, Any]) -> None:
+    """Raises ResultError if `result` has the fields of an event that the handler may send, and it has sent none."""
+    function = effects.function
+    if not result or effects.emitted or effects.reply is not None:
+        return
+    for cls in (*function.emits, *function.replies):
+        with contextlib.suppress(EventDataError, TypeError):  # such as for a value that JSON lacks
+            json_format.convert(cls, result)
+            raise ResultError(
+                f"{function.name}: expected an event as the handler's result, found a dict with the fields of "
+                f"{cls.__name__}, which would be dropped; return {cls.__name__}(…)"
+            )
 
 
 def _is_reply(function: AnyFunction, result: Any) -> bool:
