@@ -5,6 +5,8 @@ They wait here before the run's start, while it has `SIGNALS_MAX` signals in mem
 
 from __future__ import annotations
 
+import math
+
 from sixfold.state.table import Table
 from sixfold.workflows import history, store
 from sixfold.workflows.execution import Execution
@@ -31,20 +33,17 @@ class SignalBacklog:
         is_awaited = not self._range.counts.keys().isdisjoint(execution.describe_waiting(0).signals)
         return is_awaited or execution.buffered_signals < min(history.SIGNALS_MIN, history.SIGNALS_MAX)
 
-    def append(self, signal: Entry, *, ttl_s: float | None = None) -> None:
-        """Adds a signal. With `ttl_s`, all earlier ones must expire too."""
+    def append(self, signal: Entry) -> None:
         backlog = self._range
-        self._rows.put(store.format_backlog_key(self._token, backlog.end), store.encode(signal), ttl_s=ttl_s)
+        self._rows.put(store.format_backlog_key(self._token, backlog.end), store.encode(signal))
         backlog.end += 1
         backlog.counts[signal.name] = backlog.counts.get(signal.name, 0) + 1
-        if ttl_s is not None:
-            backlog.expiring_end = backlog.end
 
-    async def pop_first(self) -> Entry | None:
-        """Removes and returns the first signal; None if all have expired."""
+    async def pop_first(self, *, end: float = math.inf) -> Entry | None:
+        """Removes and returns the first signal before the index `end`; None if all have expired."""
         backlog = self._range
         signal = None
-        while signal is None and not backlog.is_empty:
+        while signal is None and backlog.start < min(end, backlog.end):
             key = store.format_backlog_key(self._token, backlog.start)
             backlog.start += 1
             if (data := await self._rows.get(key)) is not None:

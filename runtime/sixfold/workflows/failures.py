@@ -61,6 +61,10 @@ class RunNotResumableError(errors.SixfoldError):
     """A failed run cannot continue from its failed step. The message says why."""
 
 
+class UndeliverableError(errors.PermanentError):
+    """No run can take a signal or a request of an operator, so it becomes a dead letter."""
+
+
 class Again(BaseException):
     """Ends the body after `run.again`. It is no `Exception`, so that `except Exception` does not stop it."""
 

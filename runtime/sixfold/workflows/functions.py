@@ -15,7 +15,7 @@ from sixfold.bus.base import EARLIEST
 from sixfold.declaration.functions import AnyFunction, Function, Retry
 from sixfold.workflows import inbox, store
 from sixfold.workflows.declaration import AnyWorkflow
-from sixfold_events import Event
+from sixfold_events import Event, cloudevents
 
 if TYPE_CHECKING:
     from sixfold.invocation.context import Context
@@ -79,7 +79,8 @@ def build_functions(workflow: AnyWorkflow) -> tuple[WorkflowFunction, WorkflowFu
 
     async def route(event: Event, ctx: Context) -> None:
         if (message := _to_message(workflow, event, ctx.record.timestamp_ms)) is not None:
-            ctx.emit(message)
+            original = cloudevents.parse_attributes(ctx.record.headers, value=ctx.record.value)
+            ctx.emit(message, headers={inbox.SOURCE_HEADER: original.source} if original.id else None)
 
     async def reject_call(event: object, ctx: object) -> None:
         raise errors.PermanentError(

@@ -18,6 +18,8 @@ INBOX_SUFFIX = ".inbox"
 STATUS_SUFFIX = ".status"
 ROUTER_SUFFIX = ".route"
 """Ends the name of the function that fills the inbox."""
+SOURCE_HEADER = "original_source"
+"""The router's copy of an event with an id has this header, with the event's source."""
 
 MessageKind = Literal["start", "signal", "cancel", "terminate", "resume", "continue", "timer", "attempt", "child"]
 Ending = Literal["", "completed", "failed", "cancelled", "retryable", "interrupted", "released", "unrunnable"]
@@ -45,7 +47,8 @@ class Message(Event, format="avro"):
 
     Clients send `start` and `signal` (with `name` and `data`), `cancel`, `terminate` and `resume`. `terminate` ends a
     run without running its code. The other kinds are internal; `continue` goes on with work that exceeded one commit.
-    With a `failure`, it makes the run stuck. A `timer` without a history reports signals whose run has not started.
+    With a `failure`, it makes the run stuck. A `timer` without a history expires signals that no run has received;
+    each then returns as a `signal` with a `failure`, and becomes a dead letter.
     """
 
     run_id: str

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, outcomes
 from sixfold.bus.base import BusError, Record
 from sixfold.invocation.effects import Effects
 from sixfold.worker.executor import WorkerSlot
@@ -41,6 +41,8 @@ _FAILURE_BYTES_MAX = 400_000
 _RESULT_FAILURE_BYTES_MAX = 20_000
 _WORKER_ERRORS = (BusError, errors.TemporaryError, errors.DeclarationError)
 """The worker handles these as it does for any function."""
+_REJECTIONS = (outcomes.ConflictError, failures.UndeliverableError)
+"""They make a message a dead letter, and leave its run as it is."""
 
 
 class Owner:
@@ -54,21 +56,21 @@ class Owner:
         self._result_slot = WorkerSlot(timeout_s=parts.function.timeout_s)
         """Shows the watchdog a body that never returns from `_apply_result`."""
 
-    async def handle(self, event: Message, effects: Effects, partition: Partition) -> Results:
+    async def handle(self, event: Message, effects: Effects, partition: Partition) -> Results | outcomes.Skip:
         _check_message(event, effects.record.key)
         async with self._scheduler.lock:
             if event.kind == "continue" and event.failure:
-                return await self._make_stuck(event, effects, partition.state, _MESSAGE_IS_DEAD_LETTER)
+                return await self._make_stuck(event, effects, partition, _MESSAGE_IS_DEAD_LETTER)
             if effects.attempt > CRASHES_MAX and effects.record.offset in partition.suspects:
-                return await self._make_stuck(event, effects, partition.state, _BODY_KILLS_PROCESS)
+                return await self._make_stuck(event, effects, partition, _BODY_KILLS_PROCESS)
             try:
-                return await self._apply(event, effects, partition.state)
-            except _WORKER_ERRORS:
+                return await self._apply(event, effects, partition)
+            except (*_WORKER_ERRORS, *_REJECTIONS):
                 raise
             except Exception as error:  # for example an event that is too large; a retry would block the partition
                 problem = Failure("StuckError", f"the run's commands cannot be stored: {failures.to_failure(error)}")
             effects = Effects(effects.function, effects.record, effects.process, effects.table_reader, effects.attempt)
-            return await self._make_stuck(event, effects, partition.state, problem)
+            return await self._make_stuck(event, effects, partition, problem)
 
     async def _apply_result(self, attempt: Attempt, message: Message) -> bool:
         """Applies the end of an attempt without the inbox, so that one commit stores it and records the next steps.
@@ -86,7 +88,8 @@ class Owner:
         try:
             effects = self._create_effects(attempt.task, partition)
             _check_message(message, effects.record.key)
-            results = await self._apply(message, effects, state, ending_attempts=1)
+            results = await self._apply(message, effects, partition, ending_attempts=1)
+            assert isinstance(results, Results)
         except Exception:
             return False
         finally:
@@ -120,18 +123,21 @@ class Owner:
         cause = cloudevents.Attributes(id=task.causation_id, type=record.topic, source=f"{task.path}/{task.starts}")
         return Effects(self._parts.function, record, process, partition.state.tables, _attributes=cause)
 
-    async def _make_stuck(self, message: Message, effects: Effects, state: PartitionState, problem: Failure) -> Results:
+    async def _make_stuck(
+        self, message: Message, effects: Effects, partition: Partition, problem: Failure
+    ) -> Results | outcomes.Skip:
         """If even that fails, `message` becomes a dead letter, and a message without its content makes the run stuck."""
         try:
-            return await self._apply(message, effects, state, problem)
-        except _WORKER_ERRORS:
+            return await self._apply(message, effects, partition, problem)
+        except (*_WORKER_ERRORS, *_REJECTIONS):
             raise
         except Exception as error:
             if errors.find_transient_cause(error) is not None:
                 raise
             if problem is not _MESSAGE_IS_DEAD_LETTER:
                 failure = inbox.encode_failure(_MESSAGE_IS_DEAD_LETTER)
-                self._scheduler.send(state, type(message)(run_id=message.run_id, kind="continue", failure=failure))
+                notice = type(message)(run_id=message.run_id, kind="continue", failure=failure)
+                self._scheduler.send(partition.state, notice)
             raise errors.PermanentError(
                 f"the run {message.run_id!r} cannot store this message: {failures.to_failure(error)}"
             ) from error
@@ -140,12 +146,13 @@ class Owner:
         self,
         message: Message,
         effects: Effects,
-        state: PartitionState,
+        partition: Partition,
         problem: Failure | None = None,
         *,
         ending_attempts: int = 0,
-    ) -> Results:
+    ) -> Results | outcomes.Skip:
         scheduler = self._scheduler
+        state = partition.state
         transition = Transition(
             self._workflow,
             message,
@@ -154,12 +161,19 @@ class Owner:
             free_slots=scheduler.count_free_slots(state, ending_attempts),
             process=scheduler.process_id,
             rng=self._parts.rng,
+            is_redriven=partition.tp.topic == self._parts.function.retry_topic,
         )
         is_stored = False
         try:
             await transition.apply(problem, resumes_manually=problem in (_BODY_KILLS_PROCESS, _MESSAGE_IS_DEAD_LETTER))
+            if transition.skip is not None:
+                await self._publish_reports(effects, partition)
+                return transition.skip
             results = await self._parts.encode(effects)
             is_stored = state in scheduler.queues
+        except outcomes.ConflictError:
+            await self._publish_reports(effects, partition)
+            raise
         finally:
             transition.close(is_stored=is_stored)
         if not is_stored:
@@ -174,6 +188,13 @@ class Owner:
         if not transition.started_tasks:
             return results
         return msgspec.structs.replace(results, on_stored=scheduler.reserve(state, transition.started_tasks))
+
+    async def _publish_reports(self, effects: Effects, partition: Partition) -> None:
+        """Wakes the client whose start is left out or a dead letter. The worker drops the effects of such a record."""
+        results = await self._parts.encode(effects)
+        if results.outputs and partition.state in self._scheduler.queues:
+            partition.state.add_outputs(results.outputs, {}, results.size_bytes, None)
+            self._parts.committer.add(partition, results.size_bytes, records=0)
 
     async def run(self, stopping: asyncio.Event) -> None:
         try:

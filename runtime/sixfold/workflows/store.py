@@ -9,7 +9,7 @@
 | `response/DIGEST` | the value of `run.reply`, by run and request |
 | `held/TOKEN/DUE_MS/INDEX` | `Pending`: a signal that waits for an earlier timer (`deadlines.py`) |
 | `stuck/RUN_ID` | nothing; an index of the stuck runs |
-| `signal/DIGEST` | nothing; recognizes a signal that arrives twice |
+| `signal/DIGEST` | a digest of its content; recognizes a signal that arrives twice |
 | `running/HISTORY_ID/NUMBER` | `Task`: a step with a recorded attempt |
 | `waiting/HISTORY_ID/NUMBER` | `Task`: a step between attempts |
 | `queue/DUE_MS/HISTORY_ID/NUMBER` | nothing; the order in which waiting steps start |
@@ -125,6 +125,14 @@ class Backlog(msgspec.Struct, array_like=True):
         return self.start == self.end
 
 
+class StartIdentity(msgspec.Struct, frozen=True, array_like=True):
+    """What recognizes a copy of the event that has started a run; see `repeats.py`."""
+
+    digest: bytes
+    event_id: str = ""
+    """Empty if the event was not published with an id."""
+
+
 class Head(msgspec.Struct, omit_defaults=True):
     """The main row of a run. Before the start, it exists only to count early signals."""
 
@@ -149,6 +157,11 @@ class Head(msgspec.Struct, omit_defaults=True):
     """The new due times of the timeouts around steps that an operator has repeated, by timer number."""
     awaits_first_signal: bool = False
     """Whether a signal has started the run, and it has received none. Such a run must not restart in a loop."""
+    start: StartIdentity | None = None
+    """None if a signal or version 0.1.0 has started the run."""
+    checked_entries: int = 0
+    checked_backlog: int = 0
+    """After the end: the unreceived signals before this position of the history, and this index, are dead letters."""
 
     @property
     def has_started(self) -> bool:

@@ -6,32 +6,33 @@ unless it is stuck. Signals that it cannot take wait in its backlog.
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import random
-from collections import Counter, deque
+from collections import Counter
 
 import msgspec
 import structlog
 
+from sixfold import errors, outcomes, row_codec
 from sixfold.declaration.functions import Retry
 from sixfold.invocation.context import Context
 from sixfold.invocation.effects import Effects
 from sixfold.state.table import Table
 from sixfold.state.timer_store import NEAR_MS
 from sixfold.worker import retry
-from sixfold.workflows import deadlines, failures, history, inbox, redrive, store
+from sixfold.workflows import deadlines, failures, history, inbox, redrive, repeats, store, stored_values, unreceived
 from sixfold.workflows.cache import ExecutionCache
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution
-from sixfold.workflows.failures import OperatorRequiredError, RunNotResumableError, StuckError
+from sixfold.workflows.failures import OperatorRequiredError, RunNotResumableError, StuckError, UndeliverableError
 from sixfold.workflows.history import Action, Command, Entry, EntryKind, Failure, Outcome, Waiting
 from sixfold.workflows.inbox import Message, Parent
 from sixfold.workflows.pending import PendingEntries
 from sixfold.workflows.store import Head, Pending, RunInfo, Task
+from sixfold.workflows.unreceived import UnreceivedSignals
 from sixfold_events import cloudevents
 
-EARLY_SIGNAL_S = 7 * 86400
-"""How long a signal waits for its run to start."""
 DUPLICATE_SIGNAL_S = 86400
 """How long a run recognizes a signal that arrives twice."""
 TAIL_BYTES_MAX = 2_000
@@ -64,6 +65,7 @@ class Transition:
         free_slots: int,
         process: int,
         rng: random.Random,
+        is_redriven: bool = False,
     ) -> None:
         """Up to `free_slots` steps are recorded as running in `process`. Others join the queue."""
         self.started_tasks: list[Task] = []
@@ -76,6 +78,9 @@ class Transition:
         """1 if the run has become stuck, -1 if it is no longer stuck."""
         self.has_failed = False
         """Whether the run has just ended as failed."""
+        self.skip: outcomes.Skip | None = None
+        """Set if the message is left out."""
+        self._is_redriven = is_redriven
         self._workflow = workflow
         self._message = message
         self._effects = effects
@@ -89,7 +94,10 @@ class Transition:
         self._head: Head
         self._execution: Execution | None = None
         self._pending: PendingEntries
+        self._signals: UnreceivedSignals
         self._size_bytes = 0
+        self._rejected_signals = 0
+        self._is_full = False
         self._start_version = 0
         """The version that an operator has chosen for a run that is stuck at its start."""
         self._may_repeat = False
@@ -98,16 +106,15 @@ class Transition:
         """The signals that the run will not receive, as far as this transition has found them."""
 
     async def apply(self, problem: Failure | None = None, *, resumes_manually: bool = False) -> None:
-        """With `problem`, the run becomes stuck and its code is not called."""
+        """With `problem`, the run becomes stuck and its code is not called. Raises the error of a dead letter."""
         data = await self._rows.get(store.RUN + self._message.run_id)
-        self._head = self._create_head() if data is None else store.decode_head(data)
-        self._pending = PendingEntries(self._head, self._rows, self._now_ms)
+        self._open(self._create_head() if data is None else store.decode_head(data))
         old_status = self._head.info.status
         old_failure = self._head.info.failure
         if not await self._accept():
             return
         if not self._head.has_started:
-            self._save_early_signal()
+            await self._save_early_signals()
             return
         info = self._head.info
         self._effects.set_correlation_id(info.correlation_id)
@@ -126,9 +133,13 @@ class Transition:
         self.has_failed = info.status == "failed" and old_status != "failed"
         info.updated_ms = self._now_ms
         info.offset = self._effects.record.offset
-        if info.has_ended:
-            await self._collect_signals()
-        await (self._save_ended() if info.has_ended else self._save_open())
+        has_waiting_signals = info.has_ended and await self._collect_signals()
+        await (self._save_ended(has_waiting_signals=has_waiting_signals) if info.has_ended else self._save_open())
+
+    def _open(self, head: Head) -> None:
+        self._head = head
+        self._pending = PendingEntries(head, self._rows, self._now_ms)
+        self._signals = UnreceivedSignals(self._workflow, head, self._rows, self._ctx, self._now_ms)
 
     def close(self, *, is_stored: bool) -> None:
         """Caches the run's coroutine if the effects will be committed and it may continue soon. Ends it otherwise."""
@@ -153,8 +164,16 @@ class Transition:
         message = self._message
         info = self._head.info
         match message.kind:
+            case "start" | "signal" if self._is_redriven and self._forward_to_new_id():
+                return False
             case "start":
-                return self._accept_start()
+                return await self._accept_start()
+            case "cancel" | "terminate" | "resume" if not (
+                self._head.has_started or message.parent or message.is_automatic
+            ):
+                raise UndeliverableError(
+                    f"expected a run {message.run_id!r} to {message.kind}, found none; redrive this after its start"
+                )
             case "signal":
                 return await self._accept_signal()
             case "attempt":
@@ -162,8 +181,7 @@ class Transition:
             case "resume" if not message.is_automatic:
                 return await self._accept_resume()
             case "timer" if not message.history_id:
-                self._log_expired_signals()
-                return False
+                return info.has_ended or not self._head.has_started
         if info.has_ended:
             return self._accept_after_end()
         if not self._head.has_started or message.parent not in (None, info.parent):
@@ -207,21 +225,75 @@ class Transition:
         token = cloudevents.derive_event_id(self._message.run_id, position, 0)[:24]
         return Head(token, RunInfo(id=self._message.run_id, status="running"))
 
-    def _accept_start(self) -> bool:
+    def _forward_to_new_id(self) -> bool:
+        """Returns whether `by=` has changed since the message became a dead letter, and then sends it to that run."""
+        message = self._message
+        run_id = message.run_id
+        for cls in self._workflow.by:
+            if cls.__event__.type == message.name and message.parent is None:
+                with contextlib.suppress(errors.PermanentError, row_codec.RowTypeError):  # the event lacks the field
+                    run_id = self._workflow.get_run_id(stored_values.get_codec(cls).decode(message.data))
+        if run_id != message.run_id:
+            self._ctx.emit(msgspec.structs.replace(message, run_id=run_id, failure=b""))
+        return run_id != message.run_id
+
+    async def _accept_start(self) -> bool:
+        message = self._message
+        if self._head.has_started and not await self._replace_run():
+            return False
+        self._begin(self._create_event_entry("start"))
+        self._head.start = repeats.identify_start(message, self._effects)
+        self._head.info.parent = message.parent
+        return True
+
+    async def _replace_run(self) -> bool:
+        """Decides on a start whose id is in use. Returns whether its run replaces the old one. Raises ConflictError.
+
+        Only a redrive does that: a producer that repeats an order with a new time must not have it charged twice.
+        """
         message = self._message
         head = self._head
-        info = self._head.info
-        if head.has_started:
-            if message.parent not in (None, info.parent):
-                problem = f"{self._workflow.name} already has a run {info.id!r}; give the child another id"
-                self._report("rejected", message.parent, failure=Failure("RunExistsError", problem))
-            elif message.parent is None and not message.source_ms:
-                self._report("rejected", None)  # the client may be waiting for news of its start
-            self._log.info("a run with this id exists; the start is ignored", action="run.exists")
-            return not info.has_ended
-        self._begin(self._create_event_entry("start"))
-        info.parent = message.parent
-        return True
+        if message.parent not in (None, head.info.parent):
+            problem = f"{self._workflow.name} already has a run {message.run_id!r}; give the child another id"
+            self._report("rejected", message.parent, failure=Failure("RunExistsError", problem))
+            return False
+        try:
+            self.skip = repeats.judge_start(await self._identify_start(), message, self._effects, self._advise_start())
+        except outcomes.ConflictError:
+            if self._is_redriven and await self._is_replaceable():
+                self._open(self._create_head())
+                return True
+            self._report_duplicate()
+            raise
+        self._report_duplicate()
+        return False
+
+    async def _identify_start(self) -> store.StartIdentity:
+        if self._head.start is not None:
+            return self._head.start
+        entries = await store.read_history(self._rows, self._head) or []
+        data = next((entry.data for entry in entries if entry.kind == "start"), b"")
+        return store.StartIdentity(repeats.compute_digest(self._message.name, data))
+
+    def _advise_start(self) -> str:
+        status = self._head.info.status
+        condition = "after `sixfold workflows cancel --force`" if status == "failed" else "when that run has ended"
+        return (
+            f"That run is {status}. If each event needs a run, set by= to a field that differs for each, and redrive. "
+            f"Without that, a redrive {condition} replaces it by a run of this event"
+        )
+
+    async def _is_replaceable(self) -> bool:
+        """Whether the run is over for good, and its other rows expire by themselves."""
+        head = self._head
+        if head.info.status not in ("completed", "cancelled") or head.has_leftovers:
+            return False
+        has_waiting_signals = await self._signals.reject_after_end(lambda _: False)
+        return not has_waiting_signals and head.add_expiring_key() is None
+
+    def _report_duplicate(self) -> None:
+        if self._message.parent is None and not self._message.source_ms:
+            self._report("rejected", None)  # the client may be waiting for news of its start
 
     def _begin(self, start: Entry) -> None:
         info = self._head.info
@@ -230,7 +302,7 @@ class Transition:
         info.start_offset = effects.record.offset
         info.correlation_id = effects.attributes.correlation_id or effects.event_id
         if not self._head.backlog.is_empty:
-            self._ctx.unschedule(self._format_expiry_timer_name())
+            self._signals.cancel_timer()
         self._add(start)
 
     def _create_start_for_signal(self) -> Entry:
@@ -242,15 +314,24 @@ class Transition:
         message = self._message
         info = self._head.info
         key = store.format_signal_key(message.run_id, self._effects.event_id)
-        if await self._rows.get(key) is not None:
+        digest = repeats.compute_digest(message.name, message.data)
+        if (failure := inbox.decode_failure(message.failure)) is not None and not self._is_redriven:
+            raise UndeliverableError(failure.message)
+        seen = await self._rows.get(key)
+        has_same_content = seen in (digest, b"")  # version 0.1.0 has stored no digest
+        if seen is not None and (has_same_content or not self._is_redriven):
+            cure = "Give each event its own id. A redrive passes this one to its run"
+            self.skip = repeats.judge_event(self._effects, has_same_content=has_same_content, cure=cure)
             return False
         can_start = self._workflow.starts_on_signal(message.name)
+        if self._is_redriven and info.status != "failed" and not info.accepts_signal(can_start=can_start):
+            raise UndeliverableError(unreceived.describe_end(info, message.name))
         if message.is_request and not (
             info.accepts_signal(can_start=can_start) if self._head.has_started else can_start
         ):
             self._reply(self._effects.event_id, store.NO_OPEN_RUN)
             return False
-        self._rows.put(key, b"", ttl_s=DUPLICATE_SIGNAL_S)
+        self._rows.put(key, seen or digest, ttl_s=DUPLICATE_SIGNAL_S)
         if can_start:
             info.may_restart = info.status in ("completed", "cancelled")
             if not self._head.has_started:
@@ -280,9 +361,9 @@ class Transition:
         return False
 
     def _reject_resume(self, reason: str) -> None:
-        self._log.warning("a run cannot be resumed", action="run.not_resumable", reason=reason)
-        if self._message.parent is not None:
-            self._report("rejected", self._message.parent, failure=Failure(RunNotResumableError.__name__, reason))
+        if self._message.parent is None:
+            raise UndeliverableError(f"the run {self._message.run_id!r} cannot be resumed: {reason}")
+        self._report("rejected", self._message.parent, failure=Failure(RunNotResumableError.__name__, reason))
 
     async def _redrive(self) -> bool:
         """Continues a failed run from its failed step. Returns False if that is impossible."""
@@ -303,14 +384,6 @@ class Transition:
         self._reopen()
         self._log.info("a failed run continues from its failed step", action="run.resumed")
         return True
-
-    def _log_expired_signals(self) -> None:
-        if not self._head.has_started:
-            self._log.warning(
-                "signals have waited for seven days, and their run has not started; they expire",
-                action="signal.expired",
-                type=self._message.name,
-            )
 
     def _create_event_entry(self, kind: EntryKind) -> Entry:
         message = self._message
@@ -604,9 +677,6 @@ class Transition:
     def _format_timer_name(self, command: Command) -> str:
         return f"{self._message.run_id}/{self._head.history_id}/{command.number:09d}"  # orders equal times
 
-    def _format_expiry_timer_name(self) -> str:
-        return f"{self._message.run_id}/early-signals"
-
     def _send_to_child(self, command: Command, kind: inbox.MessageKind, name: str = "", data: bytes = b"") -> None:
         head = self._head
         parent = Parent(
@@ -643,6 +713,7 @@ class Transition:
         head.tail = []
         head.history_bytes = 0
         head.postponed_timers = {}
+        head.checked_entries = 0
         info.restarts = info.restarts + 1
         info.entries = 0
         info.waiting = Waiting()
@@ -656,26 +727,19 @@ class Transition:
         info.failure = None
         info.ended_ms = 0
         info.unreceived_signals = {}
+        self._head.checked_entries = 0
         self._unreceived.clear()
 
     async def _restart(self) -> None:
-        """Starts the next run of an id. It gets the unreceived signals from the first one that can start a run."""
+        """Starts the next run of an id. It gets the unreceived signals that are no dead letters."""
         head = self._head
         info = self._head.info
-        signals = deque(history.find_unreceived(await store.read_history(self._rows, head) or []).values())
-        dropped: Counter[str] = Counter()
-        while (signal := signals.popleft() if signals else await self._pending.backlog.pop_first()) is not None:
-            if self._workflow.starts_on_signal(signal.name):
-                signals.appendleft(signal)
-                break
-            dropped[signal.name] += 1
-        if dropped:
-            self._log.warning(
-                "the next run of the id starts, so signals that the last one has not received expire",
-                action="signal.expired",
-                signals=dict(dropped),
-            )
+        buffered = history.find_unreceived(await store.read_history(self._rows, head) or [])
+        signals = [signal for position, signal in buffered.items() if position >= head.checked_entries]
+        while head.backlog.start < head.checked_backlog:
+            await self._pending.backlog.pop_first(end=head.checked_backlog)
         self._reopen()
+        head.start = None
         info.parent = None
         info.state = {}
         info.started_ms = self._now_ms
@@ -722,19 +786,28 @@ class Transition:
 
     # The rows after the transition.
 
-    def _save_early_signal(self) -> None:
+    async def _save_early_signals(self) -> None:
         head = self._head
-        (pending,) = self._pending.last
+        for pending in self._pending.last:
+            self._pending.backlog.append(pending.entry)
+        await self._signals.expire_early(self._take_room)
         if head.backlog.is_empty:
-            message = type(self._message)(run_id=head.info.id, kind="timer", name=pending.entry.name)
-            self._ctx.schedule(
-                datetime.timedelta(seconds=EARLY_SIGNAL_S), message, name=self._format_expiry_timer_name()
-            )
-        self._pending.backlog.append(pending.entry, ttl_s=EARLY_SIGNAL_S)
-        self._rows.put(store.RUN + head.info.id, store.encode(head), ttl_s=EARLY_SIGNAL_S)
+            self._rows.delete(store.RUN + head.info.id)
+        else:
+            self._rows.put(store.RUN + head.info.id, store.encode(head))
 
-    async def _collect_signals(self) -> None:
-        """After the end, moves the signals that wait elsewhere to the backlog, and drops the other waiting entries."""
+    def _take_room(self, signal: Entry) -> bool:
+        """Returns whether this transition can make one more signal a dead letter, and counts it."""
+        self._is_full = self._rejected_signals >= ROWS_MAX or self._size_bytes > BYTES_MAX
+        self._rejected_signals += 1
+        self._size_bytes += len(signal.data)
+        return not self._is_full
+
+    async def _collect_signals(self) -> bool:
+        """After the end, moves the signals that wait elsewhere to the backlog, and drops the other waiting entries.
+
+        Returns whether signals remain that are no dead letters yet.
+        """
         head = self._head
         info = self._head.info
         for _ in range(ROWS_MAX):
@@ -747,16 +820,13 @@ class Transition:
         self._pending.save()
         if self._unreceived:
             info.unreceived_signals = dict(Counter(info.unreceived_signals) + self._unreceived)
-        if info.may_restart and not head.has_leftovers:
+        has_waiting_signals = await self._signals.reject_after_end(self._take_room)
+        if info.may_restart and not head.has_leftovers and not self._is_full:
             info.may_restart = False
-            if any(map(self._workflow.starts_on_signal, info.unreceived_signals)):
+            if has_waiting_signals:
+                self._signals.cancel_timer()
                 await self._restart()
-        if self._unreceived and not info.may_restart:
-            self._log.warning(
-                "the run has ended without receiving signals; they stay with it, and `sixfold workflows show` lists them",
-                action="signal.unreceived",
-                signals=dict(self._unreceived),
-            )
+        return has_waiting_signals
 
     async def _save_open(self) -> None:
         head = self._head
@@ -771,12 +841,12 @@ class Transition:
             self._continue_later()
         self._rows.put(store.RUN + info.id, store.encode(head))
 
-    async def _save_ended(self) -> None:
+    async def _save_ended(self, *, has_waiting_signals: bool) -> None:
         """Gives the run's rows their time of expiry. The main row is the last."""
         head = self._head
         ttl_s = None
-        if self._is_kept:
-            is_complete = not head.has_leftovers
+        if self._is_kept or has_waiting_signals:
+            is_complete = await self._set_expiry(None) and not head.has_leftovers and not self._is_full
         else:
             ttl_s = max(1.0, self._workflow.retention.total_seconds() - (self._now_ms - head.info.ended_ms) / 1000)
             is_complete = await self._set_expiry(ttl_s) and not head.has_leftovers

@@ -60,7 +60,8 @@ async def test_exactly_one_of_concurrent_starts_is_no_duplicate() -> None:
         duplicates = [await handle.is_duplicate() for handle in handles]
         assert duplicates.count(False) == 1
         assert {await handle.result() for handle in handles} == {duplicates.index(False)}
-        assert await (await harness.client.start(tour, events[0])).is_duplicate()
+        assert await (await harness.client.start(tour, events[duplicates.index(False)])).is_duplicate()
+        assert len(await harness.dead_letters(tour)) == 4
 
 
 async def test_each_end_without_a_result_has_its_error() -> None:
@@ -152,6 +153,8 @@ async def test_the_starter_of_a_run_reads_the_table_only_if_the_id_was_in_use() 
             assert not spy.called
             assert await execute("first", 3) == 1
             assert spy.called
+        await harness.until_idle()
+        assert len(await harness.dead_letters(tour)) == 1
 
 
 async def test_closing_the_client_ends_its_waits() -> None:

@@ -128,6 +128,10 @@ async def test_runs_see_signals_and_timers_in_the_order_of_their_times_after_an_
         await harness.until_idle()
         for run_id, received in expected.items():
             assert await race.read_seen(harness, run_id) == received[: limits[run_id]], run_id
+        unreceived = [await harness.client.get_run(race.flow, run_id).describe() for run_id in expected]
+        assert len(await harness.dead_letters(race.flow)) == sum(
+            sum(run.unreceived_signals.values()) for run in unreceived
+        )
         _, owner = build_functions(race.flow)
         assert not [key for key in await harness.table_rows(owner, store.TABLE) if key.startswith(b"held/")]
 

@@ -140,6 +140,7 @@ async def test_each_path_of_a_saga_ends_once_in_spite_of_faults(seed: int, cache
             assert "reserve" not in names[names.index("release") :]
         await harness.advance(10 * DAY_S)
         assert await harness.table_rows(get_owner(fulfil), store.TABLE) == {}
+        assert {letter.key for letter in await harness.dead_letters(fulfil)} == {b"paid", b"never started"}
 
 
 async def echo(text: str, ctx: StepContext) -> str:
@@ -277,6 +278,7 @@ async def test_a_stuck_run_can_be_cancelled_before_its_bug_or_ended_with_its_chi
         for flow, run_id in ((broken, "2"), (child, "1"), (child, "2")):
             assert (await read_run(harness, flow, run_id)).info.status == "cancelled"
         assert count_stuck(harness, broken) == 0
+        assert len(await harness.dead_letters(broken)) == 2  # neither run has received its approval
         messages = await harness.emitted(inbox.get_message_class("broken"))
         await harness.advance(2 * DAY_S)
         assert await harness.emitted(inbox.get_message_class("broken")) == messages

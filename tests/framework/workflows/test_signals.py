@@ -17,7 +17,8 @@ from tests.support.examples import seeds
 from sixfold import Event, PermanentError, Run, RunEndedError, RunNotFoundError, RunTimeoutError, workflow
 from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.testing import LIMITS, Faults, Harness, simulation
-from sixfold.workflows import history, store, timeline, transition
+from sixfold.workflows import history, store, stored_values, timeline, transition
+from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.functions import build_functions
 
 pytestmark = pytest.mark.integrity
@@ -59,8 +60,16 @@ class Booked(Event, key="id", partitions=1):
     cents: int
 
 
+async def list_dead_signals(harness: Harness, flow: AnyWorkflow) -> list[Any]:
+    signals = []
+    for letter in await harness.dead_letters(flow):
+        message: Any = harness.process.registry.decode(letter.value, letter.headers)
+        signals.append(stored_values.get_codec(flow.get_signal_class(message.name)).decode(message.data))
+    return signals
+
+
 @pytest.mark.parametrize("seed", seeds(30, quick_count=6))
-def test_each_signal_is_received_once_and_in_order_or_is_listed(seed: int) -> None:
+def test_each_signal_is_received_once_and_in_order_or_is_a_dead_letter(seed: int) -> None:
     """A run skips to an audit, and then receives a drawn number of signals. An entity goes on in further runs."""
     rng = random.Random(seed)
     count = rng.randint(1, 25)
@@ -94,6 +103,7 @@ def test_each_signal_is_received_once_and_in_order_or_is_listed(seed: int) -> No
             assert received + [signal.cents for signal in unreceived] == [signal.cents for signal in expected]
             assert len(received) == (len(signals) if is_entity else count)
             assert sum((await handle.describe()).unreceived_signals.values()) == len(unreceived)
+            assert await list_dead_signals(harness, keep) == unreceived
 
     simulation.run(check(), seed=seed)
 
@@ -118,22 +128,48 @@ async def test_a_sender_learns_that_the_run_has_ended_or_does_not_exist() -> Non
         assert await handle.unreceived_signals() == []
 
 
-async def test_leftover_signals_are_logged_and_shown_until_they_expire() -> None:
-    with capture_logs() as logs:
-        async with Harness(wait) as harness:
-            await harness.publish(*[Deposit()] * 6, Account(balance=10 * DAY_S), Deposit(id="never"))
-            await harness.advance(11 * DAY_S)
-            await harness.publish(Deposit())
-            await harness.until_idle()
-            run = await harness.client.get_run(wait, "a").read()
-            statuses = [span.status for span in timeline.build_spans(run) if span.kind == "signal"]
-            assert statuses == ["received", *["unreceived"] * 6]
-            assert timeline.format_summary(run.info) == "signals that it has not received: deposit (6)"
-            for _ in range(3):
-                await harness.advance(31 * DAY_S)
-            assert not await harness.table_rows(build_functions(wait)[1], store.TABLE)
-    assert sum(log["signals"]["deposit"] for log in logs if log.get("action") == "signal.unreceived") == 6
-    assert [log["run_id"] for log in logs if log.get("action") == "signal.expired"] == ["never"]
+async def test_leftover_signals_are_dead_letters_and_are_shown_until_they_expire() -> None:
+    async with Harness(wait) as harness:
+        await harness.publish(*[Deposit()] * 6, Account(balance=10 * DAY_S))
+        await harness.advance(11 * DAY_S)
+        await harness.publish(Deposit())
+        await harness.until_idle()
+        run = await harness.client.get_run(wait, "a").read()
+        statuses = [span.status for span in timeline.build_spans(run) if span.kind == "signal"]
+        assert statuses == ["received", *["unreceived"] * 6]
+        assert timeline.format_summary(run.info) == "signals that it has not received: deposit (6)"
+        assert await list_dead_signals(harness, wait) == [Deposit()] * 6
+        for _ in range(3):
+            await harness.advance(31 * DAY_S)
+        assert not await harness.table_rows(build_functions(wait)[1], store.TABLE)
+
+
+@pytest.mark.parametrize("has_outage", [False, True])
+@pytest.mark.parametrize("has_failed_run", [False, True])
+async def test_signals_that_wait_in_vain_become_dead_letters_when_they_expire(
+    *, has_failed_run: bool, has_outage: bool
+) -> None:
+    @workflow(signals=[Deposit])
+    async def fail(account: Account, run: Run) -> None:
+        raise PermanentError("no")
+
+    signals = [Deposit(cents=cents) for cents in range(12)]
+    async with Harness(fail) as harness:
+        await harness.publish(*signals[:6], *[Account()] * has_failed_run)
+        await harness.advance(3 * DAY_S)
+        await harness.publish(*signals[6:])
+        await harness.advance(3 * DAY_S)
+        assert await list_dead_signals(harness, fail) == []
+        if has_outage:
+            await harness.stop()
+            await harness.advance(5 * DAY_S)
+            harness.start()
+        await harness.advance(2 * DAY_S)
+        assert await list_dead_signals(harness, fail) == (signals if has_failed_run or has_outage else signals[:6])
+        for _ in range(3):
+            await harness.advance(3 * DAY_S)
+        assert await list_dead_signals(harness, fail) == signals
+        assert not await harness.table_rows(build_functions(fail)[1], store.TABLE)
 
 
 @workflow(signal_with_start=[Deposit], signals=[Audit])
@@ -209,6 +245,8 @@ async def test_a_failed_entity_keeps_its_id_and_signals_until_it_is_terminated()
         assert await handle.unreceived_signals() == [Audit(), Deposit(cents=7)]
         assert await handle.terminate()
         assert await handle.request(Deposit()) == decimal.Decimal("0.08")
+        await harness.until_idle()
+        assert await list_dead_signals(harness, entity) == [Audit()]
 
 
 async def test_an_entity_that_receives_nothing_does_not_restart_in_a_loop() -> None:
@@ -220,6 +258,8 @@ async def test_an_entity_that_receives_nothing_does_not_restart_in_a_loop() -> N
         await harness.publish(Deposit())
         await harness.until_idle()
         assert (BOOKED, await harness.client.get_run(ignore, "a").unreceived_signals()) == ([0], [Deposit()])
+        await harness.advance(8 * DAY_S)
+        assert (BOOKED, await list_dead_signals(harness, ignore)) == ([0], [Deposit()])
 
 
 def test_a_start_event_that_needs_more_than_the_id_is_rejected() -> None:

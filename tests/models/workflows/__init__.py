@@ -1,4 +1,4 @@
-"""Workflows against plain asyncio. A seed draws programs, their signals and cancellations, and faults.
+"""Workflows against plain asyncio. A seed draws programs, their signals, second starts and cancellations, and faults.
 
 Each run is compared with one uninterrupted run of its program on asyncio's own loop, with the same order of arrivals.
 Even seeds have no races and only brief faults. There, the oracle also predicts the order and the times by itself.

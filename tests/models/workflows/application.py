@@ -5,7 +5,7 @@ import dataclasses
 import datetime
 import itertools
 import json
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, NoReturn
 
 from tests.models.workflows import programs, values
@@ -88,11 +88,13 @@ class Application:
         }
         self.deploy_order("original")
 
-        async def body(event: Started, run: Run) -> int:
+        async def body(event: Started, run: Run) -> Any:
             blocks = tuple(map(_parse_node, json.loads(event.blocks)))
             is_changed = (run.id, len(blocks)) in self.changed_histories
-            return await programs.execute(_Host(self, run), Start(run.id, blocks, event.value + is_changed))
+            value = await programs.execute(_Host(self, run), Start(run.id, blocks, event.value + is_changed))
+            return self.reported(path=f"{run.id}/result", value=value, notes="{}")
 
+        body.__annotations__["return"] = self.reported
         options: dict[str, Any] = {
             "steps": [*self.steps.values()],
             "emits": self.reported,
@@ -193,7 +195,8 @@ class _Host:
 
     async def child(self, start: Start) -> int:
         child = self._application.child
-        return await self._run.child(child, to_event(child.on, start))
+        result: Reported = await self._run.child(child, to_event(child.on, start))
+        return result.value
 
     async def receive(self, signals: Sequence[str]) -> int:
         signal: Signal = await self._run.receive(*(self._application.signals[name] for name in signals))
@@ -201,6 +204,9 @@ class _Host:
 
     def emit(self, path: str, value: int, notes: dict[str, Note]) -> None:
         self._run.emit(self._application.reported(path=path, value=value, notes=json.dumps(notes)))
+
+    def forget(self, work: Coroutine[None, None, None]) -> None:
+        asyncio.create_task(work)  # noqa: RUF006 (the run's loop keeps it)
 
     def again(self, start: Start) -> NoReturn:
         self._run.again(to_event(self._application.parent.on, start))

@@ -65,6 +65,7 @@ def check_run(scenario: Scenario, system: System, script: Script) -> None:
 
     expected = find_set_order(compare_with_same_arrivals)
     check_inputs(system.sent[run_id], arrivals[run_id])
+    check_outcomes(system, script)
     # An interrupted attempt changes the time of a step that is cancelled, or that waits for its timeout.
     is_cut_short = any(not attempts[path] or attempts[path][0].is_interrupted for path in expected.cancelled)
     is_prolonged = any(len(calls) > ATTEMPTS["hangs"] and calls[0].call.kind == "hangs" for calls in attempts.values())
@@ -94,7 +95,7 @@ def compare(actual: Results, expected: Results) -> None:
 
 def describe_outcome(run: EndedRun) -> str:
     if run.info.status == "completed":
-        return str(run.workflow.result_codec.decode(run.info.result))
+        return str(run.workflow.result_codec.decode(run.info.result).value)
     if run.info.status == "cancelled" or run.info.failure is None:
         return "CancelledError"
     return run.info.failure.type.replace("ChildError", "StepError")
@@ -169,6 +170,20 @@ def check_inputs(sent: list[Arrival], arrivals: list[Arrival]) -> None:
             in_time = [arrival for arrival in sent if arrival.kind == "signal" and arrival.time_ms < timer.value]
             overtaken = [signal for signal in in_time if (signal.name, signal.value) not in received]
             assert not overtaken, f"orders differ: {timer} has overtaken {overtaken}"
+
+
+def check_outcomes(system: System, script: Script) -> None:
+    """Each signal is received or a dead letter, and so is each second start that is no copy."""
+    run_id = script.start.run_id
+    run = system.runs[run_id]
+    expected = {("started", start.value) for start in script.second_starts if start.value}
+    if system.has_expired or run.info.status != "failed":  # until then, they wait for a resumption
+        expected |= {(arrival.name, arrival.value) for arrival in system.sent[run_id] if arrival.kind == "signal"}
+    for _, entries in run.histories:
+        received = (to_arrival(entries[position], None) for entry in entries for position in entry.received)
+        expected -= {(arrival.name, arrival.value) for arrival in received}
+    found = system.dead_letters[run_id]
+    assert found == expected, f"dead letters differ: {run_id} lacks {expected - found}, and has {found - expected}"
 
 
 def check_identifiers(system: System) -> None:

@@ -8,13 +8,15 @@ import itertools
 from collections.abc import Callable, Iterator
 from unittest import mock
 
-from sixfold.workflows import checksum, deadlines, store, stored_values
+from sixfold import outcomes
+from sixfold.workflows import checksum, deadlines, repeats, store, stored_values
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.history import Command, Entry
 from sixfold.workflows.operations import Operations
 from sixfold.workflows.run import Run
 from sixfold.workflows.step_context import StepContext
 from sixfold.workflows.transition import Transition
+from sixfold.workflows.unreceived import UnreceivedSignals
 
 
 async def end_cancelled_step(transition: Transition, command: Command) -> None:
@@ -54,5 +56,9 @@ MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = 
     "signal-twice": forget_signals,
     "signal-seems-late": lambda: mock.patch.object(deadlines, "compute_published_ms", lambda _, __, now_ms: now_ms),
     "changed-code-ignored": lambda: mock.patch.object(Execution, "_reconcile"),
+    "second-start-skipped": lambda: mock.patch.object(repeats, "judge_start", return_value=outcomes.DUPLICATE),
+    "unreceived-signal-dropped": lambda: mock.patch.object(UnreceivedSignals, "_reject"),
+    "result-not-published": lambda: mock.patch.object(Execution, "_emit_result"),
+    "unretrieved-error-ignored": lambda: mock.patch.object(Execution, "_add_unretrieved_error", lambda _, end: end),
     "pages-never-expire": lambda: mock.patch.object(store.Head, "add_expiring_key", return_value=None),
 }

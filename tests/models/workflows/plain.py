@@ -12,7 +12,7 @@ import contextlib
 import functools
 import random
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, NoReturn, Self, TypeVar, cast
 
@@ -164,6 +164,7 @@ class PlainRun:
         self._signals: list[Arrival] = []
         self._receivers: list[tuple[Sequence[str], asyncio.Event]] = []
         self._ended_steps: list[str] = []
+        self._forgotten: list[asyncio.Task[None]] = []
         self._compensations = 0
         self._was_cancelled = self._is_cancelled_at_end = self._is_closed = False
 
@@ -204,6 +205,10 @@ class PlainRun:
     def emit(self, path: str, value: int, notes: dict[str, Note]) -> None:
         self._results.events[path] = value
         self._results.notes.update(notes)
+
+    def forget(self, work: Coroutine[None, None, None]) -> None:
+        self._forgotten.append(asyncio.create_task(work))
+        self._forgotten[-1].add_done_callback(programs.describe_task)
 
     def again(self, start: Start) -> NoReturn:
         raise _Again(start)
@@ -305,16 +310,22 @@ class PlainRun:
             self.loop.run_until_idle()
         main, self._main = self._main, None
         outcome = asyncio.CancelledError() if main.cancelled() else main.exception() or main.result()
-        if not isinstance(outcome, _Again):
-            self._set_outcome(outcome)
-        elif self._is_cancelled_at_end or (self._was_cancelled and main._must_cancel):  # type: ignore[attr-defined]
+        is_cancelled = self._is_cancelled_at_end or (self._was_cancelled and main._must_cancel)  # type: ignore[attr-defined]
+        unretrieved = [error for task in self._forgotten if not task.cancelled() and (error := task.exception())]
+        if isinstance(outcome, _Again) and is_cancelled:
             self._set_outcome(asyncio.CancelledError())
-        else:
+        elif isinstance(outcome, int | _Again) and unretrieved:
+            self._set_outcome(unretrieved[0])
+        elif isinstance(outcome, _Again):
             self._start = outcome.start
+        else:
+            self._set_outcome(outcome)
 
     def _set_outcome(self, outcome: int | BaseException) -> None:
         self.outcome = outcome
         self._results.outcomes[self._start.run_id] = programs.describe(outcome)
+        if isinstance(outcome, int):
+            self._results.events[f"{self._start.run_id}/result"] = outcome
 
     @property
     def needs_start(self) -> bool:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 import zlib
-from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple, NoReturn, Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from sixfold import PermanentError, StepError
 from sixfold.workflows.execution import HAS_TIMEOUT_BUG
@@ -111,6 +111,8 @@ def _draw_leaf(rng: random.Random, place: Place) -> Node:
         return Node(kind, " ".join(rng.sample(SIGNALS, rng.choice([1, 1, 2]))))
     if kind == "child" and not place.is_child:
         return Node(kind, children=(draw_block(rng, place._replace(depth=DEPTH_MAX - 1, is_child=True)),))
+    if kind == "emit" and ticks % 2 and not place.is_safe:
+        return Node("forget", children=(Node("step", "broken" if ticks < 6 else "succeeds", ticks // 2),))
     if kind in ("sleep", "emit", "fail"):
         return Node(kind, ticks=ticks if kind == "sleep" else 0)
     option = rng.choice(SAFE_STEP_KINDS if place.is_safe else STEP_KINDS)
@@ -157,6 +159,8 @@ class Host(Protocol):
 
     def emit(self, path: str, value: int, notes: dict[str, Note]) -> None: ...
 
+    def forget(self, work: Coroutine[None, None, None]) -> None: ...
+
     def again(self, start: Start) -> NoReturn: ...
 
 
@@ -173,6 +177,8 @@ async def execute(host: Host, start: Start) -> int:
         host.emit(f"{path}/end", 0, dict(sorted(notes.items())))
     if start.blocks[1:]:
         host.again(Start(start.run_id, start.blocks[1:], value))
+    if value % 2:
+        host.emit(f"{start.run_id}/result", value, {})  # the run returns an equal event
     return value
 
 
@@ -195,7 +201,7 @@ def describe(outcome: object) -> str:
     return type(outcome).__name__ if isinstance(outcome, BaseException) else str(outcome)
 
 
-def describe_task(task: asyncio.Future[int]) -> str:
+def describe_task(task: asyncio.Future[Any]) -> str:
     if not task.done():
         return "pending"
     return "cancelled" if task.cancelled() else describe(task.exception() or task.result())
@@ -298,6 +304,16 @@ class Branch:
     async def _shield(self, path: str, node: Node) -> int:
         (task,) = self._fork(path, node, asyncio.create_task)
         return await asyncio.shield(task)
+
+    async def _forget(self, path: str, node: Node) -> None:
+        async def work() -> None:
+            try:
+                await Branch(self._host, self._notes, value).execute(f"{path}.0", node.children[0])
+            except StepError as error:
+                raise PermanentError("nobody retrieves this") from error
+
+        value = self.value
+        self._host.forget(work())
 
     async def _gather(self, path: str, node: Node) -> list[str]:
         tasks = self._fork(path, node, asyncio.create_task)

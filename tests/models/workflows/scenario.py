@@ -47,6 +47,13 @@ class FiniteFaults(Faults):
         return super().draw(kind, *position)
 
 
+class SecondStart(NamedTuple):
+    """Follows the start of a run after `ticks`. It is a copy if `value` is 0."""
+
+    ticks: float
+    value: int
+
+
 class Script(NamedTuple):
     """A run and its inputs. The times of `schedule` are relative to the beginning of the scenario."""
 
@@ -54,9 +61,10 @@ class Script(NamedTuple):
     schedule: list[Arrival]
     uses_client: bool
     """Whether its start and signals go straight to the inbox, and not through their topics."""
+    second_starts: tuple[SecondStart, ...] = ()
 
     def __repr__(self) -> str:
-        return f"{self.start}, uses_client={self.uses_client}"
+        return f"{self.start}, uses_client={self.uses_client}, {self.second_starts}"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -76,7 +84,7 @@ def draw_scenario(seed: int, tick_s: float, is_punctual: bool) -> Scenario:
     rng = random.Random(seed)
     shares = {kind: rng.choice([0, 0, 0.03, 0.15]) for kind in faults.KINDS}
     shares["rebalance"] /= 2
-    return Scenario(
+    scenario = Scenario(
         tick_s=tick_s,
         scripts=[_draw_script(rng, f"run{number}", tick_s, is_punctual) for number in range(rng.randint(1, 3))],
         is_punctual=is_punctual,
@@ -94,6 +102,12 @@ def draw_scenario(seed: int, tick_s: float, is_punctual: bool) -> Scenario:
             revoke_s=0.1 if is_punctual else rng.choice([0.1, LIMITS.revoke_s]),
         ),
     )
+    scripts = [script._replace(second_starts=_draw_second_starts(rng)) for script in scenario.scripts]
+    return dataclasses.replace(scenario, scripts=scripts)
+
+
+def _draw_second_starts(rng: random.Random) -> tuple[SecondStart, ...]:
+    return tuple(SecondStart(rng.uniform(0, BUSY_TICKS), value) for value in range(3) if rng.random() < 0.4)
 
 
 def _draw_interruption(rng: random.Random, is_punctual: bool) -> Interruption:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import random
@@ -17,7 +18,7 @@ from tests.models.runner import EMBEDDED
 from tests.models.workflows import values
 from tests.models.workflows.application import RETENTION, Application, get_history_path, to_event
 from tests.models.workflows.plain import Arrival
-from tests.models.workflows.scenario import BUSY_TICKS, Interruption, Scenario, Script
+from tests.models.workflows.scenario import BUSY_TICKS, Interruption, Scenario, Script, SecondStart
 
 from sixfold import RunEndedError
 from sixfold.bus import TopicSpec
@@ -27,12 +28,12 @@ from sixfold.testing import Harness
 from sixfold.testing.faults import InjectedCrashError
 from sixfold.testing.simulation import VirtualClock
 from sixfold.worker.runner import FunctionRunner
-from sixfold.workflows import inbox, store
+from sixfold.workflows import inbox, store, stored_values
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.failures import OperatorRequiredError
 from sixfold.workflows.history import Entry
-from sixfold.workflows.transition import EARLY_SIGNAL_S
+from sixfold.workflows.unreceived import EARLY_SIGNAL_MS
 
 
 class History(NamedTuple):
@@ -129,7 +130,12 @@ class System:
         self.reports: list[Report] = []
         self.sent: dict[str, list[Arrival]] = {script.start.run_id: [] for script in scenario.scripts}
         """The inputs of each run, with the time by which they were stored."""
+        self.dead_letters: dict[str, set[tuple[str, int]]] = collections.defaultdict(set)
+        """For each run, the name and the value of its starts and signals that are dead letters."""
+        self.has_expired = False
+        """Whether the retention of all runs is over."""
         self.started_ms = 0
+        self._started = {script.start.run_id: asyncio.Event() for script in scenario.scripts}
         self._scenario = scenario
         self._workflows = (application.parent, application.child)
         classes = [application.parent.on, *application.signals.values(), application.reported]
@@ -157,6 +163,8 @@ class System:
                 await self._harness.until_idle(120)
                 self.started_ms = self._now_ms()
                 tasks = [asyncio.create_task(self._send_inputs(script)) for script in self._scenario.scripts]
+                for script in self._scenario.scripts:
+                    tasks += [asyncio.create_task(self._start_again(script, start)) for start in script.second_starts]
                 tasks.append(asyncio.create_task(self._interrupt()))
                 operator = asyncio.create_task(self._operate())
                 try:
@@ -171,6 +179,8 @@ class System:
                 await self._collect()
                 if isinstance(self._clock, SuspendableClock):
                     await self._check_retention(self._clock)
+                    self.has_expired = True
+                await self._collect_dead_letters()
 
     def _now_ms(self) -> int:
         return int(self._clock.now() * 1000)
@@ -220,8 +230,8 @@ class System:
         if arrival.kind == "cancel":
             return has_started and await handle.cancel()
         if arrival.kind == "start":
-            event = to_event(workflow.on, script.start)
-            await (client.start(workflow, event) if script.uses_client else self._harness.publish(event))
+            await self._send_start(script, script.start.value)
+            self._started[handle.id].set()
         else:
             event = self.application.signals[arrival.name](run_id=handle.id, value=arrival.value)
             if not script.uses_client:
@@ -235,6 +245,19 @@ class System:
                     return True
                 return False
         return True
+
+    async def _send_start(self, script: Script, value: int) -> None:
+        workflow = self.application.parent
+        event = to_event(workflow.on, script.start._replace(value=value))
+        if script.uses_client:
+            await self._harness.client.start(workflow, event)
+        else:  # the values 0 and 1 have one id, and 2 has another
+            await self._harness.publish(event, event_id=f"{script.start.run_id}-{value // 2}")
+
+    async def _start_again(self, script: Script, start: SecondStart) -> None:
+        await self._started[script.start.run_id].wait()
+        await self._sleep(start.ticks)
+        await self._send_start(script, start.value)
 
     def _raise_worker_errors(self) -> None:
         for runner in self._harness._runners:
@@ -331,9 +354,16 @@ class System:
             event_id = (dict(record.headers)["ce_id"] or b"").decode()
             self.reports.append(Report(event.path, event_id, event.value, event.notes))
 
+    async def _collect_dead_letters(self) -> None:
+        for letter in await self._harness.dead_letters(self.application.parent):
+            message: Any = self._harness.process.registry.decode(letter.value, letter.headers)
+            assert message.kind in ("start", "signal"), f"dead letters differ: expected no {message}: {letter}"
+            value = stored_values.to_json_data(message.data)["value"]
+            self.dead_letters[message.run_id].add((message.name.rpartition(".")[2], value))
+
     async def _check_retention(self, clock: SuspendableClock) -> None:
         async with self._pause_workers():
-            clock.suspend(2 * max(EARLY_SIGNAL_S, RETENTION.total_seconds()))
+            clock.suspend(2 * max(EARLY_SIGNAL_MS / 1000, RETENTION.total_seconds()))
         for _ in range(20):
             await self._harness.until_idle()
             if not (keys := await self._list_row_keys()):
