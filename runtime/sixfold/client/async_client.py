@@ -225,6 +225,7 @@ class Client:
         """Starts a run with `event`, which goes to the workflow alone, not to its topic. Returns once that is stored.
 
         If the id is in use, nothing is started; `handle.is_duplicate()` says so. So a failed call can be repeated.
+        An event that differs from the one that has started the run becomes a dead letter of the workflow.
         """
         return await RunHandle.start(self._open_workflow(workflow), workflow, event)
 

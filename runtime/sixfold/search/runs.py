@@ -51,7 +51,7 @@ class Runs:
         except DecodeError:
             return node
         assert isinstance(message, inbox.Message)
-        if message.kind not in _EXTERNAL_KINDS or message.is_automatic:
+        if message.kind not in _EXTERNAL_KINDS or message.is_automatic or message.failure:
             return None
         node.kind = "run"
         node.function = workflow
@@ -97,7 +97,7 @@ class Runs:
         if info is None:
             node.detail = "has not started, or has expired"
         elif node.record is not None and node.record.offset != info.start_offset:
-            node.detail = "another start with this id: ignored, expired, or not handled yet"
+            node.detail = "another start with this id: a copy, a dead letter, expired, or not handled yet"
         else:
             node.detail = info.status + (f": {info.failure.type}: {info.failure.message}" if info.failure else "")
 

@@ -476,7 +476,7 @@ class RunHandle(RunControl, Generic[R]):
 
         Raises RunEndedError or RunNotFoundError, and sends nothing, if the run has ended or does not exist. A type of
         `signal_with_start` starts a run instead, unless the last one has failed. If the run ends before it receives the
-        signal, `unreceived_signals` has it; `request` reports that too.
+        signal, it becomes a dead letter, and `unreceived_signals` has it; `request` reports that too.
         """
         fields = self._encode_signal(event)
         is_handled = self.sent.last is None or await self._client.is_handled(self.sent.last)

@@ -69,7 +69,12 @@ def step(
         raise FunctionDefinitionError("expected only keyword arguments; write @step() or @step(timeout_s=10)")
 
     def declare(handler: Callable[P, R]) -> Step[P, R]:
-        if isinstance(handler, Step | Workflow | functions.Function | type) or not callable(handler):
+        if isinstance(handler, functions.Function):
+            raise FunctionDefinitionError(
+                f"expected a plain function as a step, found {handler.name} with @function, which reads a topic; remove "
+                "the decorator, or use @step(…) for options"
+            )
+        if isinstance(handler, Step | Workflow | type) or not callable(handler):
             raise FunctionDefinitionError(
                 f"expected a function as a step, found {format_callable(handler)}; a workflow belongs in children="
             )

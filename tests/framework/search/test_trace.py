@@ -211,6 +211,8 @@ async def test_a_signal_that_no_run_got_says_why() -> None:
             f"gets {signal}",
             f"{signal} is not received, because the run has ended",
         ]
+        assert len(list_details(await trace(harness, "o-1", []), "dead letter")) == 1
+        assert len(await harness.dead_letters(approve)) == 1
 
 
 async def test_dead_letters_with_another_key_are_inferred_from_their_values_or_named() -> None:

@@ -12,7 +12,7 @@ import pydantic
 import pytest
 from tests.support.workflow_driver import Approved, Driver, Order
 
-from sixfold import Event, Field, Retry, Run, step, workflow
+from sixfold import Event, Field, Retry, Run, function, step, workflow
 from sixfold.declaration.functions import FunctionDefinitionError
 
 
@@ -72,6 +72,7 @@ async def generates() -> AsyncIterator[int]:
         ({"steps": [generates]}, "step generates: it has `yield`"),
         ({"steps": [lambda: None]}, r"use @step\(name="),
         ({"steps": [workflow()(body)]}, "a workflow belongs in children="),
+        ({"steps": [function()(charge)]}, "found charge with @function, which reads a topic; remove the decorator"),
         ({"children": [charge]}, "expected a function with @workflow"),
         ({"children": [workflow()(body)]}, "the name 'body' a second time"),
         ({"raises": [KeyboardInterrupt]}, "expected a subclass of Exception"),

@@ -120,7 +120,8 @@ async def apply(process: Process, request: Request, on_accept: Callable[[], Awai
             event = ReleaseRequested(
                 release_id=request.plan.release.id, plan=msgspec.json.encode(request.plan).decode()
             )
-            await Publisher(process.require_bus(), source="/serverless", clock=process.clock).publish(event)
+            publisher = Publisher(process.require_bus(), source="/serverless", clock=process.clock)
+            await publisher.publish(event, event_id=event.release_id)  # so that a repetition is a copy
         await STORE.write(process, *updates)
 
 
