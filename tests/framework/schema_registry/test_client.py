@@ -181,7 +181,7 @@ def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
     assert from_environment({}) == RegistrySettings()
     assert "hunter2" not in repr(from_environment(files))
     secret.write_bytes(b"\xff")
-    with pytest.raises(errors.UsageError, match="expected text"):
+    with pytest.raises(errors.UsageError, match="password:1: not UTF-8 text"):
         from_environment(files)
 
 
