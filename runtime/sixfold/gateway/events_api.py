@@ -172,6 +172,7 @@ def parse_attributes(cloud_event: Mapping[str, Any], clock: clocks.Clock) -> clo
         correlation_id=_get_string(cloud_event, "correlationid"),
         causation_id=_get_string(cloud_event, "causationid"),
         traceparent=_get_string(cloud_event, "traceparent"),
+        tracestate=_get_string(cloud_event, "tracestate"),
     )
 
 
@@ -221,8 +222,9 @@ def _parse_binary_mode(request: Request, media: str, body: bytes) -> dict[str, A
         raise Problem(
             400, f"not a CloudEvent; send ce-id, ce-type, ce-source and ce-specversion headers, or {STRUCTURED}"
         )
-    if "traceparent" in request.headers:
-        cloud_event.setdefault("traceparent", request.headers["traceparent"])
+    if "traceparent" in request.headers and "traceparent" not in cloud_event:
+        cloud_event["traceparent"] = request.headers["traceparent"]
+        cloud_event["tracestate"] = ",".join(request.headers.getlist("tracestate"))
     if media in AVRO:
         cloud_event["data_base64"] = base64.b64encode(body).decode()
     else:

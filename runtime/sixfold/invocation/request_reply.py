@@ -49,5 +49,6 @@ def build_failure_reply(record: Record, function: str, error: BaseException, clo
         correlation_id=request.correlation_id or request_id,
         causation_id=request_id,
         traceparent=request.traceparent,
+        tracestate=request.tracestate,
     )
     return publisher.to_record(event, attributes, partition=partition)

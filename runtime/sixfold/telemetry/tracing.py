@@ -65,8 +65,10 @@ def to_span_attributes(values: Mapping[str, Value | None]) -> dict[str, Value]:
 
 Handler = Callable[[Any, Any], Awaitable[Any]]
 ENDPOINTS = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
+PROTOCOLS = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")
 EXPORTERS = {
-    "otlp": "opentelemetry.exporter.otlp.proto.http.trace_exporter:OTLPSpanExporter",
+    "otlp http/protobuf": "opentelemetry.exporter.otlp.proto.http.trace_exporter:OTLPSpanExporter",
+    "otlp grpc": "opentelemetry.exporter.otlp.proto.grpc.trace_exporter:OTLPSpanExporter",
     "console": "opentelemetry.sdk.trace.export:ConsoleSpanExporter",
 }
 LINKS_MAX = 128
@@ -107,6 +109,8 @@ def configure(environment: Mapping[str, str], instance: str) -> None:
         or get_current() is not None
     ):
         return
+    if exporter_name == "otlp":
+        exporter_name += " " + next(filter(None, map(environment.get, PROTOCOLS)), "http/protobuf").strip().lower()
     log = structlog.get_logger()
     if exporter_name not in EXPORTERS:
         log.warning(
@@ -116,19 +120,19 @@ def configure(environment: Mapping[str, str], instance: str) -> None:
     module, _, name = EXPORTERS[exporter_name].partition(":")
     try:
         from opentelemetry import trace
-        from opentelemetry.sdk.resources import Resource
+        from opentelemetry.sdk.resources import OTELResourceDetector, Resource
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
         exporter = getattr(importlib.import_module(module), name)()
     except ImportError as error:
-        log.warning("tracing disabled: install sixfold[otel]", action="tracing.off", missing=error.name)
+        packages = "sixfold[otel]" + (" and opentelemetry-exporter-otlp-proto-grpc" if "grpc" in exporter_name else "")
+        log.warning(
+            "tracing disabled: a package is missing", action="tracing.off", install=packages, missing=error.name
+        )
         return
-    resource_attributes = {
-        "service.name": environment.get("OTEL_SERVICE_NAME") or "sixfold",
-        "service.instance.id": instance,
-    }
-    provider = TracerProvider(resource=Resource.create(resource_attributes))
+    defaults = Resource.create({"service.name": "sixfold", "service.instance.id": instance})
+    provider = TracerProvider(resource=defaults.merge(OTELResourceDetector().detect()))
     provider.add_span_processor(BatchSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
 
@@ -156,13 +160,15 @@ class Tracing:
             parent = self._parse_traceparent(attributes.traceparent)
             span = self._tracer.start_span(
                 f"{SEND} {record.topic}",
-                context=None if parent is None else self._extract_parent_context(attributes.traceparent),
+                context=None if parent is None else self._extract_parent_context(attributes),
                 kind=self._trace.SpanKind.PRODUCER,
                 attributes=self._build_attributes(SEND, record.topic, system, attributes),
             )
             spans.append(span)
             other_headers = [header for header in record.headers if header[0] != "traceparent"]
             headers = [*other_headers, ("traceparent", format_traceparent(span.get_span_context()).encode())]
+            if parent is None and (state := span.get_span_context().trace_state):
+                headers.append(("tracestate", state.to_header().encode()))
             traced_records.append(msgspec.structs.replace(record, headers=headers))
         try:
             yield traced_records
@@ -181,7 +187,7 @@ class Tracing:
         """
         span = self._tracer.start_span(
             f"{CREATE} {topic}",
-            context=self._extract_parent_context(attributes.traceparent),
+            context=self._extract_parent_context(attributes),
             kind=self._trace.SpanKind.PRODUCER,
             attributes=self._build_attributes(CREATE, topic, system, attributes),
         )
@@ -205,7 +211,7 @@ class Tracing:
                 }
             ),
         }
-        with self._start_consumer_span(record.topic, values, [attributes.traceparent]) as span:
+        with self._start_consumer_span(record.topic, values, [attributes.traceparent], attributes) as span:
             yield format_traceparent(span.get_span_context())
 
     def wrap_batch_handler(self, call: Handler, group: str, system: str, records: Sequence[Record]) -> Handler:
@@ -225,7 +231,7 @@ class Tracing:
                 }
             )
             parents = [_get_header(record, "traceparent") for record in records[:LINKS_MAX]]
-            with self._start_consumer_span(topic, values, parents, is_single_record=False) as span:
+            with self._start_consumer_span(topic, values, parents, None) as span:
                 result = await call(events, effects)
                 if effects.failures:
                     first = next(iter(effects.failures.values()))
@@ -237,12 +243,12 @@ class Tracing:
 
     @contextmanager
     def _start_consumer_span(
-        self, topic: str, values: dict[str, Value], parents: Sequence[str], *, is_single_record: bool = True
+        self, topic: str, values: dict[str, Value], links: Sequence[str], parent: cloudevents.Attributes | None
     ) -> Iterator[Span]:
-        contexts = [context for parent in parents if (context := self._parse_traceparent(parent)) is not None]
+        contexts = [context for link in links if (context := self._parse_traceparent(link)) is not None]
         with self._tracer.start_as_current_span(
             f"{PROCESS} {topic}",
-            context=self._extract_parent_context(parents[0]) if is_single_record else self._extract_parent_context(""),
+            context=self._extract_parent_context(parent),
             kind=self._trace.SpanKind.CONSUMER,
             attributes=values,
             links=[self._trace.Link(context) for context in contexts],
@@ -276,22 +282,25 @@ class Tracing:
         span.set_status(self._trace.StatusCode.ERROR, str(error))
         span.set_attributes(to_span_attributes({"error": type(error).__qualname__}))
 
-    def _parse_traceparent(self, traceparent: str) -> SpanContext | None:
+    def _parse_traceparent(self, traceparent: str, tracestate: str = "") -> SpanContext | None:
         match = _TRACEPARENT.match(traceparent)
         if match is None:
             return None
         flags = self._trace.TraceFlags(int(match[3], 16))
-        span_context = self._trace.SpanContext(int(match[1], 16), int(match[2], 16), is_remote=True, trace_flags=flags)
+        state = self._trace.TraceState.from_header([tracestate]) if tracestate else None
+        span_context = self._trace.SpanContext(
+            int(match[1], 16), int(match[2], 16), is_remote=True, trace_flags=flags, trace_state=state
+        )
         return span_context if span_context.is_valid else None
 
-    def _extract_parent_context(self, traceparent: str) -> Any:
-        """Returns an OpenTelemetry context in which a new span becomes a child of `traceparent`.
+    def _extract_parent_context(self, parent: cloudevents.Attributes | None) -> Any:
+        """Returns an OpenTelemetry context in which a new span becomes a child of the event `parent`.
 
-        If `traceparent` is invalid, the context is empty. The current span is never used: it did not cause the event.
+        Without a valid traceparent, the context is empty. The current span is never used: it did not cause the event.
         """
         from opentelemetry.context import Context as Empty
 
-        span_context = self._parse_traceparent(traceparent)
+        span_context = None if parent is None else self._parse_traceparent(parent.traceparent, parent.tracestate)
         return (
             Empty()
             if span_context is None

@@ -67,6 +67,7 @@ async def test_binary_mode_stores_the_event_and_its_attributes(gateway: RunningG
         **BINARY,
         "ce-correlationid": "c-1",
         "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+        "tracestate": "vendor=1",
     }
     response = await post(gateway, SAMPLE, "application/json", **headers)
     assert response.status_code == 200
@@ -79,6 +80,7 @@ async def test_binary_mode_stores_the_event_and_its_attributes(gateway: RunningG
     assert names["ce_time"] == b"2014-11-12T17:00:00.250000Z"
     assert names["ce_correlationid"] == b"c-1"
     assert (names["traceparent"] or b"").startswith(b"00-0af7")
+    assert names["tracestate"] == b"vendor=1"
     assert record.key == SAMPLE["repository"].encode()
     assert record.timestamp_ms == 1415811600250
 
