@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from sixfold import errors
+from sixfold.declaration import identity
 from sixfold.declaration.functions import (
     AnyFunction,
     DuplicateFunctionError,
@@ -93,6 +94,7 @@ class App:
                 raise DuplicateFunctionError(
                     f"app {name}: two functions are named {function_name!r}; rename one with name="
                 )
+        identity.memberships.update(dict.fromkeys(self.functions, identity.Membership(name, names)))
 
     @property
     def event_classes(self) -> tuple[type[Event], ...]:

@@ -265,23 +265,9 @@ async def test_removed_windows_are_reported(tmp_path: Path) -> None:
         return function(on=Sale, windows=sums)(keep)
 
     with structlog.testing.capture_logs() as lines:
-        for name in ("sums", "sums", "totals", "totals"):
-            await run(declare_windows(name), tmp_path)
-        await run(declare(), tmp_path)
-    assert [line["windows"] for line in lines if line.get("action") == "windows.removed"] == ["sums", "totals"]
-
-
-async def test_a_renamed_table_is_reported_once(tmp_path: Path) -> None:
-    def declare_table(name: str) -> AnyFunction:
-        async def keep(sale: Any, ctx: Context) -> None:
-            ctx.table(name).put(sale.shop, 1)
-
-        return function(on=Sale, tables=name)(keep)
-
-    with structlog.testing.capture_logs() as lines:
-        for name in ("sums", "sums", "totals", "totals"):
-            await run(declare_table(name), tmp_path)
-    assert [line["table"] for line in lines if line.get("action") == "table.removed"] == ["sums"]
+        await run(declare_windows("sums"), tmp_path)
+        await run(function(on=Sale, name="keep", ordering="time")(lambda sale: None), tmp_path)
+    assert [line["windows"] for line in lines if line.get("action") == "windows.removed"] == ["sums"]
 
 
 async def test_progress_of_a_newer_version_stops_the_function(tmp_path: Path) -> None:

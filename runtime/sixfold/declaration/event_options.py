@@ -7,12 +7,13 @@ functions raise EventDefinitionError or ValueError, whose message lacks the name
 from __future__ import annotations
 
 import enum
+import functools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, get_args
 
 from sixfold.bus.base import Record
-from sixfold.declaration import handler_types, topic_patterns
+from sixfold.declaration import code_digest, handler_types, topic_patterns
 from sixfold.declaration.handler_types import Annotation
 from sixfold_events import Event, Tombstone, is_event_class, keys, models, plain
 from sixfold_events.event import (
@@ -57,12 +58,13 @@ class KeyFunction:
     def __call__(self, value: Any, record: Record) -> bytes | None:
         return format_key(self._compute(value, record) if self.takes_record else self._compute(value))
 
-    def __repr__(self) -> str:
-        """It is stored with the tables, so it has no address.
+    @functools.cached_property
+    def code_digest(self) -> str:
+        """Changes with what the function computes."""
+        return code_digest.compute_digest(self._compute)
 
-        A changed function shows in the keys of earlier copies. These lack the original record, so a function that takes
-        it is described by the names and texts in its code, which are the same in each version of Python.
-        """
+    def __repr__(self) -> str:
+        """It is stored with the tables, so it has no address, and is the same in each version of Python."""
         code = getattr(self._compute, "__code__", None)
         if not self.takes_record or code is None:
             return "the result of a function"

@@ -16,7 +16,7 @@ import msgspec
 
 from sixfold import app_imports, errors, topics
 from sixfold.bus import offset_metadata
-from sixfold.declaration.event_options import Broadcast
+from sixfold.declaration.event_options import Broadcast, KeyFunction
 from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.declaration.window_specs import Spec
 from sixfold.state import row_types, windows
@@ -160,10 +160,19 @@ def decode(name: str, table: str, row: bytes) -> Declaration:
 
 
 def encode_keys(function: AnyFunction, topic: str) -> str:
-    """Returns the part `keys:` that `NAME.key-by` commits for `topic`: each type that it copies, with its key."""
+    """Returns the parts that `NAME.key-by` commits for `topic`: each type that it copies with its key, and their code."""
     copied = [item for item in list_inputs(function) if item.is_copied and item.topic == topic]
     pairs = sorted(f"{hash_text(item.type)}={hash_text(item.key)}" for item in copied)
-    return offset_metadata.KEYS_PREFIX + ",".join(pairs) if pairs else ""
+    keys = offset_metadata.KEYS_PREFIX + ",".join(pairs) if pairs else ""
+    code_hash = hash_key_code(function, topic)
+    return f"{keys};{offset_metadata.KEY_CODE_PREFIX}{code_hash}" if code_hash else keys
+
+
+def hash_key_code(function: AnyFunction, topic: str) -> str:
+    """Returns the `hash_text` of the functions in `key_by=` for `topic`; empty if it has none with a source."""
+    keys = (key for cls, key in function.key_by.items() if cls.__event__.topic == topic)
+    digests = sorted({key.code_digest for key in keys if isinstance(key, KeyFunction)} - {""})
+    return hash_text(",".join(digests)) if digests else ""
 
 
 def decode_keys(text: str) -> Mapping[str, str]:

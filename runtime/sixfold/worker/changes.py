@@ -10,19 +10,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
-import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus import binding, has_changelogs, offset_metadata, reader
-from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Start, TopicPartition
-from sixfold.declaration import key_by, topic_patterns
+from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Record, Start, TopicPartition
+from sixfold.declaration import identity, key_by, topic_patterns
 from sixfold.declaration.event_options import KeyFunction
-from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
+from sixfold.declaration.functions import INTERNAL_TABLES, INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import declarations, row_types, rows, timers, windows
@@ -37,12 +37,14 @@ from sixfold_events.event import get_key
 
 SAMPLE_RECORDS = 100
 """How many of the last records of each partition are read to learn their key."""
+COMPARED_COPIES_MAX = 1_000_000
+"""How many copies are read to learn whether a changed `key_by=` gives the same keys."""
 PAGE_ROWS = 2_000
 POSITIONS_MAX = 12
 """How many partitions a warning lists."""
 _NEW_NAME = (
-    "undo the change, or give the function a new name=, which builds its state again only if the input still has all "
-    "events (docs/guides/changes.md)"
+    'undo the change, or give the function a new name= and start="earliest", which builds its state again only if the '
+    "input still has all events (docs/guides/changes.md)"
 )
 
 
@@ -157,57 +159,22 @@ def check_parked_keys(process: Process, function: AnyFunction, texts: Mapping[To
             )
 
 
-async def check_start(
-    bus: Bus, function: AnyFunction, names: Collection[str], empty_topics: Collection[str] = ()
-) -> None:
+async def check_start(bus: Bus, function: AnyFunction, empty_topics: Collection[str] = ()) -> None:
     """Raises IncompatibleChangeError if the first read of one of `Function.guarded_topics` could repeat work.
 
-    `names` are the functions of the application. `empty_topics` had no events when the process started, so all their
-    events are new.
+    `empty_topics` had no events when the process started, so all their events are new.
     """
     for topic in function.guarded_topics:
         if topic in empty_topics:
             continue
         if any(topic_patterns.is_match(partition.topic, topic) for partition in await bus.committed(function.name)):
             continue
-        count = await count_unread(bus, function.name, topic)
-        if count and function.has_inbox:
-            await _check_rename(bus, function, topic, names)
-        elif count:
+        if not function.has_inbox and (count := await count_unread(bus, function.name, topic)):
             raise IncompatibleChangeError(
                 f"{function.name}: the topic {topic} already has {format_count(count)}, and this workflow has not read it "
                 'before. Set start="earliest" to handle them, or start="latest" or a time to skip them. If you '
                 "have renamed the workflow, keep its old name="
             )
-
-
-async def _check_rename(bus: Bus, function: AnyFunction, pattern: str, names: Collection[str]) -> None:
-    """A group that the application does not declare is a former name or another program. Only the user knows which."""
-    starts = await find_starts(bus, function.name, pattern, function.start)
-    readers = set()
-    topics = set()
-    for group in await bus.groups():
-        if group.removesuffix(key_by.SUFFIX) in names:
-            continue
-        with contextlib.suppress(BusRejectedError):  # Kafka also lists groups whose offsets this user may not read
-            for partition, offset in (await read_progress(bus, group)).items():
-                if partition in starts and max(offset, 1) > starts[partition]:
-                    readers.add(group.removesuffix(key_by.SUFFIX))
-                    topics.add(partition.topic)
-    if not readers:
-        return
-
-    name = function.name.removesuffix(key_by.SUFFIX)
-    problem = (
-        f"it starts with events of {', '.join(sorted(topics))} that {' or '.join(sorted(readers))} has read. If you "
-        "have renamed the function, its inbox does not know them, and repeats their writes: keep its old name=, or let "
-        'the old function finish, stop it, and set start="latest"'
-    )
-    if function.has_default_start:
-        raise IncompatibleChangeError(f'{name}: {problem}. If it is a new function, set start="earliest"')
-    structlog.get_logger().warning(
-        "a function with an inbox may repeat events", action="inbox.new_name", function=name, reason=problem
-    )
 
 
 async def check_backlog(process: Process, function: AnyFunction, copartitioning: Copartitioning) -> None:
@@ -281,6 +248,7 @@ async def check_tables(process: Process, function: AnyFunction) -> list[str]:
     check = TableCheck(process, function)
     table_reader = CommittedRows(bus, function.name)
     counts = [await bus.count_table_partitions(function.name, table) for table in check.encoded]
+    await check.check_renames()
     for number in range(max(counts, default=0)):
         await check.check(table_reader, number)
     return check.pop_warnings()
@@ -319,7 +287,7 @@ class _KeyByCheck:
         """Returns the hashes of the keys under which the type of `item` was copied."""
         if not any(self._copy_ends.values()) and not any(self._copied.values()):
             return set()
-        stored = (declarations.decode_keys(text) for tp, text in self._metadata.items() if tp.topic == item.topic)
+        stored = map(declarations.decode_keys, self._list_texts(item))
         return {key for keys in stored if (key := keys.get(declarations.hash_text(item.type)))}
 
     def has_new_type(self) -> bool:
@@ -339,15 +307,55 @@ class _KeyByCheck:
                     self.moved_topics.add(item.topic)
                 return ""
             return _explain_new_group(item) if was_handled else ""
-        is_same = stored_keys == {declarations.hash_text(item.key)}
-        key = self._function.key_by.get(_find_class(self._function, item))
+        function = self._function
+        has_same_name = stored_keys == {declarations.hash_text(item.key)}
+        stored_code = {
+            offset_metadata.get_part(offset_metadata.KEY_CODE_PREFIX, text) for text in self._list_texts(item)
+        }
+        is_same = has_same_name and stored_code <= {"", declarations.hash_key_code(function, item.topic)}
+        key = function.key_by.get(_find_class(function, item))
+        # The same code can use a changed library or mapping. Only the last copies are read for that.
         may_differ = not is_same or (isinstance(key, KeyFunction) and not key.takes_record)
         if not may_differ or not await self._depends_on_key():
             return ""
-        if await _has_declared_keys(self._process, self._function, item, self._copy_ends, default=is_same):
-            return ""
-        change = "comes from a changed function" if is_same else f"is now {item.key}"
-        return f"the key of {item.type} {change}, but the state is stored by another key; {_NEW_NAME}"
+        change = "comes from a changed function" if has_same_name else f"is now {item.key}"
+        is_equal: bool | None
+        if is_same:
+            is_equal = await _compare_last_keys(self._process, function, item, self._copy_ends) is not False
+        else:
+            is_equal = await self._compare_all_keys(item)
+        if is_equal is None and (has_same_name or await self._has_copies()):  # the tables also store the name
+            return (
+                f"the key of {item.type} {change}, and {function.by_key_topic} cannot show that all stored keys stay the "
+                f"same. If they do, run `sixfold --app {shlex.quote(str(identity.get_file(function)))} rewind "
+                f"{function.name}{key_by.SUFFIX} --to committed`. Otherwise {_NEW_NAME}"
+            )
+        return (
+            "" if is_equal else f"the key of {item.type} {change}, but the state is stored by another key; {_NEW_NAME}"
+        )
+
+    async def _has_copies(self) -> bool:
+        return bool(await reader.read_last_records(self._bus, self._copy_ends, SAMPLE_RECORDS))
+
+    def _list_texts(self, item: Input) -> list[str]:
+        return [text for partition, text in self._metadata.items() if partition.topic == item.topic]
+
+    async def _compare_all_keys(self, item: Input) -> bool | None:
+        """Whether each copy has the key that the function would give it. None if some are deleted, or too many to read."""
+        starts = {partition: (await self._bus.offsets(partition)).start for partition in self._copy_ends}
+        if any(starts.values()) or sum(self._copy_ends.values()) > COMPARED_COPIES_MAX:
+            return await _compare_last_keys(self._process, self._function, item, self._copy_ends) and None
+        is_equal = None
+        async with (
+            self._bus.assign(self._by_key_partitions) as consumer,
+            contextlib.aclosing(reader.read_to_end(consumer, self._copy_ends)) as pages,
+        ):
+            async for page in pages:
+                is_page_equal = await _compare_keys(self._process, self._function, item, page)
+                if is_page_equal is False:
+                    return False
+                is_equal = is_equal or is_page_equal
+        return is_equal
 
     async def find_unhandled_copies(self) -> str:
         """Describes waiting copies of a type that the function no longer consumes. All types share their offsets."""
@@ -383,7 +391,7 @@ class _KeyByCheck:
         if len(self._by_key_partitions or partitions) not in partitioners.conflicts:
             return False
         ends = await reader.end_offsets(self._bus, partitions)
-        return not was_handled or await _has_declared_keys(self._process, self._function, item, ends)
+        return not was_handled or bool(await _compare_last_keys(self._process, self._function, item, ends))
 
     def _list_copied_types(self, topic: str) -> set[str]:
         texts = (text for partition, text in self._metadata.items() if partition.topic == topic)
@@ -444,22 +452,25 @@ def _find_class(function: AnyFunction, item: Input) -> type[Event]:
     return classes.get(item.topic) or next(iter(classes.values()))
 
 
-async def _has_declared_keys(
-    process: Process, function: AnyFunction, item: Input, ends: Mapping[TopicPartition, int], *, default: bool = False
-) -> bool:
-    """Whether the last events of `item` before the offsets `ends` have the keys that `function` would give them.
+async def _compare_last_keys(
+    process: Process, function: AnyFunction, item: Input, ends: Mapping[TopicPartition, int]
+) -> bool | None:
+    """Calls `_compare_keys` for the last records before the offsets `ends`."""
+    records = await reader.read_last_records(process.require_bus(), ends, SAMPLE_RECORDS)
+    return await _compare_keys(process, function, item, records)
 
-    Then only the name of the key has changed. Returns `default` if no event shows that.
-    """
+
+async def _compare_keys(process: Process, function: AnyFunction, item: Input, records: Sequence[Record]) -> bool | None:
+    """Whether the events of `item` among `records` have the keys that `function` would give them; None without any."""
     cls = _find_class(function, item)
     if item.key == "ALL" or cls.__event__.rows:
-        return default
+        return None
     field: Any = function.key_by.get(cls)
     decode: Callable[..., Any] = functools.partial(process.registry.decode_as, cls)
     if plain.is_plain(cls):
         decode = functools.partial(plain.Reader(cls).read, registry=process.registry)
-    is_confirmed = default
-    for record in map(binding.verify, await reader.read_last_records(process.require_bus(), ends, SAMPLE_RECORDS)):
+    is_confirmed = None
+    for record in map(binding.verify, records):
         is_only_type = plain.is_plain(cls) and record.topic == item.topic
         if record.value is None or not (is_only_type or key_by.get_copied_type(record) in (b"", item.type.encode())):
             continue
@@ -467,7 +478,8 @@ async def _has_declared_keys(
             event = await resolver.decode_with_lookup(process, functools.partial(decode, record.value, record.headers))
             if event is None:  # no model of the handler fits
                 continue
-            if record.key != (get_key(event) if field is None else key_by.compute_key(event, field, record)):
+            original = key_by.restore_original(function, record)
+            if record.key != (get_key(event) if field is None else key_by.compute_key(event, field, original)):
                 return False
             is_confirmed = True
     return is_confirmed
@@ -512,6 +524,44 @@ class TableCheck:
                 await self._check_additions(stored.inputs, selection_row)
             outdated[table] = row
         return outdated
+
+    async def check_renames(self) -> None:
+        """Raises IncompatibleChangeError if one version removes a table or windows with rows, and adds another."""
+        function = self._function
+        if not function.tables or not self._declarations:
+            return
+        with contextlib.suppress(BusRejectedError):  # the ACLs of a table may have gone with it
+            stored_tables = await self._process.require_bus().list_tables(function.name)
+            for table in sorted(set(stored_tables).difference(function.tables, INTERNAL_TABLES)):
+                neighbors = await self._read_neighbors(table, needs_rows=True)
+                new_tables = [name for name in function.tables if name not in neighbors]
+                if not neighbors or not new_tables:
+                    continue
+                present = [await self._read_neighbors(name, needs_rows=False) for name in function.tables]
+                if any(names and table not in names for names in present):  # an earlier version has removed it
+                    continue
+                raise IncompatibleChangeError(
+                    f"{function.name}: {table!r} has state and is no longer declared, and {new_tables[0]!r} is new, so "
+                    f"it would start empty. If it is the same, keep the name {table!r}. If it is meant to start "
+                    f"empty, declare {table!r} beside it for one start"
+                )
+
+    async def _read_neighbors(self, table: str, *, needs_rows: bool) -> set[str]:
+        """Returns the tables that the function had when it last declared `table`; nothing if that is unused."""
+        bus = self._process.require_bus()
+        name = self._function.name
+        table_reader = CommittedRows(bus, name)
+        neighbors = set()
+        for number in range(await bus.count_table_partitions(name, table)):
+            row = await table_reader.get_row(table, number, rows.DECLARATION_KEY)
+            if row is None:
+                continue
+            if not needs_rows or await has_rows(
+                table_reader, table, number, declarations.decode(name, table, row).kind
+            ):
+                selection = await table_reader.get_row(table, number, rows.SELECTION_KEY)
+                neighbors.update(msgspec.json.decode(selection, type=Selection).tables if selection else [table])
+        return neighbors
 
     def pop_warnings(self) -> list[str]:
         """Returns a message for each accepted change that leaves earlier events out of the state. Returns each once."""
@@ -593,7 +643,7 @@ class TableCheck:
         topic = function.by_key_topic if old.is_copied else old.topic
         committed = await self._process.require_bus().committed(function.name)
         ends = {tp: offset for tp, offset in committed.items() if topic_patterns.is_match(tp.topic, topic)}
-        return await _has_declared_keys(self._process, function, item, ends)
+        return bool(await _compare_last_keys(self._process, function, item, ends))
 
     async def _find_unreadable_row(
         self, table_reader: TableReader, table: str, number: int, stored: row_types.RowType | None

@@ -14,7 +14,7 @@ from sixfold import clock as clocks
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Consumer, FencedError, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
-from sixfold.declaration.functions import INTERNAL_TABLES, PROGRESS_TABLE, AnyFunction
+from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
 from sixfold.worker import changes, progress, truncated_inputs
@@ -189,31 +189,24 @@ class Takeover:
                 checkpoint = await read_checkpoint(self._consumer, number) if has_frontier else None
                 usages = await self.table_check.read_usages(self._consumer, number)
                 states[number] = StoredState(floor_row, checkpoint, outdated, usages)
+        await self._check_renamed_tables(states.values())
         for warning in self.table_check.pop_warnings():
             structlog.get_logger().warning(warning, action="state.incomplete", function=function.name)
         self._report_removed_windows(
             {name for state in states.values() if state.checkpoint for name in state.checkpoint.windows}
         )
-        if states and any(bases.values()):
-            await self._report_removed_tables(states.values())
         return states
 
-    async def _report_removed_tables(self, states: Collection[StoredState]) -> None:
-        """Lists the tables only if a declared one is new or has a new declaration, because that is costly on Kafka."""
-        function = self._function
-        has_changed = any(all(table in state.outdated_declarations for state in states) for table in function.tables)
-        if not has_changed or self._has_listed_tables:
+    async def _check_renamed_tables(self, states: Collection[StoredState]) -> None:
+        """Checks only if a declared table is unused, because the list of tables is costly on Kafka."""
+        if self._has_listed_tables or not states:
             return
+        function = self._function
+        outdated = [state.outdated_declarations for state in states]
+        has_unused = any(all(rows.get(table, b"") is None for rows in outdated) for table in function.tables)
+        if has_unused and await self._process.require_bus().committed(function.name):
+            await self.table_check.check_renames()
         self._has_listed_tables = True
-        stored_names = await self._process.require_bus().list_tables(function.name)
-        for name in sorted(set(stored_names).difference(function.tables, INTERNAL_TABLES, self._known_windows)):
-            structlog.get_logger().warning(
-                "an earlier version had a table that this one lacks; its rows stay, but a table with another name "
-                "starts empty, so undo a rename",
-                action="table.removed",
-                function=function.name,
-                table=name,
-            )
 
     def _report_removed_windows(self, stored_names: set[str]) -> None:
         for name in sorted(stored_names - self._known_windows):
@@ -272,13 +265,13 @@ class Takeover:
                 await self._consumer.commit(offsets=first_offsets)
 
     def _encode_keys(self, topic: str) -> str:
-        """Returns the part `keys:` for the offsets of `topic`; empty unless the function is a `NAME.key-by`."""
+        """Returns the parts about keys for the offsets of `topic`; empty unless the function is a `NAME.key-by`."""
         function = self._function
         return declarations.encode_keys(function.target, topic) if isinstance(function, key_by.KeyByFunction) else ""
 
     def _has_other_keys(self, topic: str, metadata: str) -> bool:
         keys = self._encode_keys(topic)
-        return bool(keys) and keys not in metadata.split(";")
+        return bool(keys) and not set(keys.split(";")).issubset(metadata.split(";"))
 
     async def _commit_keys(self, bases: Mapping[TopicPartition, int], texts: Mapping[TopicPartition, str]) -> None:
         """Stores new keys before the first copy, because a crash can leave copies without an offset."""
@@ -289,6 +282,7 @@ class Takeover:
             offset_metadata.FILTER_PREFIX,
             offset_metadata.FILTER_TIME_PREFIX,
             offset_metadata.KEYS_PREFIX,
+            offset_metadata.KEY_CODE_PREFIX,
         )
         changed = {
             partition: offset_metadata.replace_parts(text, prefixes, self.encode_fixed_parts(partition.topic))

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from structlog.testing import capture_logs
 from tests.framework.sql.bank import Bank, Deposited
 
 from sixfold import Context, errors, function
@@ -38,18 +37,16 @@ async def run(directory: Path, *functions: AnyFunction, source: str = "") -> Non
 async def test_a_renamed_function_stops_until_it_has_a_start(bank: Bank, tmp_path: Path, old: Any, new: Any) -> None:
     await run(tmp_path, declare(bank, "old", **old), source="/cli")
     for _ in range(2):
-        with pytest.raises(errors.DeclarationError, match=r"new: .* bank\.deposits that old has read"):
+        with pytest.raises(errors.DeclarationError, match=r"new: .* bank\.deposits that old has handled"):
             await run(tmp_path, declare(bank, "new", **new))
     await run(tmp_path, declare(bank, "new", start="latest", **new))
     assert bank.read_numbers() == [1]
 
 
-async def test_an_explicit_start_repeats_events_with_a_warning(bank: Bank, tmp_path: Path) -> None:
+async def test_an_explicit_start_repeats_events(bank: Bank, tmp_path: Path) -> None:
     await run(tmp_path, declare(bank, "old"), source="/cli")
-    with capture_logs() as logs:
-        await run(tmp_path, declare(bank, "new", start="earliest"))
+    await run(tmp_path, declare(bank, "new", start="earliest"))
     assert bank.read_numbers() == [1, 1]
-    assert "inbox.new_name" in [log.get("action") for log in logs]
 
 
 async def test_other_functions_need_no_option(bank: Bank, tmp_path: Path) -> None:

@@ -247,7 +247,7 @@ async def test_key_by_cannot_change_after_a_function_has_run(shop: Shop, before:
     result = await shop.check_functions(shop.load_mail(before, live, key="shop"))
     assert ("as before" if before == BY_SHOP else "is now 'shop', but the state is stored by 'id'") in result
     result = await shop.check_functions(shop.load_mail(before.replace("sent", "other"), live))
-    assert result == "ok: mail no longer has 'sent', whose rows stay unused"
+    assert "'sent' has state and is no longer declared, and 'other' is new" in result
 
 
 @embedded_only

@@ -8,18 +8,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 
-from sixfold.bus import offset_metadata
-from sixfold.bus.base import EARLIEST, Start, TopicPartition
-from sixfold.declaration import key_by, topic_patterns
+from sixfold.bus.base import EARLIEST, Start
+from sixfold.declaration import key_by
 from sixfold.declaration.functions import BY_KEY_SUFFIX, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
 from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Input
 from sixfold.state.queries import CommittedRows
-from sixfold.worker import changes, truncated_inputs
+from sixfold.worker import changes, identity_check, truncated_inputs
 from sixfold.worker.changes import format_count
-from sixfold.workflows import inbox
-from sixfold.workflows.functions import WorkflowFunction
 from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate_function
 from sixfold_functions.serverless.sandboxed.checks.protocol import Layout, Manifest, Report
 
@@ -68,39 +65,18 @@ class _Comparison:
         self._warnings += [f"warning for {function.name}: {warning}" for warning in warnings]
         live = self._live.get(function.name)
         if live is None:
-            problems = [await self._find_rename(function, item) for item in self._new[function.name].inputs]
+            problems = [await identity_check.find_rename(self._process, function, self._removed)]
         else:
             problems = [await changes.find_skipped_events(self._bus, function, live.inputs)]
         if not any(problems):
             try:
                 for part in key_by.expand([function]):
-                    await changes.check_start(self._bus, part, self._new)
+                    await changes.check_start(self._bus, part)
                     changes.check_parked_keys(self._process, part, await self._bus.committed_metadata(part.name))
             except changes.IncompatibleChangeError as error:
                 problems.append(str(error).removeprefix(f"{function.name}: "))
         for problem in filter(None, problems):
             yield problem
-
-    async def _find_rename(self, function: AnyFunction, item: Input) -> str:
-        starts = await changes.find_starts(
-            self._bus, changes.get_group(function.name, item), item.topic, function.start
-        )
-        for name, layout in self._removed.items():
-            handled: dict[TopicPartition, int] = {}
-            for group in sorted({changes.get_group(name, old) for old in layout.inputs}):
-                finished = await offset_metadata.read_finished(self._bus, group)
-                handled |= {partition: entry.passed for partition, entry in finished.items()}
-            if count := sum(max(0, handled.get(partition, 0) - start) for partition, start in starts.items()):
-                is_workflow = isinstance(function, WorkflowFunction)
-                old_name = name.removesuffix(inbox.ROUTER_SUFFIX) if is_workflow else name
-                can_skip = not await self._read_progress(changes.get_group(function.name, item), item.topic)
-                return (
-                    f"it would repeat {format_count(count)} of {item.topic} that {name} has handled, which this "
-                    f'release removes. If it is the same function, keep name="{old_name}". '
-                    + ('To skip existing events, set start="latest". ' if can_skip else "")
-                    + f"To handle them again, keep {old_name} in this release, and remove it in the next"
-                )
-        return ""
 
     async def list_notes(self, functions: Sequence[AnyFunction]) -> AsyncIterator[str]:
         """Yields the changes that may be intended. Call `find_problems` first."""
@@ -133,13 +109,6 @@ class _Comparison:
                 if table not in new.tables and await self._has_rows(name, table, kind):
                     state = "rows stay unused" if kind == PLAIN_TABLE else "open windows will not close"
                     yield f"{name} no longer has {table!r}, whose {state}"
-
-    async def _read_progress(self, group: str, pattern: str) -> int:
-        """Returns the sum of the group's committed offsets in a topic."""
-        committed = await self._bus.committed(group)
-        return sum(
-            offset for partition, offset in committed.items() if topic_patterns.is_match(partition.topic, pattern)
-        )
 
     async def _count_unread(self, name: str, inputs: Sequence[Input], start: Start = EARLIEST) -> int:
         """Counts offsets, so other types in the same topics and the markers of transactions count too."""
