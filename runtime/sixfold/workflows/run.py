@@ -54,7 +54,7 @@ class Run:
         self._operations = operations
         self._loop = operations.loop
         self._signal_ids: set[int] = set()
-        """Only for a warning, because Python reuses the id of a freed object."""
+        """Only to find a mistake, because Python reuses the id of a freed object."""
         self._requests: dict[int, tuple[object, str]] = {}
         """The received signals that wait for a reply and their event ids, by `id`."""
 
@@ -169,16 +169,13 @@ class Run:
     def reply(self, signal: AnyEvent, value: object = None, /) -> None:
         """Answers a signal that `receive` has returned. `handle.request` returns `value`, which may have 500 kB.
 
-        It does nothing if no sender waits, after the first reply, or for a copy of the signal. A replay does not compare these calls.
+        It does nothing if no sender waits, or after the first reply. A replay does not compare these calls.
         """
         self._check_caller()
         if type(signal) not in self._workflow.signals:
             self._loop.fail(f"run.reply got a {type(signal).__name__}, expected a result of run.receive, and a value")
-        if self._requests and id(signal) not in self._signal_ids:
-            problem = (
-                "run.reply got a copy of a signal, and sends nothing; pass the object that run.receive has returned"
-            )
-            self.log.warning(problem, action="reply.dropped")
+        if self._requests and id(signal) not in self._signal_ids and not self._operations.is_replaying:
+            self._loop.fail("run.reply got a copy of a signal; pass the object that run.receive has returned")
         _, event_id = self._requests.pop(id(signal), (None, None))
         if not self._operations.is_replaying and not self._loop.is_closing:
             data = self._call_or_fail(encode_any_value, stored_values.get_codec(Any), value, "the reply")

@@ -11,10 +11,18 @@ import random
 from typing import Any
 
 import pytest
-from structlog.testing import capture_logs
 from tests.support.examples import seeds
 
-from sixfold import Event, PermanentError, Run, RunEndedError, RunNotFoundError, RunTimeoutError, workflow
+from sixfold import (
+    Event,
+    PermanentError,
+    Run,
+    RunEndedError,
+    RunNotFoundError,
+    RunStuckError,
+    RunTimeoutError,
+    workflow,
+)
 from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.testing import LIMITS, Faults, Harness, simulation
 from sixfold.workflows import history, store, stored_values, timeline, transition
@@ -200,15 +208,14 @@ async def test_a_request_gets_the_reply_to_its_own_signal() -> None:
         assert await handle.request(Deposit()) == decimal.Decimal("0.01")
 
 
-async def test_a_reply_to_a_copy_of_its_signal_is_logged() -> None:
+async def test_a_reply_to_a_copy_of_its_signal_makes_the_run_stuck() -> None:
     @workflow(signal_with_start=[Deposit])
     async def copy_and_reply(account: Account, run: Run) -> None:
         run.reply(copy.copy(await run.receive(Deposit)))
 
     async with Harness(copy_and_reply) as harness:
-        with capture_logs() as logs, pytest.raises(RunEndedError, match="without a reply"):
+        with pytest.raises(RunStuckError, match="got a copy of a signal"):
             await harness.client.get_run(copy_and_reply, "a").request(Deposit())
-    assert [log["run_id"] for log in logs if log.get("action") == "reply.dropped"] == ["a"]
 
 
 @pytest.mark.parametrize("calls_again", [False, True])
