@@ -85,7 +85,7 @@ def test_a_contradiction_is_rejected(style: str) -> None:
     for options, event, result, message in [
         ("", "", "", "on= is empty.*found none"),
         ("", "Event", "", "on= is empty.*found Event"),
-        ("", "A | int", "", "on= is empty.*found int"),
+        ("", "A | int", "", "on= is empty.*found int.*step of a workflow, remove @function"),
         ("", "'Unknown'", "", "on= is empty.*name 'Unknown' is not defined"),
         ("(on=A)", "B", "", "consumes A, but the handler's event is annotated as B"),
         ("(on=A)", "dict[str, str]", "", "annotated as dict"),

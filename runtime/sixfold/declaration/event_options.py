@@ -120,7 +120,7 @@ def _list_annotated_classes(annotation: Annotation) -> Classes:
     raise ValueError(
         f"on= is empty, so expected event types as the annotation of the handler's first parameter, found "
         f'{annotation.problem or others or "none"}; name the topic, as in on="orders", define or import the event types '
-        "before the handler, or declare a model with event_type(…)"
+        "before the handler, or declare a model with event_type(…). If it is a step of a workflow, remove @function"
     )
 
 
