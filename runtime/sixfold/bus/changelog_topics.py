@@ -6,6 +6,7 @@ import fnmatch
 import hashlib
 import os
 import re
+from collections.abc import Iterable
 
 from sixfold import errors
 from sixfold.bus import validation
@@ -54,6 +55,16 @@ def parse_table_name(group: str, topic: str) -> str | None:
     except errors.UsageError:
         return None
     return name
+
+
+def parse_owner(topic: str) -> str:
+    """Returns the group that would have the changelog, dead-letter or retry topic `topic`."""
+    return topic.removesuffix(SUFFIX).rpartition(".")[0]
+
+
+def list_owners(topics: Iterable[str]) -> set[str]:
+    """Returns the functions that a name such as `NAME.sixfold-partitioners` among `topics` reveals."""
+    return {topic.rpartition(".sixfold-")[0] for topic in topics if ".sixfold-" in topic}
 
 
 def is_truncation_accepted(topic: str) -> bool:

@@ -226,7 +226,7 @@ INTERNAL_TOPIC_SUFFIXES = (
     RATE_SUFFIX,
     PARTITIONERS_SUFFIX,
 )
-"""Suffixes of topics that belong to a function. Topic patterns do not match them."""
+"""Suffixes of topics that belong to a function. Topic patterns do not match such a topic."""
 TIMERS_TABLE = "sixfold-timers"
 """Table in which `state/timers.py` stores scheduled events. Functions cannot declare it."""
 SEEN_TABLE = "sixfold-seen"
@@ -475,14 +475,23 @@ class Function(Generic[P, R]):
             is_same_type = plain.is_plain(cls) or plain.is_plain(output) or cls.__event__.type == output.__event__.type
             patterns = [cls.__event__.topic] if plain.is_plain(cls) or not self.topic_patterns else self.topic_patterns
             matches = (pattern for pattern in patterns if topic_patterns.may_overlap(pattern, topic))
-            if is_same_type and any(pattern == topic or not self._is_excluded(topic) for pattern in matches):
+            if is_same_type and any(pattern == topic or not self._is_own_output(topic) for pattern in matches):
                 classes.append(cls)
         return classes
 
+    @functools.cached_property
+    def foreign_topics(self) -> dict[str, bool]:
+        """Whether a topic with one of `INTERNAL_TOPIC_SUFFIXES` belongs to no function; see `worker/foreign_topics.py`."""
+        return {}
+
     def _is_excluded(self, topic: str) -> bool:
-        """Whether the function's patterns leave out `topic`. Without a type, it could not skip its own outputs."""
+        """Whether the function's patterns leave out `topic`."""
+        return is_internal_topic(topic, self.foreign_topics) or self._is_own_output(topic)
+
+    def _is_own_output(self, topic: str) -> bool:
+        """Whether it writes `topic`, and could not skip its own outputs there by their type."""
         own_topics = {*self.plain_outputs, *(self.output_topics if self.plain_inputs else ())}
-        if topic.endswith(INTERNAL_TOPIC_SUFFIXES) or topic == self.on_failure:
+        if topic in (self.dead_letter_topic, self.retry_topic):
             return True
         # With on="raw.*" and emits="*", the inputs are the narrower set.
         narrower = [name for name in own_topics if not topic_patterns.select(self.topic_patterns, name)]
@@ -631,6 +640,11 @@ class Function(Generic[P, R]):
     def dead_letter_topic(self) -> str:
         """Topic for records that the function could not handle."""
         return self.on_failure or f"{self.name}.dlq"
+
+
+def is_internal_topic(name: str, is_foreign: Mapping[str, bool]) -> bool:
+    """Whether `name` may belong to a function, so that no pattern of `on=` matches it."""
+    return name.endswith(INTERNAL_TOPIC_SUFFIXES) and not is_foreign.get(name)
 
 
 def is_reserved_topic(name: str) -> bool:

@@ -18,6 +18,7 @@ from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.topics import checks as topic_checks
+from sixfold.worker import foreign_topics
 
 TOPICS_PER_INTERVAL = 64
 """The interval between lists of all topics grows by `topics_s` for each this many, so the traffic stays the same."""
@@ -28,7 +29,9 @@ INTERVALS_MAX = 60
 async def list_source_candidates(bus: Bus, function: AnyFunction) -> Collection[str]:
     """Returns names of existing topics, including all that `function` must read. Raises BusError."""
     if any(map(topic_patterns.has_wildcard, function.topic_patterns)):
-        return (await bus.count_partitions()).keys()
+        names = (await bus.count_partitions()).keys()
+        await foreign_topics.classify(bus, names, function.topic_patterns, function.foreign_topics)
+        return names
     return (await bus.topics([*function.topics, *function.topic_patterns, function.retry_topic])).keys()
 
 

@@ -26,9 +26,9 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition, UnknownTopicError
 from sixfold.declaration import topic_patterns
-from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
+from sixfold.declaration.functions import PAUSE_SUFFIX, is_internal_topic
 from sixfold.topics import TICKS
-from sixfold.worker import topic_monitor
+from sixfold.worker import foreign_topics, topic_monitor
 from sixfold_functions.serverless.load import Idle, Load
 from sixfold_functions.serverless.model import Sleep
 
@@ -80,8 +80,10 @@ async def prepare_offsets(bus: Bus, name: str, sleep: Sleep) -> None:
         if sleep.idle is None or sleep.idle.description.start != LATEST.at:
             return
         # It would skip the records of partitions that were created during its sleep.
-        partitions = _list_partitions(name, sleep.idle, await _count_partitions(bus, {name: sleep.idle}))
-        inputs = [tp for tp in partitions if not tp.topic.endswith(INTERNAL_TOPIC_SUFFIXES)]
+        is_foreign: dict[str, bool] = {}
+        counts = await _count_partitions(bus, {name: sleep.idle}, is_foreign)
+        partitions = _list_partitions(name, sleep.idle, counts, is_foreign)
+        inputs = [tp for tp in partitions if not is_internal_topic(tp.topic, is_foreign)]
         committed = await bus.committed(name)
         ranges = await bus.written_offsets([tp for tp in inputs if tp not in committed])
         await bus.reset_offsets(name, {tp: offsets.start for tp, offsets in ranges.items()})
@@ -97,6 +99,7 @@ class Waker:
         self._committed_totals: dict[str, int] = {}
         self._alarms_ms: dict[str, int | None] = {}
         self._callbacks: dict[str, Callable[[], None]] = {}
+        self._is_foreign: dict[str, bool] = {}
         self._added = asyncio.Event()
         self._alarms_changed = asyncio.Event()
 
@@ -164,9 +167,9 @@ class Waker:
     async def _check_topics(self) -> Mapping[str, int]:
         """Wakes the functions that have other partitions now. Returns the partition counts that it has read."""
         sleepers = dict(self._sleepers)
-        counts = await _count_partitions(self._bus, sleepers)
+        counts = await _count_partitions(self._bus, sleepers, self._is_foreign)
         for name, idle in sleepers.items():
-            if _list_partitions(name, idle, counts) != dict(idle.offsets).keys():
+            if _list_partitions(name, idle, counts, self._is_foreign) != dict(idle.offsets).keys():
                 self._wake(name, idle, "its topics have changed")
         return counts
 
@@ -244,10 +247,13 @@ def _has_wildcard(sleepers: Mapping[str, Idle]) -> bool:
     return any(topic_patterns.has_wildcard(pattern) for idle in sleepers.values() for pattern in idle.topic_patterns)
 
 
-async def _count_partitions(bus: Bus, sleepers: Mapping[str, Idle]) -> Mapping[str, int]:
-    """Returns the partition counts of at least those topics that `sleepers` must read."""
+async def _count_partitions(bus: Bus, sleepers: Mapping[str, Idle], is_foreign: dict[str, bool]) -> Mapping[str, int]:
+    """Returns the partition counts of at least those topics that `sleepers` must read. Updates `is_foreign`."""
     if _has_wildcard(sleepers):
-        return await bus.count_partitions()
+        counts = await bus.count_partitions()
+        patterns = {pattern for idle in sleepers.values() for pattern in idle.topic_patterns}
+        await foreign_topics.classify(bus, counts, patterns, is_foreign)
+        return counts
     names = {topic for name, idle in sleepers.items() for topic in (*_list_topics(name, idle), *idle.topic_patterns)}
     return await bus.count_partitions(sorted(names)) if names else {}
 
@@ -256,10 +262,12 @@ def _list_topics(name: str, idle: Idle) -> set[str]:
     return {f"{name}.retry", name + PAUSE_SUFFIX, *(tp.topic for tp, _ in idle.offsets)}
 
 
-def _list_partitions(name: str, idle: Idle, counts: Mapping[str, int]) -> set[TopicPartition]:
+def _list_partitions(
+    name: str, idle: Idle, counts: Mapping[str, int], is_foreign: Mapping[str, bool]
+) -> set[TopicPartition]:
     """Returns the partitions that a worker would read now, with that of its pause topic; see `resolve_sources`."""
     topics = _list_topics(name, idle)
     for pattern in idle.topic_patterns:
-        matches = {topic for topic in fnmatch.filter(counts, pattern) if not topic.endswith(INTERNAL_TOPIC_SUFFIXES)}
+        matches = {topic for topic in fnmatch.filter(counts, pattern) if not is_internal_topic(topic, is_foreign)}
         topics |= matches - {idle.description.dead_letter_topic, *idle.description.emits}
     return {TopicPartition(topic, number) for topic in topics for number in range(counts.get(topic, 0))}

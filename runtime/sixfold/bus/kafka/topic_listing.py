@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 
 from aiokafka import errors as kafka
 
+from sixfold.bus import changelog_topics
 from sixfold.bus.base import BusError, PartitionDescription, TopicDescription, TopicSpec
 from sixfold.bus.kafka import topic_config
 from sixfold.bus.kafka.admin import TopicAdmin
@@ -135,8 +136,16 @@ class TopicLister:
         return {name: description.spec for name, description in descriptions.items()}
 
     async def _count_all_partitions(self) -> dict[str, int]:
-        _, partitions = await self._fetch_partitions(None)
-        return {name: len(entries) for name, entries in partitions.items()}
+        """Includes topics that may only be named like a changelog, because a pattern must find them."""
+        topics = (await self._admin.fetch_metadata(None))["topics"]
+        counts = {topic["topic"]: len(topic["partitions"]) for topic in topics if not topic["error_code"]}
+        owners = changelog_topics.list_owners(counts)
+        return {
+            name: count
+            for name, count in sorted(counts.items())
+            if count and not name.startswith("__")
+            if not (name.endswith(changelog_topics.SUFFIX) and changelog_topics.parse_owner(name) in owners)
+        }
 
     async def _fetch_partitions(
         self, names: Collection[str] | None

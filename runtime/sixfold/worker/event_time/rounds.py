@@ -18,6 +18,7 @@ from sixfold.concurrency.backoff import Backoff
 from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
+from sixfold.worker import foreign_topics
 
 FIRST_POLL_SHARE = 0.05
 """The first wait for an upstream function, as a share of the longest."""
@@ -83,7 +84,10 @@ class UpstreamMonitor:
         """Returns the number of partitions by topic, at least for the inputs of the upstream functions."""
         patterns = {pattern for function in self._upstream for pattern in function.topic_patterns}
         if any(map(topic_patterns.has_wildcard, patterns)):
-            return await self._bus.count_partitions()
+            counts = await self._bus.count_partitions()
+            for function in self._upstream:
+                await foreign_topics.classify(self._bus, counts, function.topic_patterns, function.foreign_topics)
+            return counts
         names = {name for function in self._upstream for name in (*function.topics, function.retry_topic)}
         return await self._bus.count_partitions(sorted(names | patterns))
 
