@@ -541,7 +541,7 @@ async def test_a_timer_before_a_time_ordered_function_needs_an_ordering() -> Non
             await harness.until_idle()
 
 
-def test_a_sum_of_floats_can_begin_at_zero_and_its_last_window_is_reported() -> None:
+async def test_a_sum_of_floats_can_begin_at_zero_and_its_last_window_closes() -> None:
     def to_result(window: ClosedWindow) -> Counted:
         return Counted(page=window.key, count=round(window.value * 10))
 
@@ -551,19 +551,11 @@ def test_a_sum_of_floats_can_begin_at_zero_and_its_last_window_is_reported() -> 
     async def add(left: Left, ctx: Context) -> None:
         await ctx.window(minutes).add(left.page, ctx.record.timestamp_ms, 0.5)
 
-    async def run() -> None:
-        async with Harness(add) as harness:
-            await asyncio.sleep(60 - harness.clock.now() % 60)
-            with structlog.testing.capture_logs() as lines:
-                reports = []
-                for wait_s in (70, 200, 200):
-                    await harness.publish(Left(page="a"))
-                    await asyncio.sleep(wait_s)
-                    reports.append([line["window"] for line in lines if line.get("action") == "window.waiting"])
-            assert reports == [[], ["minutes"], ["minutes"]]
-            assert await harness.emitted(Counted) == [Counted(page="a", count=5)] * 2
-
-    simulation.run(run())  # no idle state of the harness includes the report
+    async with Harness(add) as harness:
+        await harness.publish(Left(page="a"))
+        await harness.until_idle()
+        await harness.advance(datetime.timedelta(hours=25))
+        assert await harness.emitted(Counted) == [Counted(page="a", count=5)]
 
 
 @pytest.mark.parametrize("row_type", [collections.Counter[str], list[collections.deque[int]], collections.OrderedDict])

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
+import msgspec
+
 from sixfold import errors
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold_events import AnyEvent
@@ -66,10 +68,10 @@ class _Spec:
     """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`; for an int, `int | float`."""
     grace_s: Duration = _REQUIRED
     """Required: how far the events of a key can be out of order. An event this long after a window's end closes it."""
-    idle_s: Duration | None = None
+    idle_s: Duration | msgspec.UnsetType | None = msgspec.UNSET
     """How much longer a window waits for that event. Then the clock, or an event of another key, closes it.
 
-    By default it waits without a limit, so a pause loses nothing, and the last window of each key stays open.
+    By default it waits until its key has received nothing for a day, and the function has no lag. None: without a limit.
     """
     result: Callable[[ClosedWindow], AnyEvent | None] = _omit_result
     """Returns the event that the function emits when a window closes, or None. List its type in `emits=`."""
@@ -79,10 +81,10 @@ class _Spec:
             raise WindowError(
                 f"{self.name}: expected grace_s=, found none. Pass the seconds by which the events of a key can be out "
                 "of order, such as grace_s=60, or grace_s=0 if they never are. A window closes at the first event of "
-                "its key that long after its end; add idle_s= to close it also without one"
+                "its key that long after its end"
             )
         self._check_duration("grace_s", self.grace_s, minimum_s=0)
-        if self.idle_s is not None:
+        if self.idle_s is not None and self.idle_s is not msgspec.UNSET:
             self._check_duration("idle_s", self.idle_s, minimum_s=0)
         for option in ("add", "result"):
             if not callable(getattr(self, option)):
@@ -95,7 +97,11 @@ class _Spec:
 
     @functools.cached_property
     def idle_ms(self) -> int | None:
-        return None if self.idle_s is None else _to_ms(self.idle_s)
+        return None if self.idle_s is None or self.idle_s is msgspec.UNSET else _to_ms(self.idle_s)
+
+    @functools.cached_property
+    def closes_quiet_keys(self) -> bool:
+        return self.idle_s is msgspec.UNSET and isinstance(self, Tumbling | Hopping)
 
     @functools.cached_property
     def closing_interval_ms(self) -> int:
@@ -225,7 +231,7 @@ class Session(_Spec):
     """
 
     idle_s: Duration | None = 86400
-    """As for other windows, but a day by default, because most sessions are not followed by an event."""
+    """As for other windows, but 86400 by default, because most sessions are not followed by an event."""
     gap_s: Duration
     merge: Callable[[Any, Any], Any]
     """(aggregate of the earlier session, of the later one) → joint aggregate, if an event connects two sessions."""

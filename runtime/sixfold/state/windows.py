@@ -12,9 +12,9 @@ Two times are involved: an event's own time `at_ms`, and its origin, which the w
 closes the windows of its key that ended `grace_s` before `min(at_ms, now_ms)`. That happens within a second of origin
 time. An event is late only if its window or a later one has closed, so an early event skips no windows.
 
-Unless `idle_s` is None, the partition's time also closes windows, `grace_s + idle_s` after their end. It is the greatest
-`min(at_ms, now_ms)`, plus the origin time since the last event. Nothing here reads a clock, so a replay gives the same
-windows.
+With `idle_s`, the partition's time also closes windows, `grace_s + idle_s` after their end. It is the greatest
+`min(at_ms, now_ms)`, plus the origin time since the last event. Neither rule reads a clock, so a replay gives the same
+windows. Only the default of `idle_s` does; see `QuietKeySweep`.
 
 Handlers use `Window`, and the worker uses `close_due`. Both write through a cache (`window_store.py`). Other readers use
 `list_open` and `scan_open`. The table has these rows:
@@ -60,6 +60,7 @@ __all__ = [
     "InvalidTimeError",
     "LateEventError",
     "OpenWindow",
+    "QuietKeySweep",
     "Spec",
     "Window",
     "close_due",
@@ -72,6 +73,13 @@ _UNIX_SECONDS = range(10**9, 10**10)
 """The years 2001 to 2286 in seconds. As milliseconds, these are some weeks of 1970."""
 _KEY_BYTES_MAX = ROW_BYTES_MAX - 100
 """Leaves room for the other parts of an entry of the index."""
+QUIET_MS = 86_400_000
+"""By default, the ended windows of a key close when it has received nothing for this long."""
+_RECEIVED_STEP_MS = 60_000
+"""Times of reception are rounded up to this, so that few events have to write one."""
+_SWEEP_PAGE_KEYS = 500
+_SWEEP_PAUSE_MS_PER_KEY = 100
+_SWEEP_PAUSE_MS_MAX = 3_600_000
 
 _WINDOW = "window/"
 _VALUES = "values/"
@@ -79,6 +87,7 @@ _WINDOW_PREFIX = _WINDOW.encode()
 _SPAN_SUFFIX = b"/%d/%d"
 _SESSIONS_PREFIX = b"sessions/"
 _ENDS_PREFIX = b"ends/"
+ENDS_RANGE = (_ENDS_PREFIX, b"ends0")
 _END = struct.Struct(">q")
 _DUE_ROW = b"due/%016d/%b"
 _DUE_VALUE = msgspec.msgpack.encode(None)
@@ -125,6 +134,8 @@ class _Ends(msgspec.Struct, array_like=True, gc=False):
     """The end of the last closed window."""
     closing_ms: int = 0
     """As for `_Sessions`."""
+    received_ms: int = 0
+    """When the key last received a value, by the clock; 0 if that is not known."""
 
     def has_ended(self, time_ms: int) -> bool:
         """Whether an open window ends at or before `time_ms`."""
@@ -186,6 +197,11 @@ def _needs_closing(data: bytes, end_ms: int, *, is_closing: bool) -> bool:
     """
     ends = _decode_ends(data)
     return ends.has_ended(end_ms) and not (is_closing and ends.closing_ms >= end_ms)
+
+
+@functools.lru_cache(maxsize=32)
+def _get_received_ms(data: bytes) -> int:
+    return _decode_ends(data).received_ms
 
 
 def is_value_row(key: bytes) -> bool:
@@ -275,10 +291,11 @@ Time = float | datetime.datetime
 class Window:
     """The windows of a spec in the partition of the handled record. `ctx.window` returns it."""
 
-    __slots__ = ("_changes", "_now_ms", "_owner", "_spec")
+    __slots__ = ("_changes", "_clock_ms", "_now_ms", "_owner", "_spec")
 
-    def __init__(self, changes: WindowChanges, now_ms: int, owner: Owner | None = None) -> None:
-        """`now_ms` is the time of the handled record's origin. `owner` limits the windows' keys."""
+    def __init__(self, changes: WindowChanges, now_ms: int, owner: Owner | None = None, clock_ms: int = 0) -> None:
+        """`now_ms` is the handled record's time, and `clock_ms` that of its handling. `owner` limits the windows' keys."""
+        self._clock_ms = clock_ms if clock_ms > now_ms else now_ms
         self._spec = changes.store.spec
         self._changes = changes
         self._now_ms = now_ms
@@ -374,18 +391,22 @@ class Window:
             rows[row] = _encode(spec, codec, row, aggregate)
             aggregates.append(aggregate)
 
-        if new_windows or (progress.first_end_ms or 0) <= closing_ms:
+        received_ms = self._clock_ms + -self._clock_ms % _RECEIVED_STEP_MS if spec.closes_quiet_keys else 0
+        if new_windows or received_ms or (progress.first_end_ms or 0) <= closing_ms:
             ends_row = _ENDS_PREFIX + key
             data = changes.find(ends_row)
             if data is msgspec.UNSET:
                 data = await changes.get(ends_row)
-            if new_windows:
+            if new_windows or (data is not None and _get_received_ms(data) < received_ms):
                 ends = _Ends() if data is None else _decode_ends(data)
-                if first_end_ms <= ends.closed_end_ms or first_end_ms <= progress.closed_ms:
+                if new_windows and (first_end_ms <= ends.closed_end_ms or first_end_ms <= progress.closed_ms):
                     raise _late_event_error(spec, key, at_ms, first_end_ms, ends.closed_end_ms, progress)
                 for _, end_ms in new_windows:
                     ends.insert(end_ms)
+                ends.received_ms = received_ms
                 _write_key_row(changes, ends_row, ends, is_new=data is None)
+                if received_ms:
+                    progress.include_sweep(received_ms + QUIET_MS)
                 for row, end_ms in new_windows:
                     changes.create(row, rows[row])
                     _create_due(changes, row, end_ms, progress)
@@ -546,6 +567,66 @@ async def close_due(changes: WindowChanges, due_ms: int, limit: int) -> list[Clo
     return closed
 
 
+class QuietKeySweep:
+    """Visits all keys of a partition, and makes `close_due` close the ended windows of those that are quiet.
+
+    An index of the keys by their times of reception would cost further writes for most events.
+    """
+
+    def __init__(self, now_ms: int, clock_ms: int) -> None:
+        """`now_ms` is the time that the function has reached. It must be close to `clock_ms`."""
+        self.is_done = False
+        self._now_ms = now_ms
+        self._clock_ms = clock_ms
+        self._start = _ENDS_PREFIX
+        self._key_count = 0
+        self._next_ms: float = math.inf
+
+    async def visit_page(self, changes: WindowChanges) -> None:
+        """Visits the next keys. Call it with empty `changes`, and apply them before the next call."""
+        store = changes.store
+        previous = await store.load_progress()
+        progress = changes.progress = msgspec.structs.replace(previous, now_ms=max(previous.now_ms, self._now_ms))
+        page = await store.scan_rows(
+            store.spec.name, store.partition, start=self._start, end=ENDS_RANGE[1], limit=_SWEEP_PAGE_KEYS
+        )
+        for row, data in page:
+            self._start = row + b"\0"
+            self._visit(changes, row, _decode_ends(data), progress)
+        self._key_count += len(page)
+        self.is_done = len(page) < _SWEEP_PAGE_KEYS
+        if self.is_done:
+            pause_ms = min(self._key_count * _SWEEP_PAUSE_MS_PER_KEY, _SWEEP_PAUSE_MS_MAX)
+            progress.sweep_ms = None if self._next_ms == math.inf else max(int(self._next_ms), self._now_ms + pause_ms)
+
+    def _visit(self, changes: WindowChanges, row: bytes, ends: _Ends, progress: Progress) -> None:
+        if not ends.open_ends:
+            return
+        if not ends.received_ms:  # an earlier version has written it
+            ends.received_ms = self._clock_ms
+            _write_key_row(changes, row, ends)
+        quiet_ms = ends.received_ms + QUIET_MS
+        grace_ms = changes.store.spec.grace_ms
+        closing_ms = self._now_ms - grace_ms if quiet_ms <= self._now_ms else -1
+        if ends.has_ended(closing_ms):
+            _request_closing(changes, row, ends, closing_ms, progress)
+        for (end_ms,) in _END.iter_unpack(ends.open_ends):
+            if end_ms > closing_ms:
+                self._next_ms = min(self._next_ms, max(quiet_ms, end_ms + grace_ms))
+                break
+
+
+async def follow_quiet_keys(changes: WindowChanges, row: bytes, live: bytes | None, now_ms: int) -> None:
+    """Gives the `row` of a replayed key what the clock has done to its `live` row until `now_ms`."""
+    ends = await _get_ends(changes, row)
+    live_ends = _Ends() if live is None else _decode_ends(live)
+    progress = changes.progress = msgspec.structs.replace(await changes.store.load_progress())
+    ends.received_ms = live_ends.received_ms
+    _write_key_row(changes, row, ends)
+    if 0 < live_ends.received_ms <= now_ms - QUIET_MS and ends.has_ended(live_ends.closed_end_ms):
+        _request_closing(changes, row, ends, live_ends.closed_end_ms, progress)
+
+
 async def _close_fixed(changes: WindowChanges, row: bytes, limit: int, progress: Progress) -> list[ClosedWindow]:
     """Closes up to `limit` of the windows for which `_request_closing` was called."""
     spec = changes.store.spec
@@ -674,6 +755,8 @@ def _late_event_error(
         advice += (
             f". If a producer has paused or is behind others, raise idle_s={spec.idle_ms / 1000:g} or set it to None"
         )
+    elif spec.closes_quiet_keys:
+        advice += ". If the key has received nothing for a day, set idle_s to a longer time, or to None"
     return LateEventError(
         f"window {spec.name!r}: the event of key {key.decode()!r} at {at} is late. Its window ended at {end}, and with "
         f"grace_s={spec.grace_ms / 1000:g} the key's windows up to {closed} are closed. {advice}. To import history, publish it "

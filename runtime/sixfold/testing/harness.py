@@ -337,10 +337,15 @@ class Harness:
             while not (started.done() or task.done() or run.crash):  # a manual clock would never restart it
                 await asyncio.wait((started, task), timeout=POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
             started.cancel()
-            await self._wait_for_start_offsets(run, task)
+            if isinstance(run.function, WorkflowFunction) and not run.function.is_owner:
+                await self._wait_for_start(run, task)
             if (failure := run.bug or run.crash) is not None and not run.started.is_set():
                 await self.__aexit__(None, None, None)
                 raise failure
+        for run, task in zip(self._runners, self._tasks, strict=True):
+            function = run.function
+            if function.ordering == "time" and (function.tables or function.timers) and not function.topic_patterns:
+                await self._wait_for_start(run, task)
         self._loop = asyncio.get_running_loop()
         hosting.harnesses.append(self)
         await sync_client.disconnect_all()
@@ -365,11 +370,9 @@ class Harness:
         if unexpected and error is not None:
             error.add_note(_describe_dead_letters(unexpected))
 
-    async def _wait_for_start_offsets(self, run: runner.FunctionRunner, task: asyncio.Task[None]) -> None:
-        """A workflow must not take the first events of a test for ones that its topic had before."""
-        if not isinstance(run.function, WorkflowFunction) or run.function.is_owner:
-            return
-        while not (task.done() or run.crash or run.has_waited or (run.worker is not None and run.worker.has_started)):
+    async def _wait_for_start(self, run: runner.FunctionRunner, task: asyncio.Task[None]) -> None:
+        """A workflow or a time-ordered function must not take the first events of a test for a backlog."""
+        while not (task.done() or run.crash or run.has_waited or (run.worker is not None and run.worker.is_listening)):
             self._changed.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(POLL_INTERVAL_S):

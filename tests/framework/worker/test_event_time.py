@@ -161,6 +161,7 @@ async def test_a_straggler_is_handled_counted_and_logged() -> None:
             await harness.until_idle()
             await harness.publish(Placed(order="1"), origin=HISTORY)
             await harness.until_idle()
+            await harness.advance(601)
             assert await harness.emitted(Expired) == [Expired(order="1")]
             assert harness.worker(track).counters.stragglers >= 1
     assert [line["origin"] for line in logs if line.get("action") == "time.straggler"] == ["2013-01-01T00:00:00Z"]

@@ -176,6 +176,7 @@ class PartitionReplay(RecordProcessor):
         """
         number = self._state.number
         frontier_ms = origin.get_time_us(frontier) // 1000
+        await self._follow_quiet_keys(live, now_ms)
         await self._close_windows(frontier_ms - 1)
         for store in self._window_stores:
             spec = store.spec
@@ -189,6 +190,17 @@ class PartitionReplay(RecordProcessor):
         self._commit()
         self._state.tables.evict_windows()
         return outputs
+
+    async def _follow_quiet_keys(self, live: RowStore, now_ms: int) -> None:
+        """Only the worker knows when a key was quiet, because that depends on the clock and on the lag."""
+        self._commit()
+        number = self._state.number
+        for store in self._window_stores:
+            name = store.spec.name
+            for row, _ in self._store.scan(name, number, *windows.ENDS_RANGE) if store.spec.closes_quiet_keys else ():
+                changes = window_store.WindowChanges(store)
+                await windows.follow_quiet_keys(changes, row, live.get_row_nowait(name, number, row), now_ms)
+                store.apply(changes)
 
     def pop_causes(self) -> list[tuple[bytes, bytes]]:
         """Returns the id and the source key of each event and window since the last call; none with `calls`."""
@@ -221,7 +233,7 @@ class PartitionReplay(RecordProcessor):
 
     def _handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects) -> Coroutine[Any, Any, Results | None]:
         time_ms = replayer.get_time_ms(item.record)
-        self._advance_to(time_ms)
+        self._advance_to(item.record.arrival_ms or time_ms)
         # The outputs of a duplicate's original may be older than the export.
         is_duplicate = item.event is DUPLICATE
         if self._calls is None and self._function.emits and not is_duplicate:

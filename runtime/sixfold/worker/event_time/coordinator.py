@@ -36,8 +36,8 @@ SLEEP_S_MAX = 5.0
 WAITING_REPORT_S = 5.0
 """Time counts as standing still after a round has waited this long. The log repeats it whenever the wait has doubled."""
 STRAGGLER_LOG_INTERVAL_S = 60.0
-OPEN_WINDOW_REPORT_MS = 10_000
-"""A window that waits for an event of its key is reported this long after its grace period."""
+LAG_MS_MAX = 60_000
+"""A partition counts as up to date while its time is at most this far behind the clock."""
 
 
 class TimeCoordinator:
@@ -87,7 +87,9 @@ class TimeCoordinator:
         """When each partition number got its last round."""
         self._log_after_s = WAITING_REPORT_S
         self._straggler_logged_s = -STRAGGLER_LOG_INTERVAL_S
-        self._unreported_windows = {spec.name for spec in function.windows if spec.has_result and spec.idle_s is None}
+        self._has_durations = bool(function.tables or function.timers)
+        self._checked_ms = 0
+        """The mark at which it last looked whether its input has a lag."""
 
     def start(self, stopping: asyncio.Event) -> list[asyncio.Task[Any]]:
         """Starts and returns the tasks. They run until they are cancelled; one that ends has failed."""
@@ -109,7 +111,8 @@ class TimeCoordinator:
         state = partition.state
         sequencer = state.progress
         if not isinstance(sequencer, Sequencer):
-            sequencer = Sequencer(state, self._function.windows, self._count_straggler)
+            read_mark_ms = self._read_mark_ms if self._has_durations else None
+            sequencer = Sequencer(state, self._function.windows, self._count_straggler, read_mark_ms)
         checkpoint = sequencer.load(stored).get(partition.tp.topic, NO_CHECKPOINT)
         origins = OriginReader(self._function, self._process, partition.tp.topic, checkpoint.floor_us)
         partition.attach(sequencer, origins, checkpoint, metadata)
@@ -122,6 +125,7 @@ class TimeCoordinator:
         """Lets the time of a new partition advance. Its timers must be loaded."""
         if partition.owned and isinstance(partition.state.progress, Sequencer):
             self._sequencers[partition.state.number] = partition.state.progress
+            self._checked_ms = 0
             self.wake()
 
     def remove_partition(self, partition: Partition) -> None:
@@ -156,15 +160,20 @@ class TimeCoordinator:
         return has_buffered and not any(sequencer.backlog_records for sequencer in sequencers)
 
     @property
+    def needs_idle_check(self) -> bool:
+        """Whether it cannot tell an overdue record from a backlog yet, as after its start or a step of the clock."""
+        return self._has_durations and bool(self._sequencers) and self._read_mark_ms() - self._checked_ms > LAG_MS_MAX
+
+    @property
     def is_overdue(self) -> bool:
         """Whether the clock allows records, windows, timers or deletions of rows that are not done yet."""
         mark_ms = self._read_mark_ms()
         for sequencer in self._sequencers.values():
-            times_ms = (sequencer.find_first_record_ms(), sequencer.find_next_due_ms(), sequencer.find_next_expiry_ms())
+            times_ms = (sequencer.find_first_record_ms(), *sequencer.list_needed_times_ms())
             is_unknown = not sequencer.has_loaded_windows
             if is_unknown or any(time_ms is not None and time_ms <= mark_ms for time_ms in times_ms):
                 return True
-        return False
+        return self.needs_idle_check
 
     def describe_wait(self) -> str:
         """Returns what time has been waiting for; empty if it advances.
@@ -203,10 +212,8 @@ class TimeCoordinator:
 
     def find_next_due_ms(self) -> int | None:
         """Returns when the clock allows the next window, timer or deletion of a row. Unknown while `is_overdue`."""
-        sequencers = self._sequencers.values()
-        times_ms = [sequencer.find_next_due_ms() for sequencer in sequencers]
-        times_ms += [sequencer.find_next_expiry_ms() for sequencer in sequencers]
-        return min((time_ms + self.delay_ms for time_ms in times_ms if time_ms is not None), default=None)
+        times_ms = [time_ms for sequencer in self._sequencers.values() for time_ms in sequencer.list_needed_times_ms()]
+        return min(times_ms) + self.delay_ms if times_ms else None
 
     def _read_mark_ms(self) -> int:
         now_ms = clocks.now_ms(self._process.clock)
@@ -217,11 +224,7 @@ class TimeCoordinator:
         needed: list[int] = []
         for sequencer in self._sequencers.values():
             if sequencer.round is None:
-                times_ms = [
-                    sequencer.find_first_record_ms(),
-                    sequencer.find_next_due_ms(),
-                    sequencer.find_next_expiry_ms(),
-                ]
+                times_ms = [sequencer.find_first_record_ms(), *sequencer.list_needed_times_ms()]
                 if self._is_awaited:
                     times_ms.append(0)  # a downstream function needs the frontier, also without records
                 if any(partition.paused for partition in sequencer.partitions.values()):
@@ -234,18 +237,18 @@ class TimeCoordinator:
             self._work_changed.clear()
             needed_ms = self._find_needed_mark_ms()
             mark_ms = self._read_mark_ms()
-            if self._unreported_windows:
-                self._report_open_windows(mark_ms)
             if needed_ms is None or needed_ms > mark_ms:
-                if self._bus_clock.monotonic() - self._round_started_s < IDLE_CHECK_S:
+                if self._bus_clock.monotonic() - self._round_started_s < IDLE_CHECK_S and not self.needs_idle_check:
                     await self._sleep(SLEEP_S_MAX if needed_ms is None else self._compute_wait_s(needed_ms))
                     continue
-                # Nothing waits here, but the events may wait in an upstream function, and that must be reported.
                 with contextlib.suppress(BusUnavailableError):
-                    await self._wait_for_upstream(mark_ms)
+                    await self._check_idle(mark_ms)
+                self._checked_ms = mark_ms
+                self._on_change()
                 continue
             with contextlib.suppress(BusUnavailableError):  # the fetcher logs it
                 await self._run_round(mark_ms)
+            self._checked_ms = mark_ms
             is_idle = self._bus_clock.monotonic() - self._active_s > IDLE_AFTER_S and not self.has_waiting_records
             await self._bus_clock.sleep(self._settings.round_s * (IDLE_ROUND_FACTOR if is_idle else 1))
 
@@ -272,6 +275,17 @@ class TimeCoordinator:
         self._obstacle = ""
         self._log_after_s = WAITING_REPORT_S
 
+    async def _check_idle(self, mark_ms: int) -> None:
+        """Nothing waits here, but events may wait in an upstream function, and that must be reported."""
+        await self._wait_for_upstream(mark_ms)
+        if not self._has_durations:
+            return
+        partitions = [partition.tp for other in self._sequencers.values() for partition in other.partitions.values()]
+        ends = await rounds.fetch_ends(self._bus, partitions)
+        for sequencer in self._sequencers.values():
+            if sequencer.is_accepting and all(partition.tp in ends for partition in sequencer.partitions.values()):
+                sequencer.note_idle(mark_ms, ends)
+
     async def _run_round(self, mark_ms: int) -> None:
         """Gives `mark_ms`, which was just read from the clock, to each sequencer that has finished its last round."""
         await self._wait_for_upstream(mark_ms)
@@ -285,6 +299,7 @@ class TimeCoordinator:
         self.wake()
 
     def _report_waiting(self, obstacle: str) -> None:
+        self._checked_ms = self._read_mark_ms()
         waiting_s = self._bus_clock.monotonic() - self._round_started_s
         if waiting_s >= WAITING_REPORT_S:
             self._obstacle = obstacle
@@ -295,24 +310,6 @@ class TimeCoordinator:
                 action="time.waiting",
                 waiting_s=round(waiting_s),
             )
-
-    def _report_open_windows(self, mark_ms: int) -> None:
-        """Logs once for each spec that a result is missing because its key has fallen silent."""
-        for sequencer in self._sequencers.values():
-            if self._obstacle or sequencer.backlog_records or sequencer.buffer.first_key is not None:
-                continue  # the closing event may wait
-            for store in sequencer.window_stores:
-                end_ms = store.find_overdue_end_ms(mark_ms - OPEN_WINDOW_REPORT_MS)
-                if end_ms is not None and store.spec.name in self._unreported_windows:
-                    self._unreported_windows.remove(store.spec.name)
-                    self._log.warning(
-                        "a window has ended, but stays open until a later event of its key; set idle_s= to close it "
-                        "without one",
-                        action="window.waiting",
-                        window=store.spec.name,
-                        partition=store.partition,
-                        end=times.format_time(end_ms),
-                    )
 
     def _count_straggler(self, record: Record) -> None:
         self._counters.stragglers += 1
@@ -385,10 +382,20 @@ class TimeCoordinator:
             self.wake()
         elif horizon < limit:
             self._release(sequencer, limit)
-        elif sequencer.advance(limit) and self._is_awaited:
+        else:
+            await self._advance(sequencer, limit)
+        self._on_change()
+
+    async def _advance(self, sequencer: Sequencer, limit: bytes) -> None:
+        """Moves the frontier to `limit`. Without a lag, it then looks for quiet keys: no event of theirs can wait."""
+        if sequencer.advance(limit) and self._is_awaited:
             sequencer.state.partitions[0].is_note_outdated = True
             self._committer.add(sequencer.state.partitions[0], 0, records=0)
-        self._on_change()
+        for store in sequencer.window_stores:
+            is_due = store.sweep_ms is not None and store.sweep_ms <= sequencer.time_ms
+            if is_due and self._read_mark_ms() - sequencer.time_ms <= LAG_MS_MAX:
+                await self._triggers.sweep(sequencer, store)
+                self.wake()
 
     def _release(self, sequencer: Sequencer, limit: bytes) -> None:
         for partition, records in sequencer.release(limit, 1 if self._has_feedback else RELEASED_RECORDS):

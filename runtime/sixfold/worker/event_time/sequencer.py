@@ -17,6 +17,7 @@ import msgspec
 from sixfold import origin
 from sixfold.bus.base import Record, Rows, TopicPartition
 from sixfold.declaration.window_specs import Spec
+from sixfold.worker.event_time.arrivals import OVERDUE_MS, ArrivalWriter
 from sixfold.worker.event_time.buffer import Entry, SortBuffer
 from sixfold.worker.event_time.partition import PartitionCheckpoint, TimeOrderedPartition
 from sixfold.worker.partition import PartitionState
@@ -36,6 +37,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     """By topic."""
     windows: tuple[str, ...] = ()
     """The names of the function's windows, so that a later version notices which ones it lacks."""
+    next_arrival_row: int = 0
 
 
 class Round(NamedTuple):
@@ -48,7 +50,14 @@ class Round(NamedTuple):
 class Sequencer:
     """The waiting records of one partition number, and how far its time has advanced."""
 
-    def __init__(self, state: PartitionState, windows: Sequence[Spec], on_straggler: Callable[[Record], None]) -> None:
+    def __init__(
+        self,
+        state: PartitionState,
+        windows: Sequence[Spec],
+        on_straggler: Callable[[Record], None],
+        read_mark_ms: Callable[[], int] | None = None,
+    ) -> None:
+        """`read_mark_ms` is for a function that can begin durations. It reads the clock, as a round does."""
         self.state = state
         self.partitions: dict[str, TimeOrderedPartition] = {}
         """By topic."""
@@ -57,6 +66,10 @@ class Sequencer:
         """Everything up to this sort key is handled, except stragglers."""
         self.released = _START
         """Everything up to this sort key is handled or was passed to the handler's queue, except stragglers."""
+        self.awaited_from = _START
+        """When the partitions were last found idle. Earlier records are still sorted, but they are no backlog."""
+        self.arrivals = None if read_mark_ms is None else ArrivalWriter()
+        self._read_mark_ms = read_mark_ms
         self.has_changed = False
         """Whether the checkpoint must be stored with the next commit."""
         self.mark_ms = 0
@@ -80,6 +93,8 @@ class Sequencer:
         """
         if checkpoint is None:
             return {}
+        if self.arrivals is not None:
+            self.arrivals.next_row = checkpoint.next_arrival_row
         bases = {partition.tp.topic: partition.base for partition in self.state.partitions}
         self._unread_topics = {
             topic: msgspec.structs.replace(entry, frontier=entry.frontier or checkpoint.frontier)
@@ -100,8 +115,10 @@ class Sequencer:
             return {}
         self.has_changed = False
         entries = {topic: partition.build_checkpoint() for topic, partition in self.partitions.items()}
-        checkpoint = Checkpoint(self.frontier, self._unread_topics | entries, self._windows)
-        return {CHECKPOINT_ROW: msgspec.msgpack.encode(checkpoint)}
+        rows = {} if self.arrivals is None else self.arrivals.pop_writes()
+        next_row = 0 if self.arrivals is None else self.arrivals.next_row
+        checkpoint = Checkpoint(self.frontier, self._unread_topics | entries, self._windows, next_row)
+        return {**rows, CHECKPOINT_ROW: msgspec.msgpack.encode(checkpoint)}
 
     @property
     def is_accepting(self) -> bool:
@@ -122,6 +139,24 @@ class Sequencer:
         """Reports a straggler. Returns a sort key after those of earlier stragglers and before all other records."""
         self._on_straggler(record)
         return b"\0%019d" % next(self._straggler_numbers)
+
+    def stamp_arrival(self, record: Record) -> Record:
+        """Takes a record whose time has passed. If it is overdue, returns it with the time that the function has reached."""
+        if self._read_mark_ms is None:
+            return record
+        if self.round is None and self.find_first_record_ms() is None:
+            reached_ms = self._read_mark_ms()
+        else:  # the clock may be far ahead of a backlog
+            reached_ms = origin.get_time_us(max(self.released, self.awaited_from)) // 1000
+        is_overdue = reached_ms - origin.get_time_us(record.origin) // 1000 > OVERDUE_MS
+        return msgspec.structs.replace(record, arrival_ms=reached_ms) if is_overdue else record
+
+    def note_idle(self, mark_ms: int, ends: Mapping[TopicPartition, int]) -> None:
+        """Notes that the time has reached `mark_ms`, unless something before it waits. The arguments are a round's."""
+        has_unread = any(partition.next_offset < ends[partition.tp] for partition in self.partitions.values())
+        times_ms = (self.find_first_record_ms(), self.find_next_due_ms())
+        if not (has_unread or self.backlog_records or any(time_ms and time_ms <= mark_ms for time_ms in times_ms)):
+            self.awaited_from = origin.format_time(mark_ms * 1000)
 
     def is_reading(self, partition: TimeOrderedPartition) -> bool:
         """Whether the current round waits for unread records of `partition`."""
@@ -181,6 +216,15 @@ class Sequencer:
         times_ms = [store.due_ms for store in self.window_stores]
         times_ms.append(self.state.timers.next_ms)
         return min([time_ms for time_ms in times_ms if time_ms is not None], default=None)
+
+    def find_next_sweep_ms(self) -> int | None:
+        """Returns when the windows of a quiet key may close. That also needs a function without lag."""
+        return min((store.sweep_ms for store in self.window_stores if store.sweep_ms is not None), default=None)
+
+    def list_needed_times_ms(self) -> list[int]:
+        """Returns the times that windows, timers and rows wait for."""
+        times_ms = (self.find_next_due_ms(), self.find_next_sweep_ms(), self.find_next_expiry_ms())
+        return [time_ms for time_ms in times_ms if time_ms is not None]
 
     def may_be_due(self, time_ms: int) -> bool:
         """Whether a window or timer may be due at or before `time_ms`. True until `has_loaded_windows`."""
