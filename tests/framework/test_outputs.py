@@ -46,7 +46,7 @@ async def emit(order: Order, ctx: Context) -> None: ...
 
 def encode_outputs(seed: int, directory: Path, *, reads_cause: bool) -> tuple[list[NewRecord], int]:
     rng = random.Random(seed)
-    names = ["ce_id", "ce_id", "ce_source", "ce_correlationid", "traceparent"]
+    names = ["ce_id", "ce_id", "ce_source", "ce_correlationid", "traceparent", "tracestate"]
     values = [None, b"", b"a", b"bb", b"ccc", b"dddd", "é".encode(), b"\xff"]
     share = rng.choice([0, 0.8, 0.8, 0.8])
     headers = [(name, rng.choice(values)) for name in names if rng.random() < share]

@@ -10,6 +10,7 @@ import threading
 from typing import Any
 
 import pytest
+import structlog
 from opentelemetry import trace
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
@@ -127,6 +128,40 @@ async def test_the_last_traceparent_of_a_record_counts() -> None:
     assert [f"{link.context.span_id:016x}" for link in span.links] == ["2" * 16]
 
 
+@pytest.mark.parametrize("is_traced", [False, True])
+@pytest.mark.parametrize("traced_function", [bill, sync, batched(billing)], ids=["async", "plain", "batch"])
+async def test_outputs_keep_the_tracestate(traced_function: AnyFunction, is_traced: bool) -> None:
+    headers = [("traceparent", f"00-{'1' * 32}-{'1' * 16}-01".encode()), ("tracestate", b"a=1,b=2")]
+    async with create_traced_harness(traced_function) if is_traced else Harness(traced_function) as harness:
+        await deliver(harness, create_record(Order(number=1), headers=headers))
+        (record,) = await harness.records("shop.bills")
+    assert [value for name, value in record.headers if name == "tracestate"] == [b"a=1,b=2"]
+    if is_traced:
+        (span,) = find_spans("create shop.bills")
+        assert context(span).trace_state.to_header() == "a=1,b=2"
+
+
+@pytest.mark.parametrize(
+    ("settings", "name"),
+    [
+        ({}, "sixfold"),
+        ({"OTEL_RESOURCE_ATTRIBUTES": "service.name=shop"}, "shop"),
+        ({"OTEL_RESOURCE_ATTRIBUTES": "service.name=shop", "OTEL_SERVICE_NAME": "bank"}, "bank"),
+    ],
+)
+def test_the_service_has_the_name_that_opentelemetry_specifies(settings: dict[str, str], name: str) -> None:
+    assert f'"service.name": "{name}"' in output_with(OTEL_TRACES_EXPORTER="console", **settings)
+
+
+@pytest.mark.parametrize("variable", tracing.PROTOCOLS)
+def test_grpc_gets_its_own_exporter_or_names_its_package(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "opentelemetry.exporter.otlp.proto.grpc.trace_exporter", None)
+    monkeypatch.setattr(trace, "set_tracer_provider", pytest.fail)
+    with structlog.testing.capture_logs() as lines:
+        tracing.configure({"OTEL_TRACES_EXPORTER": "otlp", variable: "grpc"}, "worker-1")
+    assert ["opentelemetry-exporter-otlp-proto-grpc" in line["install"] for line in lines] == [True]
+
+
 def test_without_configuration_opentelemetry_is_not_imported() -> None:
     code = """
 import sys, sixfold.worker.runner, sixfold.telemetry.tracing as tracing
@@ -150,8 +185,7 @@ assert tracing.get_current().record_create_span("topic", "kafka", cloudevents.At
     return subprocess.check_output([sys.executable, "-c", code], env=environment, text=True, timeout=HANG_TIMEOUT_S)
 
 
-def test_the_environment_selects_the_exporter_and_the_name_of_the_service() -> None:
-    assert '"service.name": "shop"' in output_with(OTEL_TRACES_EXPORTER="console", OTEL_SERVICE_NAME="shop")
+def test_the_environment_selects_the_exporter() -> None:
     received: list[tuple[str, bytes]] = []
 
     class Collector(http.server.BaseHTTPRequestHandler):
