@@ -41,7 +41,7 @@ from sixfold.app import App, list_functions
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.client import async_client, hosting, sync_client
-from sixfold.declaration import key_by
+from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import (
     INTERNAL_TABLES,
     INTERNAL_TOPIC_SUFFIXES,
@@ -61,7 +61,7 @@ from sixfold.state.rows import DECLARATION_KEY
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.topics import TICKS, collect_required_topics, resolve_event_settings
-from sixfold.worker import runner
+from sixfold.worker import runner, topic_monitor
 from sixfold.worker.dead_letters import DeadLetter, parse_dead_letter
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import Worker
@@ -526,7 +526,7 @@ class Harness:
 
         A topic that matches a pattern of a function is created.
         """
-        is_input = topic and any(topic in function.resolve_sources([topic]) for function in self._functions)
+        is_input = topic and any(topic_patterns.is_match(topic, *f.topics, *f.topic_patterns) for f in self._functions)
         if topic and is_input and topic not in await self.bus.topics([topic]):
             await self.bus.create_topics([TopicSpec(name=topic)])
         return await self._publisher.publish(
@@ -728,7 +728,9 @@ class Harness:
             return False
         for run in self._runners:
             if run.function.topic_patterns:
-                sources = run.function.resolve_sources(await self.bus.count_partitions())
+                sources = run.function.resolve_sources(
+                    await topic_monitor.list_source_candidates(self.bus, run.function)
+                )
                 if not sources:
                     continue
                 if run.worker is None or sources != run.worker.topics:
