@@ -25,9 +25,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events import canonical, connect, models, scalars
+from sixfold_events import canonical, connect, models, scalars, spelling
 from sixfold_events.errors import DecodeError, EventDataError, describe_read_error, to_data_error
-from sixfold_events.event import Field
 
 NO_SCHEMA: dict[str, Any] = {"type": "unknown"}
 _PRIMITIVES = {name: {"type": name} for name in canonical.PRIMITIVES}
@@ -55,13 +54,6 @@ def list_members(hint: Any) -> list[Any]:
     if isinstance(hint, typing.NewType):
         return list_members(hint.__supertype__)
     return list_members(hint.__value__) if hasattr(hint, "__value__") else [models.get_plain_type(hint)]
-
-
-def list_names(field: models.FieldInfo) -> list[str]:
-    """Returns the names that `field` can have in records, the current one first."""
-    hints = (field.type, *typing.get_args(field.type))
-    options = [item for hint in hints for item in getattr(hint, "__metadata__", ()) if isinstance(item, Field)]
-    return [field.encode_name, *field.other_names, *(alias for option in options for alias in option.aliases)]
 
 
 def iter_types(schema: Any) -> Iterator[Any]:
@@ -415,6 +407,7 @@ class _Plan:
         fields = self._plan_fields(schema, cls, is_built_here=is_built_here)
         adapt_extra = self._plan_dict(schema, Any) if models.get_config(cls).get("extra") == "allow" else None
         checks_shape = (self._is_outermost or "fields" in schema) and adapt_extra is None
+        find_misspelling = functools.lru_cache(maxsize=16)(functools.partial(spelling.find_misspelling, cls))
 
         def adapt_record(datum: dict[str, Any]) -> Any:
             values = {}
@@ -424,6 +417,8 @@ class _Plan:
                         values[name] = convert(datum[stored_name])
                     except Exception as error:
                         raise _outer_error(error, stored_name) from None
+            if len(values) < len(datum) and (problem := find_misspelling(tuple(datum))):
+                raise ValueError(problem)
             if not values and checks_shape:
                 _check_shape(datum, cls)
             if adapt_extra is not None:
@@ -440,7 +435,7 @@ class _Plan:
         fields = []
         for field in models.list_fields(cls):
             name = field.name if is_built_here else field.encode_name
-            for stored_name in list_names(field):
+            for stored_name in models.list_names(field):
                 plan = self._converter.get_plan(
                     field_types.get(stored_name, schema.get("values", NO_SCHEMA)), field.type
                 )
@@ -467,7 +462,7 @@ def _check_shape(datum: dict[str, Any], cls: Any) -> None:
     """Raises ValueError if `datum` has fields, but would give only the defaults of `cls`."""
     fields = models.list_fields(cls)
     has_only_defaults = fields and all(field.get_default or field.factory for field in fields)
-    if datum and has_only_defaults and not any(name in datum for field in fields for name in list_names(field)):
+    if datum and has_only_defaults and not any(name in datum for field in fields for name in models.list_names(field)):
         raise ValueError(
             f"expected a field of {cls.__name__}, found only unknown fields: {', '.join(list(datum)[:10])}; give the "
             "class the names that the producer uses"

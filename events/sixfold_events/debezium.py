@@ -81,7 +81,7 @@ def read_row(cls: type[Event], datum: Any, converter: conversion.Converter) -> E
 
 def _check_placeholders(cls: type[Event], row: dict[str, Any]) -> None:
     for name, value in row.items():
-        if value in _PLACEHOLDERS and any(name in conversion.list_names(field) for field in models.list_fields(cls)):
+        if value in _PLACEHOLDERS and any(name in models.list_names(field) for field in models.list_fields(cls)):
             raise EventDataError(
                 f"expected its value, found Debezium's placeholder for an unchanged large one; remove the field from "
                 f"{cls.__name__}. If you need it, run ALTER TABLE … REPLICA IDENTITY FULL, {_NEW_SNAPSHOT}",

@@ -11,6 +11,7 @@ import contextlib
 import datetime
 import decimal
 import functools
+import re
 import typing
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple, TypeVar
@@ -18,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 from msgspec import inspect
 
-from sixfold_events import connect, conversion, models, scalars
+from sixfold_events import connect, conversion, models, scalars, spelling
 from sixfold_events.errors import EventDataError
 
 T = TypeVar("T")
@@ -29,6 +30,8 @@ _EXACT_KINDS = (inspect.StrType, inspect.IntType, inspect.BoolType)
 _QUIET = decimal.Context(traps=[])
 _ANY = inspect.AnyType()
 _NAMES_LISTED_MAX = 20
+_NAMES_CACHED_MAX = 10_000
+_NAME_BYTES_MAX = 100
 _FLOAT_DIGITS = 16
 """A float holds each integer with fewer digits."""
 _MASK = bytes.maketrans(b"123456789,[- \t\r\n", b"000000000:::::::")
@@ -46,6 +49,8 @@ def _parse_number(text: str) -> Number:
 
 parse_exactly = msgspec.json.Decoder(float_hook=_parse_number).decode
 _parse_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_find_names = re.compile(rb'("[^"]*")\s*:').findall
+"""Returns the names of the members at any depth, in their quotes. It may also return parts of strings."""
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 
 
@@ -61,11 +66,17 @@ class Reader:
         self._inexact_kinds = {name: kind for name, kind in kinds.items() if not isinstance(kind, _EXACT_KINDS)}
         self._has_aliases = models.has_aliases(hint)
         self._marks = _list_marks(hint)
+        classes = {part for part in models.list_types(hint) if models.has_fields(part)}
+        self._classes_with_defaults = list(filter(spelling.index_optional_fields, classes))
+        self._harmless_names: set[bytes] = set()
+        """Names that are no misspelling at any place."""
 
     def decode(self, decode: Callable[[bytes], T], text: bytes) -> T:
         """Returns the result of the library's function `decode`. Raises its errors, and EventDataError."""
         if self._has_only_defaults and not text.startswith(self._starts) and text.lstrip().startswith(b"{"):
             self._check_names(_parse_members(text))
+        if self._classes_with_defaults and not self._harmless_names.issuperset(names := _find_names(text)):
+            self._check_spelling(text, set(names) - self._harmless_names)
         if self._has_aliases or (self._marks and self._may_be_rounded(text)):
             text = self._adapt_text(text)
         try:
@@ -96,6 +107,21 @@ class Reader:
                 f"expected one of the fields {', '.join(self._fields)}, found only unknown fields: {names}; use these "
                 "names in the class, or skip such records with filter="
             )
+
+    def _check_spelling(self, text: bytes, names: set[bytes]) -> None:
+        """Raises EventDataError for a misspelled member. It parses `text` only if one of `names` could be one."""
+        suspects = set(filter(self._may_be_misspelled, names))
+        if len(self._harmless_names) < _NAMES_CACHED_MAX:
+            self._harmless_names.update(name for name in names - suspects if len(name) < _NAME_BYTES_MAX)
+        if suspects:
+            adapt(parse_exactly(text), self.kind)
+
+    def _may_be_misspelled(self, quoted_name: bytes) -> bool:
+        try:
+            name = msgspec.json.decode(quoted_name)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return False
+        return any(spelling.find_misspelling(cls, [name]) for cls in self._classes_with_defaults)
 
     def _may_be_rounded(self, text: bytes) -> bool:
         masked = text.translate(_MASK)
@@ -163,7 +189,7 @@ def _index_class_fields(cls: Any) -> dict[str, _Field]:
         is_strict = models.get_config(cls).get("strict") or "strict=True" in repr(info.type)
         is_required = not (info.get_default or info.factory)
         field = fields.get(info.encode_name) or _Field(info.encode_name, _describe(info.type), is_required, is_strict)
-        fields |= dict.fromkeys(conversion.list_names(info), field)
+        fields |= dict.fromkeys(models.list_names(info), field)
         fields |= {name: field._replace(name=name) for name in info.other_names}
     if tag_field := getattr(kind, "tag_field", None):
         fields[tag_field] = _Field(tag_field, _ANY, is_required=False)
@@ -196,6 +222,8 @@ def adapt(value: Any, kind: Any, *, is_lenient: bool = False, path: str = "") ->
 
 def _adapt_object(data: dict[str, Any], kind: Any, *, is_lenient: bool, path: str) -> dict[str, Any]:
     fields = _index_fields(kind)
+    if fields and (problem := spelling.find_misspelling(kind.cls, data)):
+        raise EventDataError(problem, field=path.removeprefix("."))
     adapted = {}
     for name, value in data.items():
         field = fields.get(name) or _Field(adapt(name, getattr(kind, "key_type", _ANY)), _find_value_kind(kind, name))

@@ -1,15 +1,8 @@
 """Writes the value of a plain record: bytes as they are, text as UTF-8, and all else as JSON.
 
-A model has only some fields of the record from which it was read. So the handled record decides how it is written:
-
-======================================================  =================================================
-the model                                               its JSON
-======================================================  =================================================
-is as it was read                                       that of the record, with defaults that may have
-                                                        been assigned (`models.list_untracked_fields`)
-the same, but its class has validators or serializers   its own, with the other fields of the record
-was changed, or is another                              its own, by its aliases
-======================================================  =================================================
+The handler's value is a copy of its record if it is as it was read, and its class has no validators or serializers. It only
+gets the defaults that may have been assigned (`models.list_untracked_fields`). Any other value is written from its objects,
+by their aliases, and `originals.py` restores what these have lost.
 """
 
 from __future__ import annotations
@@ -17,40 +10,36 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
-from sixfold_events import conversion, json_format, models, numpy_scalars, plain
+from sixfold_events import json_format, models, numpy_scalars, originals, plain
 from sixfold_events.errors import DecodeError, EventDataError, to_data_error
 
 _SCALARS = frozenset({type(None), bool, int, str})
 _encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
-_parse = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
-"""Keeps all digits of a number."""
 
 
-class Encoded(msgspec.Struct, frozen=True, gc=False):
-    value: bytes | None
-    dropped_fields: tuple[str, ...] = ()
-    """The paths of the fields that the handled record has, and the changed model has not."""
+def encode(
+    value: Any, handled: plain.PlainEvent | None = None, read: originals.Originals | None = None
+) -> bytes | None:
+    """Encodes `value`. None is a tombstone. Raises EventDataError.
 
-
-def encode(value: Any, handled: plain.PlainEvent | None = None) -> Encoded:
-    """Encodes `value`. None is a tombstone. `handled` is the input that caused it. Raises EventDataError."""
+    `handled` is the input that caused it, and `read` has the originals of all that the handler got.
+    """
     try:
-        if type(value) is dict and (handled is None or value is not handled.value) and _has_json_types(value.values()):
-            return Encoded(_encode(value))  # the usual case, which needs no conversion
+        is_handled = handled is not None and value is handled.value
+        if type(value) is dict and not (is_handled or read) and _has_json_types(value.values()):
+            return _encode(value)  # the usual case, which needs no conversion
         if value is None or isinstance(value, bytes | bytearray | memoryview):
-            return Encoded(None if value is None else bytes(value))
+            return None if value is None else bytes(value)
         if isinstance(value, str):
-            return Encoded(value.encode())
-        is_read_model = handled is not None and type(value) is type(handled.value) and models.has_fields(type(value))
-        if is_read_model and handled is not None and handled.source is not None:
-            return _encode_forwarded(value, handled, handled.source)
-        if handled is not None and value is handled.value and handled.source and _is_data_of(value, handled.source):
-            return Encoded(handled.source)
-        return Encoded(_encode(_to_data(value)))
+            return value.encode()
+        if is_handled and handled and handled.source and (copy := _copy_source(handled, handled.source, read or {})):
+            return copy
+        data = _to_data(value)
+        return _encode(originals.restore(data, value, read) if read else data)
     except msgspec.ValidationError as error:
         raise to_data_error(error) from None
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -80,8 +69,6 @@ def _is_data_of(value: Any, source: bytes) -> bool:
 
 def _is_unchanged(model: Any, handled: plain.PlainEvent, source: bytes) -> bool:
     """Equal values can have another JSON, such as a time in another zone, or a default that was assigned."""
-    if model is not handled.value:
-        return False
     cls: Any = type(model)
     try:
         read = plain.build_decoder(cls)(source) if handled.snapshot is None else handled.snapshot
@@ -94,15 +81,18 @@ def _is_unchanged(model: Any, handled: plain.PlainEvent, source: bytes) -> bool:
     return encode(model) == encode(read)
 
 
-def _encode_forwarded(model: Any, handled: plain.PlainEvent, source: bytes) -> Encoded:
-    cls: Any = type(model)
-    is_unchanged = _is_unchanged(model, handled, source)
-    if is_unchanged and not models.may_change_values(cls):
-        is_incomplete = models.has_untracked_fields(cls) and _add_defaults(record := _parse(source), model)
-        return Encoded(_encode(record) if is_incomplete else source)
-    data = _to_data(model)
-    dropped = _merge_unknown_fields(data, _parse(source), model, "", adds=is_unchanged)
-    return Encoded(_encode(data), tuple(dict.fromkeys(dropped)))
+def _copy_source(handled: plain.PlainEvent, source: bytes, read: originals.Originals) -> bytes | None:
+    """Returns the record of the handled value; None if that would not give the value as it is now."""
+    value = handled.value
+    cls: Any = type(value)
+    if not models.has_fields(cls):
+        return source if _is_data_of(value, source) else None
+    if models.may_change_values(cls) or not (
+        _is_unchanged(value, handled, source) and originals.has_same_parts(value, read)
+    ):
+        return None
+    is_incomplete = models.has_untracked_fields(cls) and _add_defaults(record := originals.parse(source), value)
+    return _encode(record) if is_incomplete else source
 
 
 def _add_defaults(data: Any, value: Any) -> bool:
@@ -115,7 +105,7 @@ def _add_defaults(data: Any, value: Any) -> bool:
     values = value if isinstance(value, Mapping) else models.get_values(value)
     count = sum(_add_defaults(item, values.get(name)) for name, item in data.items() if type(item) not in _SCALARS)
     for field in models.list_untracked_fields(cls):
-        if data.keys().isdisjoint(conversion.list_names(field)) and values[field.encode_name] is not msgspec.UNSET:
+        if data.keys().isdisjoint(models.list_names(field)) and values[field.encode_name] is not msgspec.UNSET:
             data[field.encode_name] = _to_data(values[field.encode_name])
             count += 1
     return count > 0
@@ -138,71 +128,3 @@ def _to_data(value: Any) -> Any:
     if models.is_model(cls):
         return {name: _to_data(getattr(value, name)) for name in models.list_field_names(cls)}
     return models.to_json_data(value, str_keys=True) if isinstance(value, msgspec.Struct) else value
-
-
-def _merge_unknown_fields(data: Any, original: Any, value: Any, path: str, *, adds: bool) -> list[str]:
-    """With `adds`, gives the JSON `data` of `value` the fields of the JSON `original` that `value` has ignored.
-
-    Returns the paths of those that it has not added.
-    """
-    paths = []
-    if models.is_root_model(value):
-        value = value.root
-    if isinstance(original, list) and isinstance(data, list) and isinstance(value, list | tuple):
-        for item_data, item_original, item in zip(data, original, value, strict=False):
-            is_same = adds and _is_read_from(item, item_data, item_original)  # a validator can sort or filter a list
-            paths += _merge_unknown_fields(item_data, item_original, item, f"{path}[]", adds=is_same)
-    elif not (isinstance(original, dict) and isinstance(data, dict)):
-        pass
-    elif isinstance(value, Mapping):
-        for name in original.keys() & data.keys() & value.keys():
-            paths += _merge_unknown_fields(data[name], original[name], value[name], f"{path}.*", adds=adds)
-    elif models.has_fields(type(value)):
-        cls: Any = type(value)
-        fields = _index_fields(cls)
-        # Otherwise only a validator can have removed a field.
-        ignores_fields = not models.is_pydantic(cls) or models.get_config(cls).get("extra") in (None, "ignore")
-        for name, item in original.items():
-            if field := fields.get(name):
-                inner = getattr(value, field.attribute, None)
-                paths += _merge_unknown_fields(data.get(field.output_name), item, inner, f"{path}.{name}", adds=adds)
-                if adds and field.output_name in data and field.output_name not in original:  # read by another name
-                    data[name] = data[field.output_name] if field.has_alias else data.pop(field.output_name)
-            elif name not in data and ignores_fields:
-                if adds:
-                    data[name] = item
-                else:
-                    paths.append(f"{path}.{name}".removeprefix("."))
-    return paths
-
-
-def _is_read_from(value: Any, data: Any, original: Any) -> bool:
-    """Whether `value`, whose JSON is `data`, has the values that the JSON `original` gives it."""
-    cls: Any = type(value)
-    if not (models.has_fields(cls) and isinstance(original, dict) and isinstance(data, dict)):
-        return True
-    try:
-        read = _to_data(plain.build_decoder(cls)(_encode(original)))
-    except (msgspec.DecodeError, DecodeError):
-        return False
-    names = (field.output_name for name, field in _index_fields(cls).items() if name in original)
-    return all(data.get(name) == read.get(name) for name in names)
-
-
-class _Field(NamedTuple):
-    attribute: str
-    output_name: str
-    has_alias: bool = False
-    """Whether the class has chosen `output_name`."""
-
-
-@functools.cache
-def _index_fields(cls: Any) -> dict[str, _Field]:
-    """Returns the fields of `cls`, also excluded ones, by each name under which they are read."""
-    if not models.is_pydantic(cls):
-        return {field.encode_name: _Field(field.name, field.encode_name) for field in models.list_fields(cls)}
-    return {
-        accepted: _Field(name, field.serialization_alias or name, bool(field.serialization_alias))
-        for name, field in cls.__pydantic_fields__.items()
-        for accepted in models.list_accepted_names(name, field, models.get_config(cls))
-    }

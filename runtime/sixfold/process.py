@@ -135,6 +135,8 @@ class Process:
     """All functions of the application, also those that run in other processes."""
     topic_settings: Mapping[str, TopicSpec] = field(default_factory=dict)
     """The topics that capabilities declare, by name. Set in processes that run functions."""
+    first_suffixed_offsets: dict[str, Mapping[TopicPartition, int]] = field(default_factory=dict)
+    """By function: the result of `event_ids.read_first_offsets`."""
     bus_change: BusError | None = field(default=None, init=False)
     """The error of the first call of `on_bus_changed`."""
     call_lock: CallLock = field(default_factory=CallLock, init=False)

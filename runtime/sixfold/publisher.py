@@ -19,7 +19,7 @@ from sixfold.bus.base import Bus, NewRecord, Position, Record, TopicSpec
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.schema_registry import announcements
 from sixfold.telemetry import tracing
-from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, plain, plain_encoding
+from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, plain, plain_encoding, unset_fields
 from sixfold_events.errors import EventDataError
 from sixfold_events.event import EVENT_CLASS_HINT, NULL_KEY_NAME, EventDefinitionError, format_key, is_event
 
@@ -285,7 +285,9 @@ class Publisher:
         """Encodes `event` as a record, encrypts its fields, and makes its schema known to readers."""
         schema_prefix = None
         if topic is not None and not (hasattr(event, "__event__") and event.__event__.topic == topic):
-            event = cloudevents.Payload(plain.get_type(topic), None, None, plain_encoding.encode(event).value, ())
+            event = cloudevents.Payload(
+                plain.get_type(topic), None, None, plain_encoding.encode(event), unset_fields.build_headers(event)
+            )
         elif isinstance(event, Tombstone) or is_event(event):
             schema_prefix = await self._get_schema_prefix(event.type if isinstance(event, Tombstone) else type(event))
         else:

@@ -133,16 +133,14 @@ async def test_a_value_that_does_not_fit_the_annotation_is_a_dead_letter(hint: A
     assert reason in message
 
 
-async def test_a_changed_model_is_written_by_its_aliases_and_dropped_fields_are_logged_once() -> None:
+async def test_a_changed_model_is_written_by_its_aliases() -> None:
     @function(on="in", emits="out")
     def double(payment: Payment) -> Payment:
         payment.cents *= 2
         return payment
 
-    with capture_logs() as logs:
-        outputs, _ = await run(double, *[{"paymentId": "p", "cents": 2, "note": "x"}] * 3)
-    assert outputs == [b'{"paymentId":"p","cents":"4"}'] * 3
-    assert [line["fields"] for line in logs if line.get("action") == "emit.dropped_fields"] == [["note"]]
+    outputs, _ = await run(double, {"paymentId": "p", "cents": 2, "note": "x"})
+    assert outputs == [b'{"paymentId":"p","cents":"4","note":"x"}']
 
 
 async def test_a_change_deep_in_a_dataclass_is_written_with_its_defaults() -> None:
@@ -151,10 +149,8 @@ async def test_a_change_deep_in_a_dataclass_is_written_with_its_defaults() -> No
         order.lines[0].sku = "t"
         return order
 
-    with capture_logs() as logs:
-        outputs, _ = await run(rename, {"id": "o", "lines": [{"sku": "s", "colour": "red"}]})
-    assert outputs == [b'{"id":"o","lines":[{"sku":"t","count":1}]}']
-    assert [line["fields"] for line in logs if line.get("action") == "emit.dropped_fields"] == [["lines[].colour"]]
+    outputs, _ = await run(rename, {"id": "o", "lines": [{"sku": "s", "colour": "red"}]})
+    assert outputs == [b'{"id":"o","lines":[{"sku":"t","count":1,"colour":"red"}]}']
 
 
 class Card(pydantic.BaseModel):
@@ -272,9 +268,12 @@ class Price(pydantic.BaseModel):
     ("change", "expected"),
     [
         (lambda price: price.model_copy(), {}),
-        (lambda price: setattr(price, "at", price.at.astimezone(datetime.UTC)), {"at": "2027-01-04T10:00:00Z"}),
-        (lambda price: setattr(price, "cents", round(price.cents, 2)), {"cents": "5.00"}),
-        (lambda price: setattr(price, "currency", "EUR"), {}),
+        (
+            lambda price: setattr(price, "at", price.at.astimezone(datetime.UTC)),
+            {"at": "2027-01-04T10:00:00Z", "secret": "x"},
+        ),
+        (lambda price: setattr(price, "cents", round(price.cents, 2)), {"cents": "5.00", "secret": "x"}),
+        (lambda price: setattr(price, "currency", "EUR"), {"secret": "x"}),
     ],
     ids=["copy", "zone", "digits", "default"],
 )
@@ -469,10 +468,8 @@ class Secret(pydantic.BaseModel):
 
 async def test_unknown_fields_do_not_undo_what_a_validator_has_done() -> None:
     lines = [{"sku": sku, "count": 1, "note": sku} for sku in "acb"]
-    with capture_logs() as logs:
-        (output,), _ = await run(declare_identity(Basket), {"lines": lines})
-    assert [line.get("note") for line in json.loads(output or b"")["lines"]] == ["a", None, None]
-    assert [line["fields"] for line in logs if line.get("action") == "emit.dropped_fields"] == [["lines[].note"]]
+    (output,), _ = await run(declare_identity(Basket), {"lines": lines})
+    assert [line.get("note") for line in json.loads(output or b"")["lines"]] == ["a", "b", "c"]
     assert await run(declare_identity(Account), {"name": "ada", "password": "x"}) == ([b'{"name":"ada"}'], [])
 
 

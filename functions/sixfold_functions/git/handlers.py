@@ -26,7 +26,7 @@ async def fire(push: GitPushed, ctx: Context) -> None:
                 bus,
                 trigger,
                 push,
-                cause=ctx.event_id,
+                cause=ctx.attributes.id or ctx.event_id,
                 configuration_id=settings.configuration_id,
                 hosted_destinations=settings.hosted_destinations,
                 correlation_id=ctx.attributes.correlation_id,

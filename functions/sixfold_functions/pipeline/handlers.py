@@ -63,8 +63,9 @@ async def source(change: GitPushed | PullRequestChanged | GitCatalogChanged, ctx
     renames or deletes the pipeline of a repository that was renamed or deleted.
     """
     if not isinstance(change, GitCatalogChanged):
-        starts = await triggers.match_triggers(ctx.process, change, ctx.event_id)
-        ctx.emit(*await cancellation.build_requests(ctx.process, change, ctx.event_id), *starts)
+        event_id = ctx.attributes.id or ctx.event_id
+        starts = await triggers.match_triggers(ctx.process, change, event_id)
+        ctx.emit(*await cancellation.build_requests(ctx.process, change, event_id), *starts)
         ctx.emit(*await checks.build_statuses(ctx.process, change, starts))
     elif repository_id := git.get_changed_repository(change):
         pipeline_id = to_pipeline_id(repository_id)

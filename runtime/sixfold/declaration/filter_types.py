@@ -24,7 +24,7 @@ import msgspec
 
 from sixfold.declaration import filters
 from sixfold.declaration.filters import Pattern, PatternError
-from sixfold_events import conversion, models, plain
+from sixfold_events import models, plain
 
 _TEXT = "text"
 _NUMBER = "a number"
@@ -119,7 +119,7 @@ def _check_member(path: str, name: str, pattern: Any, shapes: _Shapes, *, is_pla
     tag_fields = [cls.__struct_config__.tag_field for cls in shapes.classes if issubclass(cls, msgspec.Struct)]
     if name in tag_fields or (is_plain and any(name in models.list_excluded_names(cls) for cls in shapes.classes)):
         return
-    named = [field for field in fields if name in (conversion.list_names(field) if is_plain else [field.encode_name])]
+    named = [field for field in fields if name in (models.list_names(field) if is_plain else [field.encode_name])]
     if hints := [*(field.type for field in named), *shapes.mapping_values]:
         _check_field(path, pattern, hints, is_plain=is_plain)
         return

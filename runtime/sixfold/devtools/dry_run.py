@@ -24,8 +24,8 @@ from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.key_by import is_broadcast
-from sixfold.invocation import unawaited
-from sixfold.invocation.context import BatchContext
+from sixfold.invocation import handled_values, unawaited
+from sixfold.invocation.context import BatchContext, get_effects
 from sixfold.invocation.dry_run_mode import MODE, DryRunError, Mode, inbox_error
 from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
 from sixfold.invocation.resources import FunctionResources
@@ -259,7 +259,10 @@ class DryRun:
                     failure = raised
             record_context = ctx[position]
             results[index] = DryRunResult(
-                record=record_context.record, event_id=record_context.event_id, error=failure, duration_s=duration_s
+                record=record_context.record,
+                event_id=get_effects(record_context).event_id,
+                error=failure,
+                duration_s=duration_s,
             )
         return results
 
@@ -287,6 +290,7 @@ class DryRun:
     async def _call_handler(self, event: Any, effects: Effects | BatchEffects) -> Any:
         limit_s = self.function.timeout_s
         limit = asyncio.timeout(limit_s)
+        handled_values.remember(effects, event)
         context = copy_context()
         context.run(MODE.set, self._mode)
         context.run(unawaited.CALLS.set, effects.unawaited_calls)

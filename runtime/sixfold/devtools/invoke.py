@@ -177,7 +177,7 @@ async def _read_plain_record(
     function: AnyFunction, topic: str, value: object, key: bytes | None, process: Process
 ) -> tuple[Record, Any]:
     """Returns the record that `function` would read for `value`, with its event. Raises DecodeError."""
-    payload = cloudevents.Payload(plain.get_type(topic), None, None, plain_encoding.encode(value).value, ())
+    payload = cloudevents.Payload(plain.get_type(topic), None, None, plain_encoding.encode(value), ())
     message = publisher.create_record(payload, source="/invoke", clock=process.clock)
     partition = await _find_partition(process.bus, function, topic, key)
     record = Record(

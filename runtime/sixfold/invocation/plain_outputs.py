@@ -5,18 +5,14 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-import structlog
-
 from sixfold import errors
 from sixfold.bus import validation
-from sixfold.bus.base import Record
 from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import AnyFunction, is_reserved_topic
-from sixfold_events import Tombstone, cloudevents, is_event, is_event_class, plain, plain_encoding
+from sixfold.invocation import handled_values
+from sixfold.invocation.effects import Effects
+from sixfold_events import Tombstone, is_event_class, plain, plain_encoding, unset_fields
 from sixfold_events.cloudevents import Payload
-
-_FIELDS_LOGGED_MAX = 100
-"""For each function. The names of fields come from outside."""
 
 
 class UndeclaredEmitError(errors.DeclarationError):
@@ -69,41 +65,8 @@ def _format_emits(function: AnyFunction) -> str:
     return ", ".join(cls.__name__ for cls in function.emits) or "nothing"
 
 
-def encode(function: AnyFunction, cls: Any, value: Any, record: Record, event: Any) -> Payload:
-    """Returns `value` as a payload of the `PlainType` `cls`, for the handled `record` and its `event`.
-
-    Raises EventDataError.
-    """
-    encoded = plain_encoding.encode(None if isinstance(value, Tombstone) else value, _to_plain_event(record, event))
-    if encoded.dropped_fields:
-        _log_dropped_fields(function, type(value).__name__, encoded.dropped_fields)
-    return Payload(cls, None, None, encoded.value, ())
-
-
-def _to_plain_event(record: Record, event: Any) -> plain.PlainEvent | None:
-    """An event of a declared class can also have been read from JSON with further fields."""
-    if isinstance(event, plain.PlainEvent):
-        return event
-    is_json = is_event(event) and (record.value or b"").startswith(b"{")
-    if is_json and not cloudevents.is_structured(record.value, record.headers):
-        return plain.PlainEvent(event, record.value)
-    return None
-
-
-@functools.lru_cache(maxsize=1024)
-def _get_logged_fields(function: AnyFunction) -> set[str]:
-    return set()
-
-
-def _log_dropped_fields(function: AnyFunction, model: str, fields: tuple[str, ...]) -> None:
-    logged = _get_logged_fields(function)
-    if len(logged) < _FIELDS_LOGGED_MAX and (new_fields := [field for field in fields if field not in logged]):
-        logged.update(new_fields[:_FIELDS_LOGGED_MAX])
-        structlog.get_logger().warning(
-            "a changed model is written without the fields of the record that its class lacks",
-            action="emit.dropped_fields",
-            function=function.name,
-            model=model,
-            fields=[field[:100] for field in new_fields[:_FIELDS_LOGGED_MAX]],
-            hint='to keep them, declare them, set extra="allow" in a pydantic model, or take a dict',
-        )
+def encode(effects: Effects, cls: Any, value: Any) -> Payload:
+    """Returns `value` as a payload of the `PlainType` `cls`. Raises EventDataError."""
+    handled = handled_values.to_plain_event(effects.record, effects.owner and effects.owner.event)
+    data = plain_encoding.encode(None if isinstance(value, Tombstone) else value, handled, effects.originals)
+    return Payload(cls, None, None, data, () if type(value) is dict else unset_fields.build_headers(value))

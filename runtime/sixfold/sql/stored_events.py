@@ -18,7 +18,7 @@ import structlog
 from msgspec.structs import replace
 
 from sixfold import errors
-from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, json_format, keys, models
+from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, json_format, keys, models, unset_fields
 from sixfold_events.conversion import Converter
 from sixfold_events.errors import DecodeError, EventDataError
 from sixfold_events.event import get_encrypted_fields, require_event
@@ -35,6 +35,8 @@ class StoredRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     value: bytes
     schema: bytes = b""
     """The Avro schema, compressed. An inbox needs none: its function has published it."""
+    unset: bytes | None = None
+    """The header of `unset_fields.py`."""
 
 
 class StoredEvent(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -62,17 +64,20 @@ def store(event: Any) -> StoredEvent:
         if event.key != event.key.encode(errors="replace").decode():
             raise EventDataError("expected a tombstone whose key is UTF-8 text, found other bytes; publish it directly")
         return StoredEvent(event.__event__.type, event.__event__.version, event.__event__.topic, deleted_key=event.key)
+    payload = event if isinstance(event, cloudevents.Payload) else None  # JSON with undeclared fields
+    if payload is not None:
+        event = json_format.codec(payload.type).decode_current(payload.value or b"")
     cls: type[Event] = type(require_event(event))
     if encrypted := get_encrypted_fields(cls):
         raise errors.DeclarationError(
             f"an outbox or an inbox would hold the encrypted field {cls.__name__}.{next(iter(encrypted))} as plaintext; "
             f"use an event without this field, and let a function without an inbox emit {cls.__name__} for it"
         )
-    payload = cloudevents.get_encoder(cls).encode(event, None)
+    payload = payload or cloudevents.get_encoder(cls).encode(event, None)
     assert payload.value is not None
     stored = _to_readable(event, payload.value)
     record = StoredRecord(_compute_checksum(stored), cls.__event__.format, payload.key, payload.key_text, payload.value)
-    return replace(stored, record=record)
+    return replace(stored, record=replace(record, unset=dict(payload.schema_headers).get(unset_fields.HEADER)))
 
 
 def store_for_relay(event: Any, traceparent: str) -> StoredEvent:
@@ -114,8 +119,10 @@ def to_payload(
     is_avro = record.format == "avro"
     if is_avro and not (is_own_prefix or record.value.startswith(avro.codec(cls).prefix)):
         return None
+    unset = ((unset_fields.HEADER, record.unset),) if record.unset else ()
     if prefix is None:
-        return cloudevents.Payload(cls, record.key, record.key_text, record.value, embedded_schema.build_headers(cls))
+        headers = embedded_schema.build_headers(cls) + unset
+        return cloudevents.Payload(cls, record.key, record.key_text, record.value, headers)
 
     key = record.key
     if prefix.key is not None:
@@ -123,7 +130,7 @@ def to_payload(
             return None
         key = keys.encode_key(Tombstone(cls, record.key_text.decode(errors="surrogateescape")), prefix)
     body = record.value[avro.PREFIX_BYTES :] if is_avro else record.value
-    return cloudevents.Payload(cls, key, record.key_text, prefix.prefix + body, prefix.headers)
+    return cloudevents.Payload(cls, key, record.key_text, prefix.prefix + body, prefix.headers + unset)
 
 
 def get_schema_text(stored: StoredEvent, cls: type[Event], prefix: avro.SchemaIdPrefix | None) -> str:

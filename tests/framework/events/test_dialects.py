@@ -24,7 +24,7 @@ from sixfold.devtools import invoke
 from sixfold.gateway import events_api
 from sixfold.process import Process
 from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError, cloudevents, json_format, plain, plain_encoding, protobuf_format
+from sixfold_events import DecodeError, cloudevents, json_format, originals, plain, plain_encoding, protobuf_format
 from sixfold_events.type_registry import TypeRegistry
 
 T = TypeVar("T")
@@ -395,8 +395,9 @@ class FrozenPrice(msgspec.Struct, frozen=True):
 
 def forward(cls: Any, source: bytes, change: Callable[[Any], object]) -> bytes:
     model = decode(cls, source)
+    read = originals.collect(model, source)
     change(model)
-    return plain_encoding.encode(model, plain.PlainEvent(model, source)).value or b""
+    return plain_encoding.encode(model, plain.PlainEvent(model, source), read) or b""
 
 
 @pytest.mark.parametrize("cls", [Price, SlotsPrice])

@@ -509,7 +509,7 @@ def test_a_table_class_of_sqlmodel_is_rejected(event_format: Any) -> None:
 
 
 @FORMATS
-def test_all_fields_of_a_published_model_are_set_but_foreign_json_keeps_its_own(event_format: Any) -> None:
+def test_all_fields_of_a_value_without_its_headers_are_set_but_foreign_json_keeps_its_own(event_format: Any) -> None:
     cls = declare(event_format, str | None, None)
     assert read_back(cls()).model_dump(exclude_unset=True) == {"value": None}
     foreign: Any = TypeRegistry([cls]).decode_as(cls, b"{}", [("content-type", b"application/json")])

@@ -43,9 +43,13 @@ async def run_build(work: Work, ctx: Context) -> ActionReported | None:
     async def publish(report: ActionReported) -> None:
         # Publish now, not when the handler returns, because users follow the progress.
         source = f"/functions/{ctx.function.name}"
-        correlation_id = ctx.attributes.correlation_id or ctx.event_id
+        correlation_id = ctx.attributes.correlation_id or ctx.attributes.id or ctx.event_id
         record = publisher.create_record(
-            report, source=source, clock=ctx.clock, correlation_id=correlation_id, causation_id=ctx.event_id
+            report,
+            source=source,
+            clock=ctx.clock,
+            correlation_id=correlation_id,
+            causation_id=ctx.attributes.id or ctx.event_id,
         )
         with contextlib.suppress(BusError):  # a lost progress report is harmless
             await process.require_bus().publish([record])

@@ -19,6 +19,7 @@ from sixfold import errors
 from sixfold.bus.base import Bus, BusError, BusRejectedError, OffsetAndMetadata, State, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.files.lock import FileLock
+from sixfold.invocation import event_ids
 from sixfold.operations.tables.row_store import Change, RowStore
 from sixfold.operations.tables.snapshot import Revision, Snapshot
 from sixfold.process import Process
@@ -68,7 +69,8 @@ class Writes:
         """Stores `offsets`, and then the rows. Call it within `run_paused`. Raises BusError and UsageError."""
         name = self.live.name
         positions = {partition: entry.offset for partition, entry in offsets.items()}
-        metadata = {partition: entry.metadata for partition, entry in offsets.items() if entry.metadata}
+        first_offsets = await event_ids.read_first_offsets(bus, name)
+        metadata = {tp: event_ids.add_part(entry.metadata, tp, first_offsets) for tp, entry in offsets.items()}
         with Wait(f"writing the offsets and rows of {name}") as wait:
             await bus.reset_offsets(name, positions, metadata=metadata, state=self._iterate_pages(wait))
         committed = await bus.committed(name)

@@ -1,0 +1,215 @@
+"""Remembers the JSON that the objects of a handler's value were read from, so that an output can restore what they lack.
+
+A model lacks the members that its class does not declare, and a float lacks the digits of a long number. Objects are
+known by their identity. So they keep their own types, they can be moved, and an equal new object inherits nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import decimal
+import functools
+import math
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from sixfold_events import models, plain
+from sixfold_events.errors import DecodeError
+
+NUMBER_MASK = bytes.maketrans(b"123456789.", b"0" * 10)
+LONG_NUMBER = b"0" * 17
+"""A float can round a number only if its masked text contains this: 16 digits and a point."""
+parse = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+"""Keeps all digits of a number."""
+_EXACT_TYPES = frozenset({type(None), bool, int, str})
+_CONVERTED_TYPES = (decimal.Decimal, datetime.date, datetime.time, datetime.timedelta, uuid.UUID)
+"""Several JSON values are read as the same object of these types."""
+
+
+class Original(NamedTuple):
+    value: Any
+    """Referring to it keeps its id from being used again."""
+    data: Any
+    """Its result of `parse`."""
+
+
+Originals = dict[int, Original]
+"""By the `id` of the value."""
+
+
+def collect(value: Any, source: bytes) -> Originals:
+    """Returns the originals of `value` and its parts. Call it before the handler can change `value`."""
+    originals: Originals = {}
+    try:
+        pending = [(value, parse(source), False)]
+    except (msgspec.DecodeError, RecursionError):  # only pydantic has accepted it
+        return originals
+    while pending:
+        part, data, is_transformed = pending.pop()
+        cls: Any = type(part)
+        if cls is float:
+            if _is_rounded(part, data):
+                originals[id(part)] = Original(part, data)
+        elif isinstance(part, _CONVERTED_TYPES):
+            if not is_transformed:
+                originals[id(part)] = Original(part, data)
+        else:
+            if cls not in (dict, list) and models.has_fields(cls):
+                originals[id(part)] = Original(part, data)
+                is_transformed = is_transformed or models.may_change_values(cls)
+            pairs = _match_items(part, data) if is_transformed and isinstance(data, list) else _pair_parts(part, data)
+            pending += [(inner, data[step], is_transformed) for step, inner in pairs]
+    return originals
+
+
+def has_same_parts(value: Any, originals: Originals) -> bool:
+    """Whether each model within `value` is the object that was read at its place."""
+    original = originals.get(id(value))
+    pending = [] if original is None else [(value, original.data)]
+    while pending:
+        part, data = pending.pop()
+        if models.has_fields(type(part)) and (id(part) not in originals or originals[id(part)].data is not data):
+            return False
+        pending += [(inner, data[step]) for step, inner in _pair_parts(part, data)]
+    return True
+
+
+def restore(data: Any, value: Any, originals: Originals, *, is_in_new_model: bool = False) -> Any:
+    """Returns `data`, the JSON of `value`, with what `originals` have for it. It changes the containers in `data`.
+
+    A new model is how a handler removes fields, so nothing within it gets undeclared members. Its copy is shallow.
+    """
+    original = originals.get(id(value))
+    is_model = models.has_fields(type(value))
+    is_in_new_model = is_in_new_model or (is_model and original is None)
+    for step, part in list(_pair_parts(value, data)):
+        if not (isinstance(data, list) and _is_other_item(part, data[step])):
+            data[step] = restore(data[step], part, originals, is_in_new_model=is_in_new_model)
+    if original is None:
+        return data
+    if type(value) is float:
+        return original.data if data == value else data
+    if not is_in_new_model and not is_model:
+        return original.data
+    if not is_in_new_model and isinstance(data, dict) and isinstance(original.data, dict):
+        _add_members(data, original.data, type(value))
+    return data
+
+
+def _is_rounded(value: float, data: Any) -> bool:
+    if type(data) is not msgspec.Raw:
+        return False
+    text = bytes(data).decode()
+    with contextlib.suppress(ArithmeticError):  # an exponent that even a Decimal cannot have
+        return text != repr(value) and float(text) == value and decimal.Decimal(text) != decimal.Decimal(repr(value))
+    return False
+
+
+def _pair_parts(value: Any, data: Any) -> Iterator[tuple[Any, Any]]:
+    """Yields the parts of `value` that can have an original, each after its index or name in the JSON `data`."""
+    cls: Any = type(value)
+    parts: Any = ()
+    if models.is_root_model(value):
+        parts = _pair_parts(value.root, data)
+    elif isinstance(data, list) and isinstance(value, list | tuple) and len(data) == len(value):
+        parts = enumerate(value)
+    elif isinstance(data, dict) and isinstance(value, Mapping):
+        parts = [(str(name), part) for name, part in value.items() if str(name) in data]
+    elif isinstance(data, dict) and models.has_fields(cls):
+        attributes = _index_attributes(cls)
+        extra = getattr(value, "__pydantic_extra__", None) or {}
+        parts = [
+            (name, getattr(value, attributes[name], None) if name in attributes else extra.get(name)) for name in data
+        ]
+    return (pair for pair in parts if type(pair[1]) not in _EXACT_TYPES)
+
+
+def _match_items(value: Any, data: Sequence[Any]) -> list[tuple[Any, Any]]:
+    """Does the same as `_pair_parts` for a list that a validator may have sorted or filtered."""
+    items = value.root if models.is_root_model(value) else value
+    if not isinstance(items, list | tuple) or not all(models.has_fields(type(item)) for item in items):
+        return list(_pair_parts(value, data))
+    read = functools.cache(lambda cls, index: _read_values(cls, data[index]))
+
+    def count_differences(item: Any, index: int) -> float:
+        values = read(type(item), index)
+        return math.inf if values is None else sum(getattr(item, name, None) != value for name, value in values.items())
+
+    unused = list(range(len(data)))
+    pairs = []
+    changed = []
+    for item in items:
+        index = next((index for index in unused if not count_differences(item, index)), None)
+        if index is None:
+            changed.append(item)
+        else:
+            unused.remove(index)
+            pairs.append((index, item))
+    for item in changed if len(changed) == len(unused) else ():
+        index = min(unused, key=functools.partial(count_differences, item))
+        unused.remove(index)
+        pairs.append((index, item))
+    return pairs
+
+
+def _read_values(cls: Any, data: Any) -> dict[str, Any] | None:
+    """Returns the values that `cls` reads from `data`, without defaults. None if `data` does not fit."""
+    try:
+        model = plain.build_decoder(cls)(msgspec.json.encode(data))
+    except (msgspec.DecodeError, DecodeError):
+        return None
+    names = [field.attribute for name, field in _index_fields(cls).items() if isinstance(data, dict) and name in data]
+    return {name: getattr(model, name, None) for name in names}
+
+
+def _is_other_item(item: Any, data: Any) -> bool:
+    """Whether a serializer has put the JSON `data` of another model at the place of `item`."""
+    cls: Any = type(item)
+    if not (isinstance(data, dict) and models.has_fields(cls)) or models.may_change_values(cls):
+        return False
+    attributes = _index_attributes(cls)
+    names = [name for name, part in data.items() if type(part) in _EXACT_TYPES and name in attributes]
+    values = {name: getattr(item, attributes[name], None) for name in names}
+    return any(type(value) is type(data[name]) and value != data[name] for name, value in values.items())
+
+
+def _add_members(data: dict[str, Any], original: dict[str, Any], cls: Any) -> None:
+    """Adds the members of `original` that `cls` ignores, and gives its fields the names by which they were read."""
+    fields = _index_fields(cls)
+    for name in original:
+        if (field := fields.get(name)) and field.output_name in data and name not in data:
+            data[name] = data[field.output_name] if field.has_alias else data.pop(field.output_name)
+    if models.get_config(cls).get("extra") in (None, "ignore"):  # otherwise, a missing member was removed
+        data |= {name: member for name, member in original.items() if name not in fields and name not in data}
+
+
+class _Field(NamedTuple):
+    attribute: str
+    output_name: str
+    has_alias: bool = False
+    """Whether the class has chosen `output_name`."""
+
+
+@functools.cache
+def _index_fields(cls: Any) -> dict[str, _Field]:
+    """Returns the fields of `cls`, also excluded ones, by each name under which they are read."""
+    if not models.is_pydantic(cls):
+        fields = models.list_fields(cls)
+        return {name: _Field(field.name, field.encode_name) for field in fields for name in models.list_names(field)}
+    return {
+        accepted: _Field(name, field.serialization_alias or name, bool(field.serialization_alias))
+        for name, field in cls.__pydantic_fields__.items()
+        for accepted in models.list_accepted_names(name, field, models.get_config(cls))
+    }
+
+
+@functools.cache
+def _index_attributes(cls: Any) -> dict[str, str]:
+    """Returns the attributes of `cls` by each name under which they are read or written."""
+    fields = _index_fields(cls)
+    written = {field.output_name: field.attribute for field in fields.values()}
+    return written | {name: field.attribute for name, field in fields.items()}
