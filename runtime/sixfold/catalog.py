@@ -120,7 +120,7 @@ class Catalog:
                 ),
                 ordering=function.ordering,
                 concurrency=function.concurrency,
-                attempts_max=function.retry.attempts_max,
+                attempts_max=int(function.retry.attempts_max),
                 timeout_s=function.timeout_s,
                 dead_letter_topic=function.dead_letter_topic,
                 is_user_function=function.name in user_names,

@@ -49,7 +49,7 @@ from sixfold_functions.deploy.traffic import reconciler, servers
 from sixfold_functions.deploy.traffic import service as balancer_service
 from sixfold_functions.deploy.traffic.servers import Pool
 
-RETRY = Retry()
+RETRY = Retry(attempts_max=10)
 """Ten attempts in about 90 seconds. An error that lasts longer, such as a full disk, needs an operator."""
 TASK_TIMEOUT_S = 1500.0
 TASK_MARGIN_S = 900.0

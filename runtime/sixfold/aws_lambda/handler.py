@@ -42,6 +42,7 @@ from sixfold.declaration.functions import (
     parse_workers,
 )
 from sixfold.declaration.handler_types import accepts_arguments
+from sixfold.worker.outage import CallFailedError
 from sixfold_events.options import reject_unknown
 
 if TYPE_CHECKING:
@@ -115,15 +116,15 @@ FAILURES = "batchItemFailures"
 IDENTIFIER = "itemIdentifier"
 
 
-class MalformedResponseError(errors.TemporaryError):
+class MalformedResponseError(CallFailedError):
     """The handler's response is invalid, so the whole batch counts as failed."""
 
 
-class ReportedFailureError(errors.TemporaryError):
+class ReportedFailureError(CallFailedError):
     """The handler reported this record as failed."""
 
 
-class BehindFailureError(errors.TemporaryError):
+class BehindFailureError(CallFailedError):
     """A record must be retried because the Lambda handler reported an earlier record of its partition as failed."""
 
 

@@ -25,6 +25,8 @@ from sixfold.bus.base import Bus, Record, TopicPartition
 
 PREFIX = "gaps:"
 ATTEMPTS_PREFIX = "tries:"
+EXCUSED_PREFIX = "excused-tries:"
+"""Part like ``tries:``, with the failed attempts that do not count (`worker/outage.py`)."""
 FLOOR_PREFIX = "floor:"
 """Part with the latest time of an outside record below the offset (`worker/origins.py`)."""
 FRONTIER_PREFIX = "time:"
@@ -135,22 +137,29 @@ def is_full(text: str) -> bool:
     return len(text) > _FULL_CHARS and len(get_part(PREFIX, text)) + len(get_part(PARKED_PREFIX, text)) > _FULL_CHARS
 
 
-def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:
+def encode_attempts(position: int, attempts: Mapping[int, int], excused: Mapping[int, int] | None = None) -> str:
     """Encodes `attempts`, the number of failed attempts for each offset, as text to commit with an offset.
 
-    Offsets before `position` are left out. The text is empty if no offset remains.
+    Offsets before `position` are left out. The text is empty if no offset remains. `excused` gets the remaining space.
     """
+    data = _encode_counts(position, attempts, _ATTEMPTS_BYTES_MAX)
+    excused = {offset: count for offset, count in (excused or {}).items() if offset in attempts}
+    excused_data = _encode_counts(position, excused, _ATTEMPTS_BYTES_MAX - len(data) - len(EXCUSED_PREFIX))
+    return ";".join(filter(None, (_encode_part(ATTEMPTS_PREFIX, data), _encode_part(EXCUSED_PREFIX, excused_data))))
+
+
+def _encode_counts(position: int, attempts: Mapping[int, int], bytes_max: int) -> bytearray:
     data = bytearray()
     last = position
     offsets = sorted(offset for offset in attempts if offset >= position)
     for (_, count), run in itertools.groupby(enumerate(offsets), lambda pair: (pair[1] - pair[0], attempts[pair[1]])):
         first, *rest = [offset for _, offset in run]
         triple = _encode_leb128(first - last) + _encode_leb128(len(rest) + 1) + _encode_leb128(count)
-        if len(data) + len(triple) > _ATTEMPTS_BYTES_MAX:
+        if len(data) + len(triple) > bytes_max:
             break
         data += triple
         last = first + len(rest) + 1
-    return _encode_part(ATTEMPTS_PREFIX, data)
+    return data
 
 
 def get_part(prefix: str, text: str) -> str:
@@ -209,10 +218,10 @@ def restrict(position: int, text: str, *, start: int, end: int | None = None) ->
         *(
             part
             for part in text.split(";")
-            if not part.startswith((PREFIX, PARKED_PREFIX, ATTEMPTS_PREFIX, READ_PREFIX))
+            if not part.startswith((PREFIX, PARKED_PREFIX, ATTEMPTS_PREFIX, EXCUSED_PREFIX, READ_PREFIX))
         ),
         encode(start, [(first, last) for first, last in ranges if first < last], parked),
-        encode_attempts(start, attempts),
+        encode_attempts(start, attempts, decode_attempts(position, text, EXCUSED_PREFIX)),
         encode_read(start, min(decode_read(position, text), end)),
     )
     return ";".join(filter(None, parts))
@@ -260,12 +269,12 @@ def _decode_ranges(position: int, text: str) -> Sequence[Range]:
     return ranges
 
 
-def decode_attempts(position: int, text: str) -> dict[int, int]:
+def decode_attempts(position: int, text: str, prefix: str = ATTEMPTS_PREFIX) -> dict[int, int]:
     """Reads the number of failed attempts by offset from `text`, the metadata of the committed offset `position`.
 
     Returns nothing if the text is damaged or of another format.
     """
-    numbers = _decode_part(ATTEMPTS_PREFIX, text, group=3)
+    numbers = _decode_part(prefix, text, group=3)
     attempts_by_offset: dict[int, int] = {}
     last = position
     for skipped, length, attempts in zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True):

@@ -63,9 +63,7 @@ class Breaker:
     """A circuit breaker: stops calling the handler while a dependency is down.
 
     While the breaker is open, the function's partitions are paused. Records wait in order and use up no attempt. After
-    each pause, one record is tried, and this counts as an attempt of that record. After its last attempt, the record
-    goes to the dead-letter topic. With the defaults, this happens after an outage of about three minutes. Set
-    `Retry(attempts_max=…)` to survive longer outages.
+    each pause, one record is tried. That is an attempt of this record, by the rules of `Retry.attempts_max`.
     """
 
     failure_threshold: int = 5
@@ -80,13 +78,21 @@ class Breaker:
 Mode = Literal["in_place", "topic"]
 
 
+class _DefaultLimit(int):
+    """The default of `Retry.attempts_max`. Its class tells it from the same number that a user has given."""
+
+
+_ATTEMPTS_MAX = _DefaultLimit(10)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Retry:
     """How often and when a failed record is retried before it goes to the dead-letter topic."""
 
-    attempts_max: int = 10
+    attempts_max: int = _ATTEMPTS_MAX
     """Attempts in total, including the first. The default is Lambda's limit for Kafka sources with an on-failure
-    destination."""
+    destination. Unless a number is given, an outage uses no attempts for up to an hour: `ConnectionError` or
+    `TemporaryError` for two different records, with no success between them."""
     backoff_s: float = 0.2
     """Wait before the second attempt. The wait doubles after each further attempt."""
     backoff_max_s: float = 30.0
@@ -105,6 +111,11 @@ class Retry:
     """Pauses the function while a dependency is down."""
     on_failure: str | None = None
     """The dead-letter topic. None: `NAME.dlq`."""
+
+    @property
+    def has_own_limit(self) -> bool:
+        """Whether `attempts_max` was given. It then also holds in an outage."""
+        return not isinstance(self.attempts_max, _DefaultLimit)
 
     @property
     def validation_error(self) -> str:

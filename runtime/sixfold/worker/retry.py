@@ -16,16 +16,21 @@ import random
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import msgspec
+
 from sixfold import errors
 from sixfold.bus.base import UNREAD_HEADER, NewRecord, Record
 from sixfold.concurrency.backoff import Backoff
 from sixfold.declaration.functions import AnyFunction, Breaker, Retry
 from sixfold.state import timers
+from sixfold.worker.outage import CallFailedError
 from sixfold_events import DecodeError
 
 PREFIX = "sixfold_retry_"
 REQUEST = PREFIX + "request"
 """Header whose value is the same in all records that were redriven together."""
+EXCUSED = PREFIX + "excused"
+"""Header with the number of failed attempts that do not count (`outage.py`)."""
 OUT_OF_ORDER = (PREFIX + "out-of-order", b"1")
 """Header of a redriven record that may undo later events of its key."""
 
@@ -42,7 +47,7 @@ class RetriedRecord(NamedTuple):
 
 
 def create_retry_timer(
-    function: AnyFunction, retried: RetriedRecord, *, now_ms: int, wait_s: float, partitions: int
+    function: AnyFunction, retried: RetriedRecord, *, now_ms: int, wait_s: float, partitions: int, excused: int = 0
 ) -> timers.Timer:
     """Returns a timer that publishes a failed record to the function's retry topic after `wait_s`.
 
@@ -51,6 +56,8 @@ def create_retry_timer(
     """
     partition = retried.record.partition
     record = to_retry_record(function, retried, partition if partition < partitions else None)
+    if excused:
+        record = msgspec.structs.replace(record, headers=[*record.headers, (EXCUSED, b"%d" % excused)])
     return timers.create_timer(record, due_ms=now_ms + round(wait_s * 1000), set_ms=now_ms)
 
 
@@ -109,6 +116,12 @@ def parse_retry_record(record: Record) -> RetriedRecord:
         )
     except (KeyError, ValueError):
         return RetriedRecord(record, 1)
+
+
+def parse_excused(record: Record) -> int:
+    """Returns the number in the header `EXCUSED` of a record from the retry topic."""
+    text = dict(record.headers).get(EXCUSED) or b""
+    return int(text) if text.isdigit() else 0
 
 
 class BreakerState(enum.Enum):
@@ -218,15 +231,15 @@ def count_container_ends_max(function: AnyFunction) -> float:
     return max(3, function.retry.attempts_max // 10)
 
 
-class AttemptTimeoutError(errors.TemporaryError):
+class AttemptTimeoutError(CallFailedError):
     """An attempt took longer than the function's `timeout_s` and was cancelled."""
 
 
-class ProcessDiedError(errors.TemporaryError):
+class ProcessDiedError(CallFailedError):
     """A process was killed or had to be replaced while it handled the record."""
 
 
-class HandlerExitedError(errors.TemporaryError):
+class HandlerExitedError(CallFailedError):
     """A handler called `sys.exit`. This ends only the attempt, not the process."""
 
 
@@ -248,6 +261,8 @@ class RetryAt:
 
     at_s: float
     attempt: int
+    is_excused: bool = False
+    """Whether the failed attempt does not count, so that the next one has the same number."""
 
 
 @dataclass(frozen=True)
@@ -313,13 +328,15 @@ def decide_after_attempt(
     *,
     age_s: float = 0.0,
     bisect: bool = False,
+    excused: int = 0,
+    is_excused: bool = False,
 ) -> Decision:
     """Decides what happens after a handler's failed attempt, for example a retry or a dead letter.
 
     The attempt ended at `now_s`. `attempt` is its number, from 1.
 
     `age_s` is the current age of the record. With `bisect`, the attempt was for a batch that may be split to find the
-    failing records.
+    failing records. `is_excused` is the verdict of `OutageDetector`, and `excused` counts the earlier such attempts.
     """
     rule = get_rule(error)
     if rule is Rule.ABANDON:
@@ -330,7 +347,7 @@ def decide_after_attempt(
         return SplitBatch(now_s) if bisect else SendToDeadLetters(describe(error))
     if attempt >= retry.attempts_max and not bisect:
         return SendToDeadLetters(f"attempt {attempt} of {retry.attempts_max} failed: {describe(error)}")
-    wait_s = compute_backoff_s(retry, attempt, rng)
+    wait_s = compute_backoff_s(retry, attempt + excused, rng)
     if isinstance(error, errors.TemporaryError) and error.delay_s is not None:
         wait_s = max(wait_s, error.delay_s)
     if bisect:
@@ -339,7 +356,7 @@ def decide_after_attempt(
         return SendToDeadLetters(
             f"it would be older than age_max_s={retry.age_max_s:g} at the next attempt: {describe(error)}"
         )
-    return RetryAt(now_s + wait_s, attempt + 1)
+    return RetryAt(now_s + wait_s, attempt if is_excused else attempt + 1, is_excused)
 
 
 def compute_backoff_s(retry: Retry, attempt: int, rng: random.Random) -> float:

@@ -22,6 +22,7 @@ from sixfold.process import Process
 from sixfold.worker import call_limits, handler_call, retry
 from sixfold.worker.executor import OverdueThreads, WorkerSlot
 from sixfold.worker.extension import WorkerParts
+from sixfold.worker.outage import OutageDetector
 from sixfold.worker.partition import PartitionState
 from sixfold.worker.processor import to_attempt_error
 from sixfold.workflows import failures
@@ -63,6 +64,11 @@ class LeftoverThreads:
                 self._history_ids.pop(thread, None)
 
 
+def _open_outage_detectors(process: Process) -> dict[tuple[str, str], OutageDetector]:
+    """By workflow and step. The success of another step says nothing about what this one needs."""
+    return {}
+
+
 async def _wait_for_thread(thread: futures.Future[Any]) -> None:
     with contextlib.suppress(Exception, SystemExit):  # its attempt already has another result
         await asyncio.wrap_future(thread)
@@ -94,6 +100,8 @@ class Attempt:
         slot = self.slot
         process = self._parts.process
         leftovers = await process.resources.get(LeftoverThreads)
+        detectors = await process.resources.get(_open_outage_detectors)
+        outage = detectors.setdefault((self._workflow.name, self.step.name), OutageDetector(self.step.retry))
         permit = None
         try:
             if call_limits.has_limit(self.step.handler):
@@ -115,7 +123,7 @@ class Attempt:
             self.deadline_s = math.inf
             if isinstance(error, retry.AttemptTimeoutError):
                 await self._wait_for_timed_out_thread()
-            return self._describe(error)
+            return self._describe(error, outage)
         finally:
             slot.started_s = None
             self.deadline_s = math.inf
@@ -163,7 +171,9 @@ class Attempt:
     def _call_plain(self, step: AnyStep, arguments: list[Any], portal: Portal) -> Any:
         """Calls a plain handler and the plain hooks, in its thread."""
         function = self._parts.function
-        ctx = SyncStepContext(self.task, step.retry.attempts_max, function, self._parts.process, portal)
+        ctx = SyncStepContext(
+            self.task, step.retry.attempts_max + self.task.excused, function, self._parts.process, portal
+        )
 
         def call() -> Any:
             result = step.handler(*arguments, *[ctx] * step.takes_context)
@@ -202,7 +212,8 @@ class Attempt:
 
     def _create_context(self) -> StepContext:
         assert self.step is not None
-        return StepContext(self.task, self.step.retry.attempts_max, self._parts.function, self._parts.process)
+        attempts_max = self.step.retry.attempts_max + self.task.excused
+        return StepContext(self.task, attempts_max, self._parts.function, self._parts.process)
 
     async def _wait_for_timed_out_thread(self) -> None:
         """Replaces the process if it can, because a thread cannot be cancelled. Otherwise, the step's end waits."""
@@ -227,7 +238,7 @@ class Attempt:
                 raise
             self.slot.take_interrupt()  # the worker releases the partition
 
-    def _describe(self, error: BaseException) -> AttemptResult:
+    def _describe(self, error: BaseException, outage: OutageDetector) -> AttemptResult:
         if isinstance(error, retry.AbandonedError):
             return RELEASED
         self._count_failure()
@@ -249,7 +260,19 @@ class Attempt:
         if not self._workflow.is_retryable(error):
             return AttemptResult("failed", failure=failure)
         delay_s = error.delay_s if isinstance(error, errors.TemporaryError) else None
-        return AttemptResult("retryable", failure=failure, delay_ms=round(max(0.0, delay_s or 0.0) * 1000))
+        delay_ms = round(max(0.0, delay_s or 0.0) * 1000)
+        task = self.task
+        if outage.excuses(
+            task.path,
+            error,
+            attempt=task.attempt - task.excused,
+            excused=task.excused,
+            successes=self._parts.counters.completed_steps[task.name],
+            now_s=self._parts.process.clock.monotonic(),
+        ):
+            # A delay marks it as excused. Workers of each version know "released" as an end that does not count.
+            return AttemptResult("released", failure=failure, delay_ms=max(1, delay_ms))
+        return AttemptResult("retryable", failure=failure, delay_ms=delay_ms)
 
 
 @functools.lru_cache(maxsize=1024)

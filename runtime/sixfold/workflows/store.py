@@ -235,6 +235,8 @@ class Task(msgspec.Struct, array_like=True):
     """Whether the running attempt is the only young one in its process; see `scheduler.py`."""
     strikes: int = 0
     """Interruptions in a row during a probation."""
+    excused: int = 0
+    """The failed attempts that do not count, because an outage has caused them."""
 
     @property
     def path(self) -> str:

@@ -404,12 +404,16 @@ class Transition:
             return False
         failure = _PROCESS_DIED if message.ending == "interrupted" else inbox.decode_failure(message.failure)
         is_interrupted = message.ending == "interrupted"
-        is_counted = (is_interrupted or message.ending == "retryable") and task.note_end(is_interrupted=is_interrupted)
+        is_excused = message.ending == "released" and message.delay_ms > 0
+        task.excused += is_excused
+        is_counted = (is_interrupted or is_excused or message.ending == "retryable") and task.note_end(
+            is_interrupted=is_interrupted
+        )
         step = self._workflow.steps.get(task.name)
         policy = Retry() if step is None else step.retry
         if message.ending == "completed":
             self._add_step_entry("result", task, failure, message.data)
-        elif message.ending == "failed" or (is_counted and task.attempt >= policy.attempts_max):
+        elif message.ending == "failed" or (is_counted and task.attempt - task.excused >= policy.attempts_max):
             self._add_step_entry("error", task, failure)
         elif task.is_cancelled:
             self._add_step_entry("cancelled", task, failure)
@@ -419,7 +423,7 @@ class Transition:
             task.time_ms = 0
             self._rows.put(store.WAITING + task.path, store.encode(task))
             self._become_stuck(Failure("StuckError", f"the step {task.name} runs again after a fix: {failure}"))
-        elif message.ending == "released":
+        elif message.ending == "released" and not is_excused:
             if failure is not None:  # otherwise the handler was not called
                 self._add_step_entry("retry", task, failure)
             self._schedule(task)
