@@ -173,6 +173,7 @@ def create_record(
     correlation_id: str = "",
     causation_id: str = "",
     traceparent: str = "",
+    tracestate: str = "",
     schema_prefix: avro.SchemaIdPrefix | None = None,
     headers: Headers | None = None,
     key: RecordKey = msgspec.UNSET,
@@ -191,6 +192,7 @@ def create_record(
         correlation_id=correlation_id,
         causation_id=causation_id,
         traceparent=traceparent,
+        tracestate=tracestate,
     )
     return to_record(
         event, attributes, topic=topic, partition=partition, schema_prefix=schema_prefix, headers=headers, key=key

@@ -25,8 +25,8 @@ from sixfold_events.types.system import ScheduleFired
 def add(cursor: Cursor, events: Sequence[Any]) -> None:
     """Inserts `events`. If one raises EventDefinitionError or EventDataError, none is inserted."""
     check_outbox_use()
-    traceparent = tracing.get_current_traceparent()
-    payloads = [stored_events.to_text(stored_events.store_for_relay(event, traceparent)) for event in events]
+    trace = tracing.get_current_context()
+    payloads = [stored_events.to_text(stored_events.store_for_relay(event, *trace)) for event in events]
     now_ms = clocks.now_ms(clocks.SystemClock())
     for event, payload in zip(events, payloads, strict=True):
         event_id = uuid.uuid4().hex

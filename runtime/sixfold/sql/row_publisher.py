@@ -39,6 +39,7 @@ class EncodedEvent(NamedTuple):
     content: cloudevents.Payload | Tombstone
     schema_prefix: avro.SchemaIdPrefix | None
     traceparent: str
+    tracestate: str
 
     @property
     def topic(self) -> str:
@@ -139,14 +140,14 @@ class RowPublisher:
             self._newest_versions[cls] = stored.version
         prefix = await schemas.get_schema_prefix(cls)
         if payload := stored_events.to_payload(stored, cls, prefix):
-            return EncodedEvent(payload, prefix, stored.traceparent)
+            return EncodedEvent(payload, prefix, stored.traceparent, stored.tracestate)
 
         schema = stored_events.get_schema_text(stored, cls, prefix)
         if schema and schema not in rejected_schemas:
             try:
                 own_prefix = await schemas.register_version(cls, schema)
                 if payload := stored_events.to_payload(stored, cls, own_prefix, is_own_prefix=True):
-                    return EncodedEvent(payload, own_prefix, stored.traceparent)
+                    return EncodedEvent(payload, own_prefix, stored.traceparent, stored.tracestate)
             except RegistryError:  # the class may still hold all its values
                 rejected_schemas.add(schema)
 
@@ -154,12 +155,14 @@ class RowPublisher:
             event = stored_events.load(stored, [cls])
             if isinstance(event, Tombstone):
                 keys.encode_key(event, prefix)
-                return EncodedEvent(event, prefix, stored.traceparent)
+                return EncodedEvent(event, prefix, stored.traceparent, stored.tracestate)
         if get_encrypted_fields(cls):
             encryptor = await self._process.resources.get(encryption.open_encryptor)
             event = await encryptor.encrypt(event)
         with _running_validators():
-            return EncodedEvent(cloudevents.get_encoder(cls).encode(event, prefix), prefix, stored.traceparent)
+            return EncodedEvent(
+                cloudevents.get_encoder(cls).encode(event, prefix), prefix, stored.traceparent, stored.tracestate
+            )
 
     async def _send(self, events: Mapping[Row, EncodedEvent]) -> None:
         process = self._process
@@ -171,6 +174,7 @@ class RowPublisher:
                 event_id=row.event_id,
                 schema_prefix=event.schema_prefix,
                 traceparent=event.traceparent,
+                tracestate=event.tracestate,
             )
             for row, event in events.items()
         ]

@@ -53,6 +53,7 @@ class StoredEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     """Of `avro`."""
     record: StoredRecord | None = None
     traceparent: str = ""
+    tracestate: str = ""
 
 
 def store(event: Any) -> StoredEvent:
@@ -80,13 +81,13 @@ def store(event: Any) -> StoredEvent:
     return replace(stored, record=replace(record, unset=dict(payload.schema_headers).get(unset_fields.HEADER)))
 
 
-def store_for_relay(event: Any, traceparent: str) -> StoredEvent:
+def store_for_relay(event: Any, traceparent: str, tracestate: str) -> StoredEvent:
     """As `store`, with the schema: the process that adds an event may never connect to the bus."""
     stored = store(event)
     record = stored.record
     if record is not None and record.format == "avro":
         record = replace(record, schema=_compress_schema(event.__class__))
-    return replace(stored, record=record, traceparent=traceparent)
+    return replace(stored, record=record, traceparent=traceparent, tracestate=tracestate)
 
 
 def find_class(stored: StoredEvent, classes: Iterable[type[Event]]) -> type[Event]:

@@ -16,7 +16,7 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import structlog
@@ -77,6 +77,13 @@ LINKS_MAX = 128
 _TRACEPARENT = re.compile(r"^[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})$")
 
 
+class TraceContext(NamedTuple):
+    """The headers of W3C Trace Context."""
+
+    traceparent: str = ""
+    tracestate: str = ""
+
+
 def get_current() -> Tracing | None:
     """Returns a `Tracing` that uses this process's OpenTelemetry tracer provider; None if no provider is set."""
     module = sys.modules.get("opentelemetry.trace")
@@ -88,11 +95,13 @@ def get_current() -> Tracing | None:
     return Tracing(provider)
 
 
-def get_current_traceparent() -> str:
-    """Returns the W3C traceparent of the current span; empty if there is none."""
+def get_current_context() -> TraceContext:
+    """Returns the context of the current span; empty if there is none."""
     module = sys.modules.get("opentelemetry.trace")
     context = None if module is None else module.get_current_span().get_span_context()
-    return format_traceparent(context) if context is not None and context.is_valid else ""
+    if context is None or not context.is_valid:
+        return TraceContext()
+    return TraceContext(format_traceparent(context), context.trace_state.to_header())
 
 
 def configure(environment: Mapping[str, str], instance: str) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 import structlog.testing
+from opentelemetry.propagate import extract
 from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy.orm import DeclarativeBase, Session, sessionmaker
 from tests.framework.sql.bank import SERVERS, Bank, Booked, Deposited
@@ -215,12 +216,14 @@ async def test_keys_with_two_topics_share_two_batches(bank: Bank, monkeypatch: p
 
 @only_sqlite
 async def test_an_event_keeps_the_trace_of_its_request(any_bank: Bank) -> None:
-    with TracerProvider(shutdown_on_exit=False).get_tracer("web").start_as_current_span("request") as span:
+    caller = extract({"traceparent": f"00-{'1' * 32}-{'1' * 16}-01", "tracestate": "a=1"})
+    with TracerProvider(shutdown_on_exit=False).get_tracer("web").start_as_current_span("request", caller) as span:
         await any_bank.add_with_pool(deposit(1))
     async with Harness(any_bank.relay) as harness:
         await harness.until_idle()
         [record] = await harness.records("bank.deposits")
     assert b"-%032x-" % span.get_span_context().trace_id in (dict(record.headers)["traceparent"] or b"")
+    assert dict(record.headers)["tracestate"] == b"a=1"
 
 
 @only_servers
