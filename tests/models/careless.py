@@ -1,8 +1,9 @@
 """Careless programs: small applications whose author has left out options at random.
 
 Each program runs with one and with six partitions, live and after a backlog. Each run must equal a sequential loop with
-separate state for each key, or stop before a wrong result. A program that has stopped gets the cure that the error
-names, and runs again. No event is late, and no program chooses the order of arrival.
+separate state for each key over the events that are no dead letters, or stop before a wrong result. A program that has
+stopped or has a dead letter gets the cure that the error names, and runs again. The cured program then also gets stray
+records, which must not stop it. No event is late, and no program chooses the order of arrival.
 """
 
 import asyncio
@@ -12,16 +13,22 @@ import itertools
 import operator
 import random
 import urllib.parse
+import uuid
 import warnings
 from collections import Counter, defaultdict
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import msgspec
+from tests.models.runner import EMBEDDED
+from tests.models.worker_mutations import SILENT_SKIPS
+from tests.support.letters import read_counts
 
 from sixfold import ALL, Context, EffectivelyOnce, Event, ExactlyOnce, TableSpec, Tumbling, errors, function
 from sixfold import clock as clocks
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.bus.partitioner import MURMUR2, PARTITIONERS
+from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold.testing import Harness
@@ -40,6 +47,8 @@ INTERVAL_S = 0.05
 WINDOW_MS = 200
 TIMEOUT_S = 6
 CURES_MAX = 7
+STRAYS = ("deletion", "broken", "no key", "conflict", "old")
+MUTATIONS = SILENT_SKIPS
 
 
 class Input(NamedTuple):
@@ -81,6 +90,10 @@ class Step(NamedTuple):
     customer: str
     value: int
     copies: int = 1
+    stray: str = ""
+    """One of `STRAYS`."""
+    id_of: int | None = None
+    """The number of the step whose event id it repeats."""
 
 
 Results = Counter[tuple[str, int, int]]
@@ -90,6 +103,9 @@ Results = Counter[tuple[str, int, int]]
 class Run(NamedTuple):
     results: Results
     rejection: str = ""
+    """The error that has stopped a function."""
+    letters: Mapping[int, str] = {}
+    """The errors of the dead letters, by the number of their step."""
 
 
 def draw(rng: random.Random) -> tuple[Program, list[Step]]:
@@ -120,6 +136,22 @@ def draw(rng: random.Random) -> tuple[Program, list[Step]]:
     return dataclasses.replace(program, **omissions), steps
 
 
+def add_strays(program: Program, steps: list[Step], rng: random.Random) -> list[Step]:
+    """Returns `steps` with some orders that other producers get wrong."""
+    item = program.inputs["Order"]
+    orders = [step for step in steps if step.type == "Order"]
+    steps = list(steps)
+    for kind in rng.sample(STRAYS, 3):
+        stray = Step("Order", len(steps), f"stray {kind}", rng.randint(100, 199), stray=kind)
+        if kind == "conflict":
+            if orders and item.key == "customer" and not (item.is_foreign or item.has_upstream):
+                original = rng.choice(orders)
+                steps.append(stray._replace(customer=original.customer, id_of=original.number))
+        elif kind != "old" or program.kind in ("forward", "total"):  # elsewhere, its time changes the result
+            steps.insert(rng.randint(0, len(steps)), stray)
+    return steps
+
+
 def _draw_input(rng: random.Random) -> Input:
     has_upstream = rng.random() < 0.3
     if rng.random() > OMISSION_SHARE:
@@ -136,6 +168,8 @@ def compute_results(program: Program, steps: list[Step]) -> Results:
     windows: Counter[tuple[str, int]] = Counter()
     timers: dict[str, Step] = {}
     for step in steps:
+        if step.stray == "deletion":
+            continue
         if step.type == "Change":
             changes[step.customer] = changes["any"] = step.value
             timers.pop(step.customer, None)
@@ -218,11 +252,11 @@ class Application:
         if dedupe_s := options.pop("dedupe_s", None):
             delivery = ExactlyOnce if options.get("delivery") == "exactly-once" else EffectivelyOnce
             options["delivery"] = delivery(dedupe_s=dedupe_s)
-        key_by: dict[Any, Any] = {
+        new_keys: dict[Any, Any] = {
             self._consumed[name]: "customer" for name, item in program.inputs.items() if item.has_key_by
         }
         if program.kind == "broadcast":
-            key_by[self._consumed["Change"]] = ALL
+            new_keys[self._consumed["Change"]] = ALL
             options["tables"] = TableSpec("rows", shared=True)
         elif program.kind == "window":
             grace: dict[str, Any] = {"grace_s": 2, "idle_s": 2} if program.has_grace else {}
@@ -234,7 +268,7 @@ class Application:
         elif program.kind != "forward":
             options["tables"] = "rows"
         on = list(self._consumed.values())
-        declare = function(name=f"{self._prefix}.main", on=on, emits=self._emits, key_by=key_by, **options)
+        declare = function(name=f"{self._prefix}.main", on=on, emits=self._emits, key_by=new_keys, **options)
         self.functions.append(declare(self._handle))
 
     def _to_result(self, window: Any) -> Any:
@@ -319,7 +353,7 @@ def apply_cure(program: Program, prefix: str, rejection: str) -> Program:
 async def run(program: Program, steps: list[Step], bus: str, prefix: str, partitions: int, *, is_live: bool) -> Run:
     try:
         application = Application(program, prefix, partitions)
-        harness = Harness(*application.functions, bus=bus, topics=application.topics)
+        harness = Harness(*application.functions, bus=bus, topics=application.topics, allow_dead_letters=True)
     except errors.SixfoldError as error:
         return Run(Results(), str(error))
     rejection = ""
@@ -340,44 +374,97 @@ async def run(program: Program, steps: list[Step], bus: str, prefix: str, partit
         except errors.SixfoldError as error:
             rejection = str(error)
         records = await harness.records(application.result.__event__.topic)
+        letters = await _read_letters(harness, application, checks_counts=not rejection)
     results = Results()
     for record in records:
         event = msgspec.json.decode(record.value or b"")
         assert program.has_plain_results or record.key == event["customer"].encode()
         results[event["customer"], event["number"], event["value"]] += 1
-    return Run(results, rejection)
+    return Run(results, rejection, letters)
+
+
+async def _read_letters(harness: Harness, application: Application, *, checks_counts: bool) -> dict[int, str]:
+    """Also compares the counts of each function with its topics."""
+    errors_by_number = {}
+    for declared in key_by.expand(application.functions):
+        letters = await harness.dead_letters(declared)
+        for letter in letters:
+            number = dict(letter.headers).get("step") or msgspec.json.decode(letter.value or b"")["number"]
+            errors_by_number[int(number)] = letter.error_message
+        if checks_counts:
+            counts = read_counts(harness, declared)
+            record_count = sum([len(await harness.records(topic)) for topic in declared.topics])
+            assert (counts.read, counts.dead_letters) == (record_count, len(letters)), f"{declared.name} of {record_count}: {counts}"
+            assert counts.read == counts.handled + counts.dead_letters + sum(counts.skipped.values())
+    return errors_by_number
 
 
 async def _publish(harness: Harness, application: Application, step: Step, item: Input, partitions: int) -> None:
     event = application.published[step.type](customer=step.customer, number=step.number, value=step.value)
     for _ in range(step.copies):
-        if item.is_foreign:
-            await harness.publish_records(NewRecord(event.__event__.topic, msgspec.json.encode(event)))
-        else:
-            record = create_record(event, source="/test", clock=harness.clock, event_id=f"event-{step.number}")
+        record = NewRecord(event.__event__.topic, msgspec.json.encode(event))
+        if not item.is_foreign:
+            event_id = f"event-{step.number if step.id_of is None else step.id_of}"
+            record = create_record(event, source="/test", clock=harness.clock, event_id=event_id)
             number = PARTITIONERS[item.partitioner](record.key, partitions) if record.key else record.partition
-            await harness.publish_records(msgspec.structs.replace(record, partition=number))
+            record = msgspec.structs.replace(record, partition=number)
+        await harness.publish_records(_to_stray(record, step, clocks.now_ms(harness.clock)))
+
+
+def _to_stray(record: NewRecord, step: Step, now_ms: int) -> NewRecord:
+    if step.stray in ("", "conflict"):
+        return record
+    changes: dict[str, dict[str, Any]] = {
+        "deletion": {"value": None},
+        "broken": {"value": b'{"customer": '},
+        "no key": {"key": None, "partition": None},
+        "old": {"timestamp_ms": now_ms - 2 * 86_400_000},
+    }
+    return msgspec.structs.replace(record, headers=[("step", b"%d" % step.number)], **changes[step.stray])
+
+
+def check_results(program: Program, steps: list[Step], result: Run, context: str) -> None:
+    """Each event has its results or is a dead letter, unless a function has stopped before it."""
+    expected = compute_results(program, [step for step in steps if step.number not in result.letters])
+    assert not result.results - expected, f"wrong results {list(result.results - expected)}: {context}"
+    missing = expected - result.results
+    assert result.rejection or not missing, f"missing results {list(missing)}: {context}"
+
+
+def check_strays(program: Program, steps: list[Step], result: Run, context: str) -> None:
+    """No stray record stops a function or makes another one fail. Only a function without tables leaves out a deletion."""
+    assert not result.rejection, f"a stray record has stopped a function: {context}"
+    has_tables = program.kind in ("total", "history", "join", "broadcast") and not program.inputs["Order"].has_upstream
+    may_fail = {step.number for step in steps if step.stray in ("no key", "conflict")}
+    must_fail = {step.number for step in steps if step.stray == "broken" or (step.stray == "deletion" and has_tables)}
+    assert result.letters.keys() - may_fail == must_fail, f"wrong dead letters {result.letters}: {context}"
 
 
 async def check(seed: int, bus: str) -> list[str]:
     """Returns the rejections. The list is empty if the program is right without a change in all four runs."""
     warnings.filterwarnings("ignore", "coroutine .* was never awaited")
-    drawn, steps = draw(random.Random(seed))
-    expected = compute_results(drawn, steps)
+    rng = random.Random(seed)
+    drawn, steps = draw(rng)
+    steps_with_strays = add_strays(drawn, steps, rng)
+    name = f"careless-{seed}" if bus == EMBEDDED else f"careless-{uuid.uuid4().hex[:12]}"
     rejections = []
     for partitions, is_live in itertools.product((1, 6), (True, False)):
         program = drawn
         for attempt in range(CURES_MAX):
-            prefix = f"careless-{seed}-{partitions}-{is_live:d}-{attempt}"
-            results, rejection = await run(program, steps, bus, prefix, partitions, is_live=is_live)
+            prefix = f"{name}-{partitions}-{is_live:d}-{attempt}"
+            result = await run(program, steps, bus, prefix, partitions, is_live=is_live)
+            rejection = result.rejection or next(iter(result.letters.values()), "")
             context = f"{partitions=}, {is_live=}, {program}, {rejection=}"
-            assert not results - expected, f"wrong results {list(results - expected)}: {context}"
+            check_results(program, steps, result, context)
             if not rejection:
                 break
             rejections.append(rejection)
             program = apply_cure(program, prefix, rejection)
         assert not rejection, f"the cures do not help: {context}"
-        assert results == expected, f"missing results {list(expected - results)}: {context}"
+        result = await run(program, steps_with_strays, bus, f"{prefix}-strays", partitions, is_live=is_live)
+        context = f"{partitions=}, {is_live=}, {program}, {steps_with_strays}, {result.rejection=}"
+        check_strays(program, steps_with_strays, result, context)
+        check_results(program, steps_with_strays, result, context)
     return rejections
 
 

@@ -14,3 +14,14 @@ RIGHT_AS_WRITTEN = (1, 4, 7)
 def test_a_careless_program_is_right_or_rejected_with_its_cure(seed: int) -> None:
     rejections = runner.simulate("careless", seed)
     assert bool(rejections) == (seed not in RIGHT_AS_WRITTEN)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("mutation", runner.load_mutations("careless"))
+def test_a_planted_silent_skip_is_found(mutation: str) -> None:
+    def simulate_until_failure() -> None:
+        for seed in range(50):
+            runner.simulate("careless", seed, mutation)
+
+    with pytest.raises(AssertionError, match=r"missing results|wrong dead letters"):
+        simulate_until_failure()

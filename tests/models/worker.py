@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from tests.models.runner import EMBEDDED
 from tests.models.worker_mutations import MUTATIONS as MUTATIONS
+from tests.support.letters import read_counts
 
 from sixfold import (
     Batch,
@@ -35,6 +36,7 @@ from sixfold.bus import NewRecord, Record, TopicSpec, binding
 from sixfold.bus.partitioner import select_partition
 from sixfold.declaration.functions import AnyFunction, Delivery, Ordering
 from sixfold.state import timers
+from sixfold.telemetry.outcome_counts import OutcomeCounts
 from sixfold.testing import LIMITS, Faults, Harness, faults
 from sixfold.worker.runner import FunctionRunner
 from sixfold.worker.settings import WorkerSettings
@@ -55,6 +57,10 @@ HOT_KEYS_EVERY = 3
 SHORT_DEDUPE_S = 40.0
 """With a hot key. Each duplicate is published within this time after its original, but may wait much longer."""
 ERRORS = ("temporary", "temporary", "timeout", "permanent", "broken")
+STRAY_DIGITS = (3, 5, 8)
+"""A seed that ends in one of these also has records that no handler may complete. With a 5, it has no faults."""
+SKIP_REASONS = {"filtered": "filter", "other type": "other_type", "deletion": "tombstone"}
+"""The reason for which each kind of stray record is left out. With tables, a deletion is a dead letter."""
 KEYLESS_SHARE = 0.25
 """Of the records in a topic with one partition."""
 
@@ -74,6 +80,10 @@ class Step(NamedTuple):
     """How long the handler waits between reading and writing its row."""
     pause_s: float = 0.0
     """How long the producer waits before it."""
+    stray: str = ""
+    """What is special about its record, if no handler may complete it."""
+    id_of: int | None = None
+    """The number of the step whose event id it repeats."""
 
     @property
     def record_key(self) -> str | None:
@@ -108,6 +118,10 @@ class Program:
     @property
     def is_ordered(self) -> bool:
         return self.ordering != "none" and self.retry.mode == "in_place"
+
+    @property
+    def has_strays(self) -> bool:
+        return any(step.stray for step in self.steps)
 
     @property
     def fails_whole_batches(self) -> bool:
@@ -157,6 +171,30 @@ def draw_program(seed: int, rng: random.Random) -> Program:
     if seed % HOT_KEYS_EVERY == 1:
         return add_hot_key(program, rng)
     return order_by_key(program, rng) if has_keyed_tables else program
+
+
+def add_strays(program: Program, rng: random.Random) -> Program:
+    """Inserts records that must be left out or become dead letters, and must not disturb the others."""
+    kinds = [] if program.has_key_by else list(SKIP_REASONS)  # the function that copies has its own outcomes
+    if program.has_tables and not program.has_key_by:
+        kinds += ["wrong key", "no key"] if program.partitions > 1 else ["wrong key"]
+    steps = [step for step in program.steps if not step.pause_s]
+    for number in range(2_000, 2_000 + rng.randint(3, 8)):
+        index = rng.randrange(len(steps))
+        earlier = steps[index]
+        stray = Step(number, earlier.key, earlier.topic, "add", "", 0)
+        is_remembered = program.delivery != "at-least-once" and not (earlier.error or earlier.stray)
+        if is_remembered and program.is_ordered and earlier.has_key and rng.random() < 0.4:
+            steps.insert(index + 1, stray._replace(stray="conflict", id_of=earlier.number))
+        elif kinds:
+            kind = rng.choice(kinds)
+            steps.insert(index, stray._replace(stray=kind, has_key=kind != "no key"))
+    return dataclasses.replace(program, steps=[*steps, *(step for step in program.steps if step.pause_s)])
+
+
+def find_skip_reason(program: Program, step: Step) -> str:
+    """Returns why the function may leave `step` out, unless it is a copy; empty if it may not."""
+    return "" if step.stray == "deletion" and program.has_tables else SKIP_REASONS.get(step.stray, "")
 
 
 def add_hot_key(program: Program, rng: random.Random) -> Program:
@@ -298,7 +336,9 @@ def compute_expected(program: Program) -> Results:
     results = Results()
     steps = dict.fromkeys(program.steps) if program.delivery != "at-least-once" else program.steps
     for step in steps:
-        if step.error in ("permanent", "broken"):
+        if find_skip_reason(program, step):
+            continue
+        if step.error in ("permanent", "broken") or step.stray:
             results.dead_letters.append((step.number, 1))
             continue
         if step.failures == program.retry.attempts_max:
@@ -334,6 +374,8 @@ class EventTypes(NamedTuple):
     inputs: list[Any]
     handled: Any
     reminder: Any
+    others: list[Any]
+    """Types that share the topics of the inputs."""
 
 
 @functools.lru_cache(maxsize=1)
@@ -354,7 +396,13 @@ def define_events(name: str) -> EventTypes:
     class Reminder(Event, topic=f"{name}.reminder"):
         number: int
 
-    return EventTypes([First, Second], Handled, Reminder)
+    class FirstNote(First, topic=f"{name}.first"):
+        pass
+
+    class SecondNote(Second, topic=f"{name}.second"):
+        pass
+
+    return EventTypes([First, Second], Handled, Reminder, [FirstNote, SecondNote])
 
 
 class Run:
@@ -365,6 +413,8 @@ class Run:
         self.calls: list[tuple[float, int, int]] = []
         """Time, step and attempt of each call of the handler."""
         self.output_records: list[Record] = []
+        self.counts = OutcomeCounts()
+        """What the function has reported at the end."""
         self._bus = bus
         self._rng = rng
         self._steps = {step.number: step for step in program.steps}
@@ -380,6 +430,7 @@ class Run:
             on=self._types.inputs[: program.topics],
             emits=[self._types.handled, self._types.reminder],
             timers=True,
+            filter={"headers": {"hidden": [{"exists": False}]}} if program.has_strays else (),
             tables=TableSpec("totals", standby=program.standby) if program.has_tables else (),
             key_by={self._types.inputs[0]: "key"} if program.has_key_by else {},
             ordering=program.ordering,
@@ -447,6 +498,7 @@ class Run:
             self._function,
             bus=self._bus,
             topics=topics,
+            events=self._types.others[: program.topics] if program.has_strays else (),
             limits=program.settings,
             seed=program.faults.seed,
             faults=program.faults,
@@ -482,12 +534,22 @@ class Run:
             await harness.publish_records(self._encode(step, harness))
 
     def _encode(self, step: Step, harness: Harness) -> NewRecord:
-        event = self._types.inputs[step.topic](key=step.key.partition("/")[0], number=step.number)
-        record = publisher.create_record(event, source="/model", clock=harness.clock, event_id=str(step.number))
+        classes = self._types.others if step.stray == "other type" else self._types.inputs
+        event = classes[step.topic](key=step.key.partition("/")[0], number=step.number)
+        event_id = str(step.number if step.id_of is None else step.id_of)
+        record = publisher.create_record(event, source="/model", clock=harness.clock, event_id=event_id)
         value = b"\xff" if step.error == "broken" else record.value
         key = None if step.record_key is None else step.record_key.encode()
         partition = find_partition(step.key, self.program.partitions)
-        return binding.rebind(NewRecord(record.topic, value, key, record.headers, partition, record.timestamp_ms))
+        headers = [*record.headers]
+        if step.stray:
+            headers.append(("hidden" if step.stray == "filtered" else "stray", b"%d" % step.number))
+        if step.stray == "deletion":
+            value = None
+        elif step.stray == "wrong key":
+            key = step.key.upper().encode()
+            partition = find_partition(step.key.upper(), self.program.partitions)
+        return binding.rebind(NewRecord(record.topic, value, key, headers, partition, record.timestamp_ms))
 
     async def _read_results(self, harness: Harness) -> Results:
         results = Results()
@@ -498,7 +560,12 @@ class Run:
             results.outputs.append(Output(event.number, event.total, event.attempt))
         results.reminders = [event.number for event in await harness.emitted(self._types.reminder)]
         for letter in await harness.dead_letters(self._function):
-            results.dead_letters.append((int(dict(letter.headers)["ce_id"] or b""), letter.attempts))
+            headers = dict(letter.headers)
+            if number := headers.get("stray"):  # it may have been in a batch that has failed before
+                results.dead_letters.append((int(number), 1))
+            else:
+                results.dead_letters.append((int(headers["ce_id"] or b""), letter.attempts))
+        self.counts = read_counts(harness, self._function)
         if self.program.has_tables:
             results.rows = await harness.table(self._function, "totals")
         for name, row in timers.list_by_name((await harness.table_rows(self._function, timers.TABLE)).items()):
@@ -549,6 +616,31 @@ def compare(program: Program, bus: str, actual: Results, expected: Results) -> N
     expect_equal("dead letters", Counter(normalize(actual.dead_letters)), Counter(normalize(expected.dead_letters)))
 
 
+def check_outcomes(program: Program, results: Results) -> None:
+    """Each published event has exactly one outcome. Its copies may be left out."""
+    handled = {output.number for output in results.outputs}
+    failed = {number for number, _ in results.dead_letters}
+    for step in program.steps:
+        outcomes = [step.number in handled, step.number in failed, bool(find_skip_reason(program, step))]
+        expect_equal(f"the numbers of outcomes of {step}", sum(outcomes), 1)
+
+
+def check_counts(program: Program, results: Results, counts: OutcomeCounts) -> None:
+    """The function's counts are those of the log, and add up to the published records."""
+    skipped = Counter(filter(None, (find_skip_reason(program, step) for step in program.steps)))
+    skipped["duplicate"] = len(program.steps) - len(results.outputs) - len(results.dead_letters) - skipped.total()
+    assert 0 <= skipped["duplicate"] <= len(program.steps) - len(set(program.steps))
+    notes = Counter(("first.note", "second.note")[step.topic] for step in program.steps if step.stray == "other type")
+    expected = OutcomeCounts(
+        read=len(program.steps),
+        handled=len(results.outputs),
+        dead_letters=len(results.dead_letters),
+        skipped=dict(+skipped),
+        skipped_types=dict(notes),
+    )
+    expect_equal("counts", counts, expected)
+
+
 def check_event_ids(program: Program, outputs: Sequence[Output], records: Sequence[Record]) -> None:
     """A repeated output has the id of the first one, and no other output has this id."""
     counts = Counter(step.number for step in program.steps)
@@ -565,12 +657,19 @@ def check_event_ids(program: Program, outputs: Sequence[Output], records: Sequen
 async def check(seed: int, bus: str) -> object:
     rng = random.Random(seed)
     program = draw_program(seed, rng)
+    if seed % 10 in STRAY_DIGITS:
+        program = add_strays(program, rng)
+    if seed % 10 == 5:
+        program = dataclasses.replace(program, faults=Faults(seed=seed))
     if bus != EMBEDDED:
         program = fit_to_kafka(program)
     run = Run(program, bus, rng)
     try:
         results = await run.execute()
+        check_outcomes(program, results)
         compare(program, bus, results, compute_expected(program))
+        if not any(getattr(program.faults, kind) for kind in faults.KINDS if kind != "slow"):
+            check_counts(program, results, run.counts)
         check_event_ids(program, results.outputs, run.output_records)
     except Exception as error:
         error.add_note(repr(program))
