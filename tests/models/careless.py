@@ -387,14 +387,16 @@ async def _read_letters(harness: Harness, application: Application, *, checks_co
     """Also compares the counts of each function with its topics."""
     errors_by_number = {}
     for declared in key_by.expand(application.functions):
-        letters = await harness.dead_letters(declared)
+        letters = [letter for letter in await harness.dead_letters(declared) if letter.function == declared.name]
         for letter in letters:
             number = dict(letter.headers).get("step") or msgspec.json.decode(letter.value or b"")["number"]
             errors_by_number[int(number)] = letter.error_message
         if checks_counts:
             counts = read_counts(harness, declared)
             record_count = sum([len(await harness.records(topic)) for topic in declared.topics])
-            assert (counts.read, counts.dead_letters) == (record_count, len(letters)), f"{declared.name} of {record_count}: {counts}"
+            assert (counts.read, counts.dead_letters) == (record_count, len(letters)), (
+                f"{declared.name} of {record_count}: {counts}"
+            )
             assert counts.read == counts.handled + counts.dead_letters + sum(counts.skipped.values())
     return errors_by_number
 
