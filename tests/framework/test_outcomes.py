@@ -7,6 +7,7 @@ from typing import Any, Literal
 import msgspec
 import pytest
 from tests.support.letters import read_counts
+from tests.support.waiting import wait_until_equal
 
 from sixfold import Batch, Context, Event, Retry, TemporaryError, Tumbling, function, outcomes
 from sixfold.bus.base import Cleanup, NewRecord, TopicSpec
@@ -51,6 +52,11 @@ async def deliver(harness: Harness, *records: NewRecord) -> None:
 async def redrive(harness: Harness, declared: AnyFunction, **options: Any) -> None:
     async with DeadLetters(harness.bus, declared) as letters:
         await letters.redrive(None, **options)
+
+    async def read_lag() -> int:
+        return sum((await harness.bus.lag(declared.name, [declared.retry_topic])).values())
+
+    await wait_until_equal(read_lag, 0)
     await harness.until_idle()
 
 
@@ -158,7 +164,7 @@ async def test_a_deletion_is_a_dead_letter_until_a_handler_with_tables_takes_it(
         ({}, "tombstone"),
         ({"windows": Tumbling(name="days", size_s=1, grace_s=1, initial=0, add=max)}, "tombstone"),
         ({"tables": "totals", "filter": {"key": ["b"], "value": {"cents": [1]}}}, "filter"),
-        ({"tables": "totals", "filter": {"$or": [{"key": ["b"]}, {"topic": ["other"]}]}}, "filter"),
+        ({"tables": "totals", "filter": {"$or": [{"key": ["b"]}, {"partition": [99]}]}}, "filter"),
     ],
 )
 async def test_a_deletion_is_left_out_without_tables_or_by_a_filter(options: dict[str, Any], reason: str) -> None:
@@ -190,7 +196,7 @@ async def test_a_deletion_reaches_only_a_compacted_output_with_the_same_keys(
     async def copy(account: dict[str, str], ctx: Any) -> None:
         ctx.emit(Copy(id=account[field])) if is_typed else ctx.emit(account, key=account[field])
 
-    job = declare(copy, emits=Copy if is_typed else "out", is_batch=is_batch)
+    job = declare(copy, emits=Copy if is_typed else "out", delivery="at-least-once", is_batch=is_batch)
     records = [to_record(key, {"id": key, "owner": "1"}) for key in "12"]
     async with Harness(job, topics=[ONE_PARTITION, COMPACTED]) as harness:
         if restarts:
@@ -210,7 +216,7 @@ async def test_a_deletion_reaches_only_a_compacted_output_with_the_same_keys(
 
 @both_loops
 async def test_a_deletion_is_a_dead_letter_while_the_keys_of_a_compacted_output_are_unknown(is_batch: bool) -> None:
-    job = declare(ignore, emits="out", is_batch=is_batch)
+    job = declare(ignore, emits="out", delivery="at-least-once", is_batch=is_batch)
     async with Harness(job, topics=[COMPACTED]) as harness:
         await harness.publish_records(NewRecord("out", b"{}", b"1"))
         await deliver(harness, to_record("1", None))

@@ -384,11 +384,8 @@ async def test_a_compacted_topic_needs_an_explicit_key() -> None:
 @pytest.mark.parametrize(
     ("hint", "expected"), [(bytes | Tombstone, [b"1", None]), (bytes | None, [b"1"]), (bytes, [b"1"])]
 )
-async def test_a_tombstone_is_forwarded_or_logged(hint: Any, expected: list[bytes | None]) -> None:
-    with capture_logs() as logs:
-        assert await run(declare_identity(hint), 1, None) == (expected, [])
-    warnings = [line for line in logs if line.get("reason") == "tombstone" and line["log_level"] == "warning"]
-    assert len(warnings) == (None not in expected)
+async def test_a_handler_forwards_a_tombstone_only_by_returning_it(hint: Any, expected: list[bytes | None]) -> None:
+    assert await run(declare_identity(hint), 1, None) == (expected, [])
 
 
 async def test_copied_headers_are_kept_but_not_those_that_describe_another_record() -> None:
@@ -502,8 +499,7 @@ class OrderDeleted(Event, topic="in", format="json"):
         (Created | Deleted, {}, 2),
         (OrderCreated | OrderDeleted, {}, 2),
         (Created | Deleted, {"key_by": {Created: "id", Deleted: "order_id"}}, 2),
-        (Created, {}, 1),
-        (OrderCreated, {}, 1),
+        (Created, {"filter": {"value": {"type": ["created"]}}}, 1),
         (OrderCreated, {"filter": {"value": {"id": ["a"]}}}, 1),
         (dict, {"filter": {"value": {"type": ["created"]}}}, 1),
     ],

@@ -168,9 +168,10 @@ class DryRun:
         for result in results:
             if result.error is None:
                 self.rows.apply_writes(result.rows)
-                self._handled_digests.update(self._compute_digests(result.record))
+                self._handled_digests.update(self.compute_digests(result.record))
 
-    def _compute_digests(self, record: Record) -> Digests:
+    def compute_digests(self, record: Record) -> Digests:
+        """Returns the digests by which a worker of the function recognizes the event of `record`, if it does."""
         if not self.function.skips_duplicates:
             return ()
         return compute_digests(
@@ -278,7 +279,7 @@ class DryRun:
 
     async def _decode(self, record: Record) -> Any:
         """Decodes `record`; None if it must be skipped. Raises DecodeError, and ConflictError."""
-        digests = self._compute_digests(record)
+        digests = self.compute_digests(record)
         if digests and digests[0] in self._handled_digests:
             judge_repeat(record, has_same_content=digests[1] in self._handled_digests)
             return None

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from sixfold import clock as clocks
-from sixfold import encryption, origin
+from sixfold import encryption, origin, outcomes
 from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record
 from sixfold.concurrency.context_variables import copy_context
@@ -76,13 +76,20 @@ class Replayer:
         for index, record in enumerate(records):
             original = retry.parse_retry_record(record).record if record.topic == self._function.retry_topic else record
             if await self.has_handled(original):
-                skipped[index] = dry_run.DryRunResult(
-                    record=original, event_id=recording.get_event_id(original), skipped=True
-                )
+                skipped[index] = await self._judge_repeat(original)
         results = iter(
             await self._dry_run.call([record for index, record in enumerate(records) if index not in skipped])
         )
         return [skipped.get(index) or next(results) for index in range(len(records))]
+
+    async def _judge_repeat(self, record: Record) -> dry_run.DryRunResult:
+        event_id = recording.get_event_id(record)
+        _, content = self._dry_run.compute_digests(binding.verify(record))
+        try:
+            outcomes.judge_repeat(record, has_same_content=await self._has_digest(record, content))
+        except outcomes.ConflictError as error:
+            return dry_run.DryRunResult(record=record, event_id=event_id, error=error)
+        return dry_run.DryRunResult(record=record, event_id=event_id, skipped=True)
 
     def commit(self, results: Sequence[dry_run.DryRunResult]) -> None:
         """Stores the rows and the event ids of the successful `results`."""
@@ -92,13 +99,16 @@ class Replayer:
                 self._rows.apply_writes(result.rows)
                 record = result.record
                 if deduplicator := self._deduplicators.get(record.partition):
-                    deduplicator.add(_compute_digests(record), clocks.now_ms(self._process.clock), record.topic)
+                    digests = self._dry_run.compute_digests(binding.verify(record))
+                    deduplicator.add(digests, clocks.now_ms(self._process.clock), record.topic)
 
     async def has_handled(self, record: Record) -> bool:
         """Whether the function skips duplicates, and knows the event of `record`."""
+        digests = self._dry_run.compute_digests(binding.verify(record))
+        return bool(digests) and await self._has_digest(record, digests[0])
+
+    async def _has_digest(self, record: Record, digest: int) -> bool:
         function = self._function
-        if not function.skips_duplicates:
-            return False
         if record.partition not in self._deduplicators:
             lagging_topics = self._process.topology.list_lagging_topics(function)
             self._deduplicators[record.partition] = deduplication.Deduplicator(
@@ -107,9 +117,7 @@ class Replayer:
             await self._deduplicators[record.partition].load()
         now_ms = clocks.now_ms(self._process.clock)
         published_ms = deduplication.find_published_ms(record)
-        return any(
-            map(self._deduplicators[record.partition].get_search(now_ms, published_ms), _compute_digests(record))
-        )
+        return self._deduplicators[record.partition].get_search(now_ms, published_ms)(digest)
 
     async def close_due(self, spec: windows.Spec, number: int, now_ms: int) -> list[WindowResult] | None:
         """Closes the next windows of the partition `number`. Returns None if nothing is due by `now_ms`."""
@@ -141,10 +149,6 @@ class Replayer:
             await effects.encrypt()
         (record,) = effects.encode_outputs()
         return record
-
-
-def _compute_digests(record: Record) -> deduplication.Digests:
-    return deduplication.compute_identity_digests(binding.verify(record))
 
 
 async def find_next_due_ms(spec: windows.Spec, number: int, rows: TableReader) -> int | None:

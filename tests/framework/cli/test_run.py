@@ -160,6 +160,10 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
     [position] = sixfold.json(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
     with running(sixfold, "run", f"{sixfold.app}:accept", ready="action=dead_letter.stored"):
         pass
+    counts = {"read": 1, "handled": 0, "dead_letters": 1, "skipped": {}, "skipped_types": {}}
+    assert sixfold.json("status", "accept")["outcomes"] == counts
+    assert re.search(r"dead letters +1", sixfold.run_ok("status", "accept"))
+    assert "accept" in sixfold.run_failing("status", "acept", code=2)
     [row] = sixfold.json(*app, "dlq", "list")
     assert (row["function"], row["topic"], row["original_offset"]) == ("accept", "order.placed", position["offset"])
     assert row["error_message"] == "an order below nothing"

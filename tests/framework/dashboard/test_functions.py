@@ -59,6 +59,7 @@ async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
             return await eventually(check_page, f"{page} shows {texts}", 90)
 
         await wait_for_page(f"functions?name={name}", topic, "review.wanted", "unwelcome", "Events per second")
+        await wait_for_page(f"functions?name={name}", "['handled', 1], ['dead letters', 1], ['read in all', 2]")
         await wait_for_page(f"functions?name={name}&tab=state", '{"visits": 7}', "tomorrow")
         await wait_for_page(f"functions?name={name}&tab=state&prefix=ad", '{"visits": 7}')
         await wait_for_page(f"functions?name={name}&tab=state&prefix=b", "'rows': []")

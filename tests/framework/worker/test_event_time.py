@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from tests.framework.sample_events import StoredRows
 from tests.support.examples import seeds
 
-from sixfold import Context, Publisher, TimeOrder, Tumbling, errors, function, origin
+from sixfold import Context, Publisher, TimeOrder, Tumbling, errors, function, origin, outcomes
 from sixfold.bus.base import Record, TopicPartition, TopicSpec
 from sixfold.declaration.functions import Batch, FunctionDefinitionError, Retry
 from sixfold.state.windows import ClosedWindow
@@ -374,8 +374,8 @@ async def test_a_timer_that_would_miss_its_key_or_its_turn_is_rejected(
     async def wrong(event: Placed | Paid, ctx: Context) -> None:
         call(ctx)
 
-    async with Harness(wrong) as harness:
-        await harness.publish(Placed(order="1"))
+    async with Harness(wrong, allow_dead_letters=True) as harness:
+        await harness.publish(*[Placed(order="1")] * outcomes.BAD_KEYS_MAX)
         with pytest.raises(errors.DeclarationError, match=message):
             await harness.until_idle()
 
