@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import decimal
+import enum
 import functools
 import math
 import uuid
@@ -39,6 +40,16 @@ class Original(NamedTuple):
 
 Originals = dict[int, Original]
 """By the `id` of the value."""
+
+
+class _Place(enum.Enum):
+    """Which models enclose a part of an output. A long number keeps its digits at any place."""
+
+    OUTSIDE = enum.auto()
+    READ_MODEL = enum.auto()
+    """Only those that the handler got. They keep their undeclared members, and the JSON of their fields."""
+    NEW_MODEL = enum.auto()
+    """A new one. It is how a handler removes members, and a shallow copy must do that at any depth."""
 
 
 def collect(value: Any, source: bytes) -> Originals:
@@ -78,24 +89,25 @@ def has_same_parts(value: Any, originals: Originals) -> bool:
     return True
 
 
-def restore(data: Any, value: Any, originals: Originals, *, is_in_new_model: bool = False) -> Any:
-    """Returns `data`, the JSON of `value`, with what `originals` have for it. It changes the containers in `data`.
-
-    A new model is how a handler removes fields, so nothing within it gets undeclared members. Its copy is shallow.
-    """
+def restore(data: Any, value: Any, originals: Originals, place: _Place = _Place.OUTSIDE) -> Any:
+    """Returns `data`, the JSON of `value`, with what `originals` have for it. It changes the containers in `data`."""
     original = originals.get(id(value))
     is_model = models.has_fields(type(value))
-    is_in_new_model = is_in_new_model or (is_model and original is None)
+    if is_model and place is not _Place.NEW_MODEL:
+        place = _Place.NEW_MODEL if original is None else _Place.READ_MODEL
     for step, part in list(_pair_parts(value, data)):
         if not (isinstance(data, list) and _is_other_item(part, data[step])):
-            data[step] = restore(data[step], part, originals, is_in_new_model=is_in_new_model)
+            data[step] = restore(data[step], part, originals, place)
+
     if original is None:
         return data
     if type(value) is float:
         return original.data if data == value else data
-    if not is_in_new_model and not is_model:
+    if place is not _Place.READ_MODEL:
+        return data
+    if not is_model:
         return original.data
-    if not is_in_new_model and isinstance(data, dict) and isinstance(original.data, dict):
+    if isinstance(data, dict) and isinstance(original.data, dict):
         _add_members(data, original.data, type(value))
     return data
 

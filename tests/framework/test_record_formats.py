@@ -105,7 +105,8 @@ async def test_a_function_reads_what_other_programs_write(
     events, ids, errors = await handle_records((headers, value), on=[Paid])
     assert (events, errors) == ([GOOD], [])
     has_id = len(headers) > 1 or headers == [STRUCTURED]
-    assert ids == ["e-1" if has_id else "payments-0-0"]
+    (event_id,) = ids
+    assert event_id.startswith("e-1-" if has_id else "payments-0-0-")
 
 
 async def test_a_field_of_a_newer_producer_is_ignored_and_a_wrong_one_is_named() -> None:

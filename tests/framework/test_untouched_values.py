@@ -129,6 +129,10 @@ async def test_the_other_fields_of_a_changed_model_keep_their_json():
     source = b'{"name":"Bob ","amount":12.50,"at":"2027-01-04T10:00:00.123456789Z"}'
     change, _ = CHANGES["field"]
     assert await run(declare(Payment, change), source) == [parse(source) | {"name": "Bob"}]
+    converted = {"amount": "12.50", "at": "2027-01-04T10:00:00.123456Z"}
+    assert await run(declare(Payment, lambda payment: {"amount": payment.amount, "at": payment.at}), source) == [
+        converted
+    ]
 
 
 @pytest.mark.parametrize(

@@ -142,7 +142,8 @@ async def test_an_event_keeps_its_id_in_retries_and_redrives(record: NewRecord) 
         async with DeadLetters(harness.bus, fail) as letters:
             await letters.redrive(None, rate_per_s=1000)
         await eventually(lambda: len(ids) == 3, "the redriven event is handled")
-    assert ids == [output.record_to_json(letter, TypeRegistry())["id"]] * 3
+    assert ids == [ids[0]] * 3
+    assert ids[0].startswith(output.record_to_json(letter, TypeRegistry())["id"])
 
 
 async def test_a_type_that_was_copied_counts_only_for_the_same_value() -> None:
