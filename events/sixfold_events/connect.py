@@ -110,7 +110,11 @@ def _define_text(python_type: type, suffix: str = "") -> LogicalType:
 
 
 def _decode_uuid(stored: str | bytes, _schema: Any) -> uuid.UUID:
-    return msgspec.convert(stored, uuid.UUID)
+    try:
+        return msgspec.convert(stored, uuid.UUID)
+    except msgspec.ValidationError:
+        kind = "text; declare the field as str" if isinstance(stored, str) else "bytes; declare the field as bytes"
+        raise ValueError(f"expected a UUID, found {'other' if stored else 'empty'} {kind}") from None
 
 
 def _encode_uuid(value: uuid.UUID, schema: Mapping[str, Any]) -> str | bytes:

@@ -45,11 +45,11 @@ _SHOWN_BYTES_MAX = 100
 class Schemas(Protocol):
     """The part of `TypeRegistry` that keys need. Its methods raise UnknownSchemaError."""
 
-    def find_schema(self, identifier: avro.Identifier) -> avro.Schema | None: ...
+    def find_schema(self, identifier: avro.Identifier, subject: str) -> avro.Schema | None: ...
 
     def get_record_names(self, subject: str, identifier: avro.Identifier) -> frozenset[str]: ...
 
-    def get_converter(self, cls: type[Event], identifier: avro.Identifier) -> conversion.Converter: ...
+    def get_converter(self, cls: type[Event], identifier: avro.Identifier, subject: str) -> conversion.Converter: ...
 
 
 def resolve_fields(cls: type[Any], key: Key | None) -> list[models.FieldInfo]:
@@ -128,10 +128,10 @@ class KeyCodec:
         is_record = bool(prefix.converter.named_types) or len(values) > 1
         return prefix.prefix + prefix.converter.encode_avro(key if is_record else values[0])
 
-    def decode(self, key: bytes, schemas: Schemas, headers: Iterable[tuple[str, bytes | None]]) -> bytes:
+    def decode(self, key: bytes, schemas: Schemas, headers: Iterable[tuple[str, bytes | None]], subject: str) -> bytes:
         """Returns the text of a record's key. Raises DecodeError."""
         try:
-            text = join_key(self._read_values(key, schemas, dict(headers).get(avro.KEY_HEADER)))
+            text = join_key(self._read_values(key, schemas, dict(headers).get(avro.KEY_HEADER), subject))
             if text is None:
                 raise EventDataError("it is null")
         except EventDataError as error:
@@ -141,13 +141,13 @@ class KeyCodec:
             ) from None
         return text
 
-    def _read_values(self, key: bytes, schemas: Schemas, schema_id: bytes | None) -> list[Any]:
+    def _read_values(self, key: bytes, schemas: Schemas, schema_id: bytes | None, subject: str) -> list[Any]:
         only_type, *other_types = (member for field in self._fields for member in conversion.list_members(field.type))
         java_format = None if other_types else _JAVA_FORMATS.get((only_type, len(key)))
-        if schema_id or self._is_avro(key, schemas, is_ambiguous=bool(java_format) or only_type is bytes):
+        if schema_id or self._is_avro(key, schemas, subject, is_ambiguous=bool(java_format) or only_type is bytes):
             data = (schema_id or b"") + key
             identifier, start = avro.read_schema_id(data, ())
-            converter = schemas.get_converter(self._cls, identifier)
+            converter = schemas.get_converter(self._cls, identifier, subject)
             return self._read_datum(converter.parse_avro(data[start:]), converter)
         if key[:1] in (b"{", b'"') and (parsed := _try_parse_json(key)):
             return self._read_datum(*parsed)
@@ -158,16 +158,16 @@ class KeyCodec:
                 raise
         return list(struct.unpack(java_format, key))
 
-    def _is_avro(self, key: bytes, schemas: Schemas, *, is_ambiguous: bool) -> bool:
+    def _is_avro(self, key: bytes, schemas: Schemas, subject: str, *, is_ambiguous: bool) -> bool:
         if len(key) <= avro.PREFIX_BYTES or key[0] != avro.ID_MAGIC:
             return False
         if not is_ambiguous:
             return True
         identifier, _ = avro.read_schema_id(key, ())
-        schema = schemas.find_schema(identifier)
+        schema = schemas.find_schema(identifier, subject)
         if isinstance(schema, dict) and schema.get("name") == "Key" and self._is_of_topic(schema):
             return True
-        return identifier != 0 and bool(schemas.get_record_names(f"{self._cls.__event__.topic}-key", identifier))
+        return identifier != 0 and bool(schemas.get_record_names(subject, identifier))
 
     def _is_of_topic(self, schema: avro.Schema) -> bool:
         return schema.get("namespace") == avro.to_namespace(self._cls.__event__.topic)
@@ -224,10 +224,11 @@ def encode_key(event: Event | Tombstone, schema_prefix: avro.SchemaIdPrefix | No
 
 
 def decode_key(
-    cls: type[Event], key: bytes, schemas: Schemas, headers: Iterable[tuple[str, bytes | None]] = ()
+    cls: type[Event], key: bytes, schemas: Schemas, headers: Iterable[tuple[str, bytes | None]] = (), topic: str = ""
 ) -> bytes:
     """Returns the text of a key of `cls`, as `get_key` gives it for the event. Without `key=`, the key is unchanged.
 
     Raises DecodeError, and UnknownSchemaError.
     """
-    return key if cls.__event__.key is None else codec(cls).decode(key, schemas, headers)
+    subject = f"{topic or cls.__event__.topic}-key"
+    return key if cls.__event__.key is None else codec(cls).decode(key, schemas, headers, subject)

@@ -96,6 +96,8 @@ class Reader:
     def __init__(self, cls: PlainType, *, is_forwarded: bool = False) -> None:
         """With `is_forwarded`, a model can be compared with its record later. Raises EventDefinitionError."""
         self.cls: Any = cls
+        self.topic = cls.__event__.topic
+        """It selects the schemas of a registry. A reader of a pattern is copied for each topic."""
         self._is_forwarded = is_forwarded
         self.discriminator = discriminator.find(cls.hints)
         self._is_union = self.discriminator is not None
@@ -125,7 +127,9 @@ class Reader:
             value, headers = cloudevents.unwrap(self.cls.hints[0], value, headers)
         if headers or not value.startswith(b"{"):
             if _is_avro(value, headers):
-                return self._convert(*registry.parse_avro(self.cls, value, headers))
+                return self._convert(*registry.parse_avro(self.cls, value, headers, self.topic))
+            if registry.checked_rules is not None:
+                registry.check_rules(value, headers, self.topic)
             value = value[avro.count_schema_id_bytes(value) :]
         if self._unwraps_envelopes and value.startswith(json_format.ENVELOPE_PREFIX):
             datum, converter = connect_json.parse(value)
@@ -136,8 +140,10 @@ class Reader:
     def read_untyped(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> Any:
         """Returns the value as a filter sees it: as data, or else as text. Raises UnknownSchemaError."""
         if has_schemas(self.cls) and _is_avro(value, headers):
-            datum, converter = registry.parse_avro(self.cls, value, headers)
+            datum, converter = registry.parse_avro(self.cls, value, headers, self.topic)
             return converter.read(datum, Any)
+        if registry.checked_rules is not None and has_schemas(self.cls):
+            registry.check_rules(value, headers, self.topic)
         try:
             text = cloudevents.unwrap(self.cls.hints[0], value, headers)[0] if self._reads_data else value
             text = text[avro.count_schema_id_bytes(text) :]

@@ -57,20 +57,10 @@ class ProtobufCodec:
         """Name of the message with its package."""
         self.position = _encode_position(descriptor)
         """Position of the message in its file, as records contain it after the schema id."""
+        self._positions = (self.position, *_list_other_forms(self.position))
         self._needs_formatting = models.contains(cls, datetime.timedelta, bytes, bytearray)
         self._converters: dict[Any, Converter] = {}
         self._read = _build_struct_converter(inspect.type_info(cls), descriptor, self._converters)
-
-    def add_message_index(self, schema_prefix: avro.SchemaIdPrefix) -> avro.SchemaIdPrefix:
-        """Returns the schema id prefix `schema_prefix`, extended by the index of the message type in its `.proto` file.
-
-        Source: Confluent wire format.
-        """
-        if schema_prefix.headers:
-            return schema_prefix._replace(
-                headers=tuple((name, data + self.position) for name, data in schema_prefix.headers)
-            )
-        return schema_prefix._replace(prefix=schema_prefix.prefix + self.position)
 
     def body(self, value: bytes, headers: Iterable[tuple[str, bytes | None]] = ()) -> bytes | None:
         """Returns the Protobuf bytes of a record value, without Confluent's schema id and message index.
@@ -82,8 +72,7 @@ class ProtobufCodec:
         start = avro.count_schema_id_bytes(prefixed)
         if start == 0:
             return value
-        # Some producers do not use the short form of the first position.
-        for position in (self.position, b"\2\0") if self.position == b"\0" else (self.position,):
+        for position in self._positions:
             if prefixed.startswith(position, start):
                 return value[start + len(position) :] if header is None else value
         return None
@@ -160,8 +149,18 @@ def find_class(classes: Iterable[type[Event]], value: bytes, headers: Iterable[t
     return matches[0] if len(matches) == 1 else None
 
 
+def add_message_index(schema_prefix: avro.SchemaIdPrefix, position: bytes) -> avro.SchemaIdPrefix:
+    """Returns `schema_prefix`, extended by the position of a message in the schema that it names."""
+    if schema_prefix.headers:
+        return schema_prefix._replace(headers=tuple((name, data + position) for name, data in schema_prefix.headers))
+    return schema_prefix._replace(prefix=schema_prefix.prefix + position)
+
+
 def index_messages(schema: str) -> dict[bytes, str]:
-    """Returns the full names of the messages by position. `schema` is a `.proto` file, or its descriptor in base64."""
+    """Returns the full names of the messages by position. `schema` is a `.proto` file, or its descriptor in base64.
+
+    A position can have several forms. The first is the one to write.
+    """
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
     from google.protobuf.message import DecodeError
 
@@ -183,9 +182,9 @@ def index_messages(schema: str) -> dict[bytes, str]:
 def _iter_messages(messages: Any, path: list[int], scope: str) -> Iterator[tuple[bytes, str]]:
     for index, message in enumerate(messages):
         name = f"{scope}.{message.name}".removeprefix(".")
-        yield b"".join(map(_encode_varint, (len(path) + 1, *path, index))), name
-        if not path and index == 0:
-            yield b"\0", name
+        position = _encode_path([*path, index])
+        for form in (position, *_list_other_forms(position)):
+            yield form, name
         yield from _iter_messages(message.nested_type, [*path, index], name)
 
 
@@ -209,7 +208,19 @@ def _encode_position(descriptor: Any) -> bytes:
         siblings = descriptor.file.message_types_by_name.values() if outer is None else outer.nested_types
         path.insert(0, [sibling.name for sibling in siblings].index(descriptor.name))
         descriptor = outer
+    return _encode_path(path)
+
+
+def _encode_path(path: list[int]) -> bytes:
     return b"\0" if path == [0] else b"".join(map(_encode_varint, (len(path), *path)))
+
+
+def _list_other_forms(position: bytes) -> list[bytes]:
+    """Some producers have no short form for the first message. Old ones in Python write numbers without zigzag."""
+    if position == b"\0":
+        return [b"\2\0", b"\1\0"]
+    is_top_level = len(position) == 2  # a depth of 2 without zigzag would look like a depth of 1
+    return [bytes([1, position[1] // 2])] if is_top_level else []
 
 
 def _encode_varint(number: int) -> bytes:

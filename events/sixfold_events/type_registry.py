@@ -5,6 +5,9 @@ It is filled from event classes. If a record has an unknown schema id, frozen sc
 versions without a server. `add_schema` adds schemas from a registry server or the bus, and `set_schema_prefix` sets how
 a registry server's ids are written. A newer version of Sixfold's own events brings its schema (`embedded_schema.py`).
 
+A registry's id is unique only within a context, which the subject selects. So such schemas are kept by subject. For a
+value, that is `TOPIC-value`; a method with an optional `topic` uses the topic of the class without it.
+
 A record is decoded by its own form, whatever format its event class writes:
 
 =====================================================  ===============================================================
@@ -61,38 +64,58 @@ class UnknownSchemaError(DecodeError):
     A registry server or the bus may know it.
     """
 
-    def __init__(self, message: str, identifier: avro.Identifier, *, is_protobuf: bool = False) -> None:
+    def __init__(
+        self,
+        message: str,
+        identifier: avro.Identifier,
+        subject: str,
+        *,
+        is_protobuf: bool = False,
+        expects_json: bool = False,
+    ) -> None:
+        """With `expects_json`, the reader has no Avro class, so the id may be the start of any binary value."""
         super().__init__(message)
         self.identifier = identifier
+        self.subject = subject
         self.is_protobuf = is_protobuf
+        self.expects_json = expects_json
 
 
 class UnknownSubjectError(UnknownSchemaError):
     """The meaning of a record depends on a subject of the schema registry, which this process has not read yet."""
 
     def __init__(self, subject: str, identifier: avro.Identifier, *, is_protobuf: bool = False) -> None:
-        super().__init__(f"the subject {subject} is unknown", identifier, is_protobuf=is_protobuf)
-        self.subject = subject
+        super().__init__(f"the subject {subject} is unknown", identifier, subject, is_protobuf=is_protobuf)
+
+
+class UnknownRulesError(UnknownSchemaError):
+    """JSON or Protobuf can be read without its schema, but a rule of that schema may have encrypted its fields."""
+
+
+SchemaKey = tuple[str | None, avro.Identifier]
+"""A subject and an id. The subject is None for a fingerprint, which means the same everywhere."""
 
 
 class TypeRegistry:
     """The event classes and Avro schemas that one process knows. Decodes records into events with them."""
 
     def __init__(self, classes: Iterable[type[Event]] = ()) -> None:
-        self._schemas: dict[avro.Identifier, Schema] = {}
-        self._origins: dict[avro.Identifier, str] = {}
+        self._schemas: dict[SchemaKey, Schema] = {}
+        self._origins: dict[SchemaKey, str] = {}
         """Where each schema comes from, for error messages: a class, a file or an id."""
-        self._guids: dict[uuid.UUID, avro.Identifier] | None = None
-        self._writers: dict[tuple[type[Event], avro.Identifier], conversion.Converter | None] = {}
+        self._guids: dict[uuid.UUID, Schema] | None = None
+        self._writers: dict[tuple[type[Event], str, avro.Identifier], conversion.Converter | None] = {}
         self._schema_prefixes: dict[type[Event], avro.SchemaIdPrefix] = {}
         self._classes: dict[str, type[Event]] = {}
         self._classes_by_topic: dict[str, dict[str, type[Event]]] = {}
-        self._converters: dict[avro.Identifier, conversion.Converter] = {}
+        self._converters: dict[SchemaKey, conversion.Converter] = {}
         self._record_names: dict[str, frozenset[str]] = {}
-        self.protobuf_names: dict[avro.Identifier, dict[bytes, str]] = {}
+        self.protobuf_names: dict[SchemaKey, dict[bytes, str]] = {}
         """The messages of each Protobuf schema by their position. Empty for an id that no registry has."""
-        self.schema_errors: dict[avro.Identifier, str] = {}
+        self.schema_errors: dict[SchemaKey, str] = {}
         """Why a schema that a registry has cannot be read as Avro."""
+        self.checked_rules: set[SchemaKey] | None = None
+        """The schemas of JSON and Protobuf that have no rule that changes values. None without a registry server."""
         self._frozen: set[Path] = set()
         """Frozen files that were already read."""
         for cls in classes:
@@ -107,7 +130,7 @@ class TypeRegistry:
         """Adds an event class and its schema."""
         if cls.__event__.format == "avro":
             codec = avro.codec(cls)
-            self._store(codec.id, codec.schema, cls.__qualname__)
+            self._store((None, codec.id), codec.schema, cls.__qualname__)
         elif cls.__event__.format == "protobuf":
             protobuf_format.codec(cls)  # checks the fields
         else:
@@ -116,7 +139,7 @@ class TypeRegistry:
         keys.resolve_fields(cls, declaration.key)
         if declaration.has_record_key and declaration.format == "avro":
             key_schema = keys.codec(cls).schema
-            self._store(avro.fingerprint(key_schema), key_schema, f"the key of {cls.__qualname__}")
+            self._store((None, avro.fingerprint(key_schema)), key_schema, f"the key of {cls.__qualname__}")
         for classes in (self._classes, self._classes_by_topic.setdefault(declaration.topic, {})):
             existing = classes.get(declaration.type)
             if existing is None or existing.__event__.version <= declaration.version:
@@ -140,49 +163,61 @@ class TypeRegistry:
             raise UnknownSubjectError(subject, identifier)
         return self._record_names[subject]
 
-    def _add(self, identifier: avro.Identifier, schema: Schema, origin: str) -> None:
-        if identifier not in self._schemas:
+    def _add(self, key: SchemaKey, schema: Schema, origin: str) -> None:
+        if key not in self._schemas:
             try:
                 conversion.check_writer_schema(schema)
             except canonical.InvalidSchemaError as error:
                 raise SchemaConflictError(f"{origin}: {error}") from error
-        self._store(identifier, schema, origin)
+        self._store(key, schema, origin)
 
-    def _store(self, identifier: avro.Identifier, schema: Schema, origin: str) -> None:
-        if identifier in self._schemas:
-            texts = [canonical.to_text(avro.to_wire_form(version)) for version in (schema, self._schemas[identifier])]
+    def _store(self, key: SchemaKey, schema: Schema, origin: str) -> None:
+        _, identifier = key
+        if (None, identifier) in self._schemas:
+            key = (None, identifier)
+        if key in self._schemas:
+            texts = [canonical.to_text(avro.to_wire_form(version)) for version in (schema, self._schemas[key])]
             if texts[0] != texts[1]:
                 # Ids have 31 bits. With a thousand schemas, the probability of a collision is 1 in 4,000.
                 raise SchemaConflictError(
-                    f"{origin} and {self._origins[identifier]} are different schemas with the same id "
+                    f"{origin} and {self._origins[key]} are different schemas with the same id "
                     f"{identifier}, so a reader could confuse them; rename a field of the newer one"
                 )
         else:
-            self._schemas[identifier] = schema
-            self._origins[identifier] = origin
+            self._schemas[key] = schema
+            self._origins[key] = origin
             self._guids = None
 
-    def add_schema(self, identifier: avro.Identifier, schema: Schema) -> None:
-        """Adds the schema with the id `identifier`, which was found in a registry server or on the bus.
+    def add_schema(self, identifier: avro.Identifier, schema: Schema, subject: str | None = None) -> None:
+        """Adds the schema with the id `identifier`, which was found in a registry server for `subject`, or on the bus.
 
         Raises SchemaConflictError if the schema is invalid, or the id already has another schema.
         """
-        self._add(identifier, schema, f"schema {identifier}")
+        self._add((subject, identifier), schema, f"schema {identifier}")
 
-    def has_union(self, value: bytes) -> bool:
+    def has_union(self, value: bytes, topic: str) -> bool:
         """Whether `value` starts with the id of a union of event types, so that the id does not tell its type."""
-        return value[:1] == b"\0" and _is_union_of_events(
-            self._schemas.get(int.from_bytes(value[1 : avro.PREFIX_BYTES]))
-        )
+        return value[:1] == b"\0" and _is_union_of_events(self.get_record_schema(value, (), f"{topic}-value"))
 
-    def find_schema(self, identifier: avro.Identifier) -> Schema | None:
-        """The schema for `identifier`; None if this process does not know it.
+    def find_schema(self, identifier: avro.Identifier, subject: str | None = None) -> Schema | None:
+        """The schema for `identifier` in the records of `subject`; None if this process does not know it.
 
         `identifier` can also be the GUID of a schema that was added under another id.
         """
-        if isinstance(identifier, uuid.UUID) and identifier not in self._schemas:
-            identifier = self._index_by_guid().get(identifier, identifier)
-        return self._schemas.get(identifier)
+        schema = self._schemas.get((subject, identifier), self._schemas.get((None, identifier)))
+        if schema is None and isinstance(identifier, uuid.UUID):
+            return self._index_by_guid().get(identifier)
+        return schema
+
+    def check_rules(self, value: bytes, headers: Iterable[cloudevents.Header], topic: str) -> None:
+        """Raises UnknownRulesError if JSON or Protobuf has a schema id that was not looked up."""
+        if self.checked_rules is None:
+            return
+        prefixed = dict(headers).get(avro.HEADER) or value
+        if 0 < avro.count_schema_id_bytes(prefixed) <= len(prefixed):
+            identifier, _ = avro.read_schema_id(prefixed, ())
+            if (f"{topic}-value", identifier) not in self.checked_rules:
+                raise UnknownRulesError(f"unknown schema id {identifier}", identifier, f"{topic}-value")
 
     def set_schema_prefix(self, cls: type[Event], schema_prefix: avro.SchemaIdPrefix) -> None:
         """Sets the schema id that is written with events of `cls`. `schema_prefix` holds the id that a schema registry gave."""
@@ -209,10 +244,10 @@ class TypeRegistry:
             raise DecodeError(
                 f"unknown event type {event_type!r}; expected one of {', '.join(sorted(self._classes)) or 'none'}"
             )
-        return self.decode_as(cls, value, headers)
+        return self.decode_as(cls, value, headers, topic)
 
     def decode_as(
-        self, cls: type[Event], value: bytes | None, headers: Iterable[tuple[str, bytes | None]] = ()
+        self, cls: type[Event], value: bytes | None, headers: Iterable[tuple[str, bytes | None]] = (), topic: str = ""
     ) -> Event:
         """Decodes a record as an event of the class `cls`. Raises DecodeError for invalid data.
 
@@ -220,47 +255,55 @@ class TypeRegistry:
         """
         if value is None:
             raise DecodeError(f"{cls.__event__.type}: the record has no value (a tombstone); expected an event")
+        topic = topic or cls.__event__.topic
         if cls.__event__.rows:
-            if (row := self.decode_row(cls, value, headers)) is None:
+            if (row := self.decode_row(cls, value, headers, topic)) is None:
                 raise DecodeError(f"{cls.__event__.type}: expected a row, found its deletion")
             return row
         if cls.__event__.format != "avro" or value[:1] > b"\x01":  # Avro starts with 0 or 1, if its id is in the value
             value, headers = cloudevents.unwrap(cls, value, headers)
             text = _extract_json(cls, value, headers)
             if text is not None:
+                self.check_rules(value, headers, topic)
                 return json_format.codec(cls).decode_current(text)
             if cls.__event__.format == "protobuf" and not cloudevents.get_content_type(headers).endswith(b"avro"):
-                return self._decode_protobuf(cls, value, headers)
+                self.check_rules(value, headers, topic)
+                return self._decode_protobuf(cls, value, headers, topic)
         codec = avro.find_codec(cls)
         if codec is None:
-            datum, converter = self.parse(cls, value, headers)
+            datum, converter = self.parse(cls, value, headers, topic)
             return cast("Event", converter.read(datum, cls))
         # The hot path ignores headers. The probability that a value with a GUID header starts with this prefix is 1 in
         # 2^40.
         if value.startswith(codec.prefix):
             return codec.decode_current(value)
         identifier, start = avro.read_schema_id(value, headers)
-        if (cls, identifier) not in self._writers:
+        key = (cls, topic, identifier)
+        if key not in self._writers:
             try:
-                schema = self._require_schema(cls, identifier)
+                schema = self._require_schema(cls, identifier, f"{topic}-value")
             except UnknownSchemaError:
                 if (event := embedded_schema.decode(cls, value, headers)) is None:
                     raise
                 return event
             is_current = canonical.to_text(schema) == canonical.to_text(codec.schema)
-            self._writers[cls, identifier] = None if is_current else self.get_converter(cls, identifier)
-        return codec.decode(value, self._writers[cls, identifier], start)
+            self._writers[key] = None if is_current else self.get_converter(cls, identifier, f"{topic}-value")
+        return codec.decode(value, self._writers[key], start)
 
-    def _decode_protobuf(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> Event:
+    def _decode_protobuf(
+        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header], topic: str
+    ) -> Event:
         try:
             return protobuf_format.codec(cls).decode(value, headers)
         except EventDataError as error:
-            name, body = ("", value) if error.field else self._find_message(value, headers, str(error))
+            name, body = ("", value) if error.field else self._find_message(value, headers, topic, str(error))
             if name != protobuf_format.codec(cls).name:
                 raise
             return protobuf_format.codec(cls).decode(body)  # the writer's file may have another order
 
-    def _find_message(self, value: bytes, headers: Iterable[cloudevents.Header], reason: str = "") -> tuple[str, bytes]:
+    def _find_message(
+        self, value: bytes, headers: Iterable[cloudevents.Header], topic: str, reason: str = ""
+    ) -> tuple[str, bytes]:
         """Returns the name of a record's message, empty if no registry has it, and its body. Raises UnknownSchemaError."""
         header = dict(headers).get(avro.HEADER)
         prefixed = header or value
@@ -268,8 +311,9 @@ class TypeRegistry:
         if not 0 < start <= len(prefixed) or cloudevents.get_content_type(headers).endswith((b"json", b"avro")):
             return "", value
         identifier, _ = avro.read_schema_id(prefixed, ())
-        if (names := self.protobuf_names.get(identifier)) is None:
-            raise UnknownSchemaError(reason or f"unknown schema id {identifier}", identifier, is_protobuf=True)
+        subject = f"{topic}-value"
+        if (names := self.protobuf_names.get((subject, identifier))) is None:
+            raise UnknownSchemaError(reason or f"unknown schema id {identifier}", identifier, subject, is_protobuf=True)
         position = next((position for position in names if prefixed.startswith(position, start)), b"")
         is_unindexed = not position and not b"" < prefixed[start:] < b"\x08"  # kafkajs means the first message
         return names.get(b"\0" if is_unindexed else position, ""), value if header else value[start + len(position) :]
@@ -283,7 +327,7 @@ class TypeRegistry:
         it can have any name, if the subject has no other at all. Raises UnknownSchemaError.
         """
         names = {cls: protobuf_format.codec(cls).name for cls in classes if cls.__event__.format == "protobuf"}
-        name, _ = self._find_message(value, headers) if names else ("", value)
+        name, _ = self._find_message(value, headers, topic) if names else ("", value)
         if not name:
             return None
         if name in names.values():
@@ -298,41 +342,43 @@ class TypeRegistry:
         is_unique = {other for other in registered if f".{other}".endswith(suffix)} == {name}
         return [cls for cls in names if is_unique and f".{names[cls]}".endswith(suffix)]
 
-    def decode_row(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header] = ()) -> Event | None:
+    def decode_row(
+        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header] = (), topic: str = ""
+    ) -> Event | None:
         """Decodes a change of a row, with or without Debezium's envelope. Returns None for a deletion.
 
         Raises DecodeError, and UnknownSchemaError.
         """
-        return debezium.read_row(cls, *self.parse(cls, value, headers))
+        return debezium.read_row(cls, *self.parse(cls, value, headers, topic))
 
     def parse(
-        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]
+        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header], topic: str = ""
     ) -> tuple[Any, conversion.Converter]:
         """Returns the datum in a value of JSON or Avro, and the converter of its schema. Raises as `decode_row` does."""
         value, headers = cloudevents.unwrap(cls, value, headers)
         text = value if value == b"null" else _extract_json(cls, value, headers)
         if text is not None:
+            self.check_rules(value, headers, topic or cls.__event__.topic)
             return connect_json.parse(text)
-        return self.parse_avro(cls, value, headers)
+        return self.parse_avro(cls, value, headers, topic)
 
     def parse_avro(
-        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]
+        self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header], topic: str = ""
     ) -> tuple[Any, conversion.Converter]:
         """Like `parse`, for a value that is known to be Avro."""
         identifier, start = avro.read_schema_id(value, headers)
-        converter = self.get_converter(cls, identifier)
+        converter = self.get_converter(cls, identifier, f"{topic or cls.__event__.topic}-value")
         return converter.parse_avro(value[start:]), converter
 
-    def get_converter(self, cls: type[Event], identifier: avro.Identifier) -> conversion.Converter:
+    def get_converter(self, cls: type[Event], identifier: avro.Identifier, subject: str) -> conversion.Converter:
         """Returns the converter for a schema of the values or keys of `cls`. Raises UnknownSchemaError."""
-        return self._converters.get(identifier) or self._get_converter(
-            identifier, self._require_schema(cls, identifier)
-        )
+        key = (subject, identifier)
+        return self._converters.get(key) or self._get_converter(key, self._require_schema(cls, identifier, subject))
 
-    def _get_converter(self, identifier: avro.Identifier, schema: Schema) -> conversion.Converter:
-        if identifier not in self._converters:
-            self._converters[identifier] = conversion.Converter(schema)
-        return self._converters[identifier]
+    def _get_converter(self, key: SchemaKey, schema: Schema) -> conversion.Converter:
+        if key not in self._converters:
+            self._converters[key] = conversion.Converter(schema)
+        return self._converters[key]
 
     def is_other_record(
         self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header], topic: str
@@ -348,28 +394,35 @@ class TypeRegistry:
         if _extract_json(cls, value, headers) is not None:
             return False
         identifier, _ = avro.read_schema_id(value, headers)
-        schema = self._require_schema(cls, identifier)
+        schema = self._require_schema(cls, identifier, f"{topic}-value")
         if _is_union_of_events(schema):
-            return not has_record_name(cls, self.record_name(value, headers))
+            return not has_record_name(cls, self.record_name(value, headers, f"{topic}-value"))
         name = avro.get_record_name(schema)
         if not name or has_record_name(cls, name) or connect.NAME in schema:
             return False
         return self.get_record_names(f"{topic}-value", identifier) != {name}
 
-    def name_type(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header]) -> str:
+    def name_type(self, cls: type[Event], value: bytes, headers: Iterable[cloudevents.Header], topic: str) -> str:
         """Returns the name of the Avro record or Protobuf message in `value`, which is not of the class `cls`."""
         value, headers = cloudevents.unwrap(cls, value, headers)
         if cls.__event__.format == "protobuf":
-            return self._find_message(value, headers)[0] or "(another Protobuf message)"
-        return self.record_name(value, headers) or "(no Avro record)"
+            return self._find_message(value, headers, topic)[0] or "(another Protobuf message)"
+        return self.record_name(value, headers, f"{topic}-value") or "(no Avro record)"
 
     def decode_any(
-        self, value: bytes, headers: Iterable[cloudevents.Header], topic: str = "", *, is_exact: bool = False
+        self,
+        value: bytes,
+        headers: Iterable[cloudevents.Header],
+        topic: str = "",
+        *,
+        is_exact: bool = False,
+        subject: str = "",
     ) -> Any:
         """Decodes a record of any type. Returns an event if its class is known, otherwise Avro or JSON data, or text.
 
         `topic` is used to find the class of a Protobuf record that does not name its type. Raises DecodeError for other
         bytes, and UnknownSchemaError if this process does not know the schema. `is_exact` is for `json_format.parse`.
+        `subject` is that of the schema, by default that of the values of `topic`.
         """
         headers = tuple(headers)
         event_type = cloudevents.parse_attributes(headers, value=value).type
@@ -379,21 +432,22 @@ class TypeRegistry:
             matches = self.match_message(classes, value, headers, topic)
             cls = protobuf_format.find_class(classes, value, headers) if matches is None else next(iter(matches), None)
         if cls is not None and not cls.__event__.rows:
-            return self.decode_as(cls, value, headers)
+            return self.decode_as(cls, value, headers, topic)
         if (event := cloudevents.parse_structured(value, headers)) is not None:
             if event.data_base64 is None:
                 return json_format.parse(bytes(event.data), is_exact=is_exact) if event.data else None
             value = event.data_base64
         if value[:1] in (b"\0", b"\1") or any(name == avro.HEADER for name, _ in headers):
             identifier, start = avro.read_schema_id(value, headers)
-            schema = self.find_schema(identifier)
+            subject = subject or (topic and f"{topic}-value")
+            schema = self.find_schema(identifier, subject)
             if schema is None:
                 if value.startswith(b"{", start):  # Confluent's JSON Schema format
                     with contextlib.suppress(json_format.JsonError):
                         return json_format.parse(value[start:], is_exact=is_exact)
-                reason = self.schema_errors.get(identifier, f"unknown schema id {identifier}")
-                raise UnknownSchemaError(reason, identifier)
-            converter = self._get_converter(identifier, schema)
+                reason = self.schema_errors.get((subject, identifier), f"unknown schema id {identifier}")
+                raise UnknownSchemaError(reason, identifier, subject)
+            converter = self._get_converter((subject, identifier), schema)
             return converter.read(converter.parse_avro(value[start:]), Any)
         try:
             return json_format.parse(value, is_exact=is_exact)
@@ -405,30 +459,32 @@ class TypeRegistry:
                 ) from None
             return text
 
-    def get_record_schema(self, value: bytes, headers: Iterable[cloudevents.Header]) -> Schema | None:
+    def get_record_schema(
+        self, value: bytes, headers: Iterable[cloudevents.Header], subject: str | None = None
+    ) -> Schema | None:
         """Returns the schema that a record names by its id. Returns None if there is no id or the schema is unknown."""
         try:
-            return self.find_schema(avro.read_schema_id(value, headers).identifier)
+            return self.find_schema(avro.read_schema_id(value, headers).identifier, subject)
         except DecodeError:
             return None
 
-    def record_name(self, value: bytes, headers: Iterable[cloudevents.Header]) -> str:
+    def record_name(self, value: bytes, headers: Iterable[cloudevents.Header], subject: str) -> str:
         """The name of the Avro record in `value`, without its namespace.
 
         Raises DecodeError if it is not Avro, and UnknownSchemaError if this process does not know its schema.
         """
         identifier, start = avro.read_schema_id(value, headers)
-        schema = self.find_schema(identifier)
+        schema = self.find_schema(identifier, subject)
         if schema is None:
-            raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
+            raise UnknownSchemaError(f"unknown schema id {identifier}", identifier, subject)
         if _is_union_of_events(schema):
-            converter = self._get_converter(identifier, schema)
+            converter = self._get_converter((subject, identifier), schema)
             datum = converter.parse_avro(value[start:])
             return "" if datum is None else avro.get_record_name(converter.resolve(datum, converter.schema)[1])
         return avro.get_record_name(schema)
 
-    def _require_schema(self, cls: type[Event], identifier: avro.Identifier) -> Schema:
-        schema = self.find_schema(identifier)
+    def _require_schema(self, cls: type[Event], identifier: avro.Identifier, subject: str) -> Schema:
+        schema = self.find_schema(identifier, subject)
         unreadable = ""
         if schema is None and not cls.__event__.is_plain:
             unreadable = self._add_frozen(cls)
@@ -444,6 +500,8 @@ class TypeRegistry:
                 f"{cls.__event__.type}: unknown schema id {identifier}. If a producer registered it, "
                 f"configure its schema registry (SIXFOLD_REGISTRY_URL). Otherwise {advice}",
                 identifier,
+                subject,
+                expects_json=cls.__event__.format == "json",
             )
         return schema
 
@@ -461,18 +519,17 @@ class TypeRegistry:
         for path in sorted(paths - self._frozen):
             try:
                 schema = json.loads(path.read_text())
-                self._add(avro.fingerprint(schema), schema, str(path))
+                self._add((None, avro.fingerprint(schema)), schema, str(path))
                 self._frozen.add(path)
             except (OSError, ValueError) as error:
                 unreadable += f"; cannot use {path}: {error}"
         return unreadable
 
-    def _index_by_guid(self) -> dict[uuid.UUID, avro.Identifier]:
-        """Returns the ids of all known schemas by GUID. The map is built when the first record with a GUID arrives."""
+    def _index_by_guid(self) -> dict[uuid.UUID, Schema]:
+        """Returns all known schemas by GUID. The map is built when the first record with a GUID arrives."""
         if self._guids is None:
             self._guids = {
-                canonical.compute_guid(canonical.to_text(schema)): identifier
-                for identifier, schema in self._schemas.items()
+                canonical.compute_guid(canonical.to_text(schema)): schema for schema in self._schemas.values()
             }
         return self._guids
 

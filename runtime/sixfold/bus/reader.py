@@ -331,7 +331,7 @@ class _Applier:
 
 
 async def _decode(registry: TypeRegistry, record: Record, look_up: SchemaLookup | None) -> Event:
-    for _ in range(2):  # the schema, and then the subject of the topic
+    for _ in range(3):  # the schema, its rules, and the subject of the topic
         try:
             return binding.decode(registry, record)
         except UnknownSchemaError as unknown:

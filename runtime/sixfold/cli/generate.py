@@ -240,6 +240,7 @@ async def _generate_module(ctx: typer.Context, topic: str, settings: RegistrySet
             except (DecodeError, SchemaUnavailableError) as error:  # `generate` reports the others
                 if isinstance(error, UnusableSchemaError) and read is topic_module.read_value:
                     raise UsageError(f"cannot generate a class for {topic}: {error}") from error
+        process.registry.checked_rules = None  # nothing is looked up from here on
         return topic_module.generate(topic, records, process.registry, registered)
 
 

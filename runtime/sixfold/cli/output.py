@@ -112,7 +112,7 @@ def format_timestamp(time_ms: int) -> str:
 
 def _find_record_name(record: bus.Record, registry: TypeRegistry) -> str:
     """Returns the name in the Avro schema of the record's value; empty if it has none."""
-    schema = registry.get_record_schema(record.value or b"", record.headers)
+    schema = registry.get_record_schema(record.value or b"", record.headers, f"{record.topic}-value")
     return str(schema.get("name", "")) if isinstance(schema, dict) else ""
 
 
@@ -126,7 +126,7 @@ def decode_key(record: bus.Record, registry: TypeRegistry) -> Any:
     prefix_bytes = avro.count_schema_id_bytes(key)
     if not has_schema_id or not 0 < prefix_bytes < len(key) or not any(key[:prefix_bytes]):
         return None
-    return registry.decode_any(key, ())
+    return registry.decode_any(key, (), subject=f"{record.topic}-key")
 
 
 def _format_key(record: bus.Record, registry: TypeRegistry) -> str:

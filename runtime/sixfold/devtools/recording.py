@@ -89,11 +89,13 @@ class HeadLine(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag=
     """By topic, the names of the functions whose origins the recorded function accepts."""
 
 
-class SchemaLine(msgspec.Struct, frozen=True, tag_field="kind", tag="schema"):
+class SchemaLine(msgspec.Struct, frozen=True, tag_field="kind", tag="schema", omit_defaults=True):
     """A line of a recording's file: an Avro schema, with the id by which records refer to it."""
 
     id: int | str
     schema: Any
+    subject: str | None = None
+    """Set if the id means other schemas in other topics."""
 
     @property
     def identifier(self) -> int | uuid.UUID:
@@ -448,24 +450,32 @@ async def _build_range(
 async def _collect_schemas(process: Process, records: Iterable[base.Record]) -> list[SchemaLine]:
     """Returns the Avro schemas that `records` were written with. Schemas that cannot be found are omitted."""
     registry = process.registry
-    schemas: dict[avro.Identifier, avro.Schema | None] = {}
+    schemas: dict[tuple[str, avro.Identifier], avro.Schema | None] = {}
     for record in records:
         is_record_key = any(cls.__event__.has_record_key for cls in registry.list_topic_classes(record.topic))
-        for data, headers in ((record.value, record.headers), (record.key if is_record_key else None, ())):
+        parts = [("value", record.value, record.headers), ("key", record.key if is_record_key else None, ())]
+        for part, data, headers in parts:
+            subject = f"{record.topic}-{part}"
             try:
                 identifier, _ = avro.read_schema_id(data or b"", headers)
             except DecodeError:
                 continue  # not Avro, so no schema is needed
-            if data and identifier not in schemas:
+            if data and (subject, identifier) not in schemas:
                 with contextlib.suppress(Exception):  # a broken record is captured as it is
-                    decode = functools.partial(registry.decode_any, data, headers, record.topic)
+                    decode = functools.partial(registry.decode_any, data, headers, record.topic, subject=subject)
                     await resolver.decode_with_lookup(process, decode)
-                schemas[identifier] = registry.find_schema(identifier)
-    return [
-        SchemaLine(identifier if isinstance(identifier, int) else str(identifier), schema)
-        for identifier, schema in schemas.items()
-        if schema is not None
-    ]
+                schemas[subject, identifier] = registry.find_schema(identifier, subject)
+    lines: list[SchemaLine] = []
+    for (subject, identifier), schema in schemas.items():
+        is_ambiguous = any(
+            number == identifier and other not in (schema, None) for (_, number), other in schemas.items()
+        )
+        line = SchemaLine(
+            identifier if isinstance(identifier, int) else str(identifier), schema, subject if is_ambiguous else None
+        )
+        if schema is not None and line not in lines:
+            lines.append(line)
+    return lines
 
 
 def _to_line(kind: type[LineT], record: base.Record) -> LineT:

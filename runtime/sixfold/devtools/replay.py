@@ -85,7 +85,7 @@ async def replay(
     function consumes none of the records.
     """
     for schema in capture.schemas:
-        registry.add_schema(schema.identifier, schema.schema)
+        registry.add_schema(schema.identifier, schema.schema, schema.subject)
     with tempfile.TemporaryDirectory(prefix="sixfold-replay-") as directory:
         clock = RecordClock()
         process = Process(name="replay", data_dir=Path(directory), registry=registry, clock=clock)

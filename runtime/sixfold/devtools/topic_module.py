@@ -74,24 +74,26 @@ class _Sample(NamedTuple):
 
 def read_key(record: Record, registry: TypeRegistry) -> Content:
     """Raises DecodeError and UnknownSchemaError."""
-    return _read(record.key, (), registry)
+    return _read(record.key, (), registry, f"{record.topic}-key")
 
 
 def read_value(record: Record, registry: TypeRegistry) -> Content:
     """Raises DecodeError and UnknownSchemaError."""
-    return _read(record.value, record.headers, registry)
+    return _read(record.value, record.headers, registry, f"{record.topic}-value")
 
 
-def _read(encoded: bytes | None, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> Content:
+def _read(
+    encoded: bytes | None, headers: Sequence[cloudevents.Header], registry: TypeRegistry, subject: str
+) -> Content:
     if encoded is None:
         return Content(None)
     if any(name.startswith("apicurio.value.") for name, _ in headers):
         avro.read_schema_id(encoded, headers)  # its error names the settings, and the value could pass for text
     untyped_headers = [(name, value) for name, value in headers if name != "ce_type"]
-    data = registry.decode_any(encoded, untyped_headers)
-    schema: Any = registry.get_record_schema(encoded, headers)  # a union is a list
+    data = registry.decode_any(encoded, untyped_headers, subject=subject)
+    schema: Any = registry.get_record_schema(encoded, headers, subject)  # a union is a list
     if schema:
-        if isinstance(schema, list) and (name := registry.record_name(encoded, headers)):
+        if isinstance(schema, list) and (name := registry.record_name(encoded, headers, subject)):
             branch = next((branch for branch in schema if avro.get_record_name(branch) == name), schema)
             schema = references.inline(json.dumps(branch), [json.dumps(schema)])  # it can use the types of others
         return Content(data, "avro", schema)

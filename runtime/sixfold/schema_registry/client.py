@@ -44,6 +44,7 @@ CACHED_MAX = 1_000
 """Maximum number of cached schemas, as in Confluent's clients."""
 _RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
 _BACKOFF_MAX_S = 5.0
+_ID_MAX = 2**31 - 1
 _FORMAT_ADVICE = {
     "AVRO": "remove format= from its class",
     "JSON": 'declare its class with format="json-schema"',
@@ -96,7 +97,8 @@ class RegistryClient:
         self._data_dir = data_dir
         self._clock = clock or clocks.SystemClock()
         self._rng = rng or random.Random()  # noqa: S311 (spreads retries, guards nothing)
-        self._cached: dict[tuple[int | uuid.UUID, str], Any] = {}
+        self._cached: dict[tuple[int | uuid.UUID, str], Mapping[str, Any]] = {}
+        """Responses with a schema, by its id and its subject."""
         self._preferred_index = 0
 
     async def __aenter__(self) -> Self:
@@ -112,15 +114,61 @@ class RegistryClient:
             await self._http.aclose()
             del self.__dict__["_http"]
 
-    async def get_schema(self, identifier: int | uuid.UUID, schema_type: str = "AVRO") -> Any:
-        """The schema with this id or GUID, cached. Raises NotRegisteredError and UnusableSchemaError."""
-        if (identifier, schema_type) not in self._cached:
-            kind = "ids" if isinstance(identifier, int) else "guids"
-            body = await self._request("GET", f"/schemas/{kind}/{identifier}")
-            if len(self._cached) >= CACHED_MAX:
-                del self._cached[next(iter(self._cached))]
-            self._cached[identifier, schema_type] = await self._parse_schema(body, schema_type, f"schema {identifier}")
-        return self._cached[identifier, schema_type]
+    async def get_schema(self, identifier: int | uuid.UUID, schema_type: str = "AVRO", subject: str = "") -> Any:
+        """The schema with this id or GUID in the records of `subject`. Raises NotRegisteredError and UnusableSchemaError."""
+        await self.check_readable(identifier, subject)
+        return await self._parse_schema(await self._fetch(identifier, subject), schema_type, f"schema {identifier}")
+
+    async def check_readable(self, identifier: int | uuid.UUID, subject: str) -> None:
+        """Raises UnusableSchemaError if a reader would have to run a rule of the schema, and NotRegisteredError."""
+        if rules := _describe_rules(await self._fetch(identifier, subject), is_reader=True):
+            raise UnusableSchemaError(
+                f"schema {identifier} has {rules}. Sixfold runs no rules, so a handler would get other values than "
+                "were written. Annotate its parameter as bytes, and decode that with Confluent's deserializer"
+            )
+
+    async def check_writable(self, identifier: int, subject: str) -> None:
+        """Raises IncompatibleError if the schema has a rule that changes values."""
+        try:
+            body = await self._fetch(identifier, subject)
+        except RegistryError as error:
+            if error.status not in (403, 404):  # a writer may not read, and a replica can lack a new schema
+                raise
+            return
+        if rules := _describe_rules(body, is_reader=False):
+            raise IncompatibleError(
+                f"cannot write with schema {identifier} of {subject}: it has {rules}. Sixfold runs no rules, so "
+                "fields would be stored without them. Publish bytes from Confluent's serializer"
+            )
+
+    async def _fetch(self, identifier: int | uuid.UUID, subject: str) -> Mapping[str, Any]:
+        """An id is unique only within a context. The registry finds that by the subject."""
+        if (identifier, subject) in self._cached:
+            return self._cached[identifier, subject]
+        path = f"/schemas/{'ids' if isinstance(identifier, int) else 'guids'}/{identifier}"
+        body: Mapping[str, Any] | None = None
+        if subject and isinstance(identifier, int):
+            try:
+                body = await self._request("GET", f"{path}?subject={_quote(subject)}")
+            except RegistryError as error:  # a schema can have another subject, and not each registry then finds it
+                if error.status not in (403, 404):
+                    raise
+        try:
+            body = body or await self._request("GET", path)
+        except RegistryError as error:
+            is_usual = isinstance(identifier, int) and identifier <= _ID_MAX
+            if is_usual or not error.code or error.status not in (400, 404, 422):
+                raise
+            raise NotRegisteredError(f"it has no such ids as {identifier}", status=error.status) from error
+        if not isinstance(body, dict) or "schema" not in body:
+            raise RegistryError(f"GET {path}: expected a schema, found {str(body)[:100]!r}; check SIXFOLD_REGISTRY_URL")
+        self._remember(identifier, subject, body)
+        return body
+
+    def _remember(self, identifier: int | uuid.UUID, subject: str, body: Mapping[str, Any]) -> None:
+        if len(self._cached) >= CACHED_MAX:
+            del self._cached[next(iter(self._cached))]
+        self._cached[identifier, subject] = body
 
     async def _parse_schema(self, body: Mapping[str, Any], expected_type: str, description: str) -> Any:
         """Returns the Avro schema of a response with its references inlined, or the text of another schema."""
@@ -163,6 +211,8 @@ class RegistryClient:
     async def register(self, subject: str, schema: Any) -> RegisteredSchema:
         """Registers `schema` as a version of `subject`, unless it already is one. Raises IncompatibleError."""
         body = await self._request("POST", f"/subjects/{_quote(subject)}/versions", _build_body(schema))
+        if "ruleSet" in body and "schema" in body:
+            self._remember(body["id"], subject, body)
         return _parse_registered(body)
 
     async def lookup(self, subject: str, schema: Any) -> RegisteredSchema:
@@ -177,6 +227,7 @@ class RegistryClient:
         """A version of a subject, by default the newest. Raises NotRegisteredError."""
         body = await self._request("GET", f"/subjects/{_quote(subject)}/versions/{version or 'latest'}")
         schema = await self._parse_schema(body, schema_type, f"subject {subject}")
+        self._remember(body["id"], subject, body)
         return SubjectVersion(subject, body["version"], body["id"], schema)
 
     async def get_latest(self, subject: str, kind: str) -> RegisteredSchema:
@@ -186,6 +237,7 @@ class RegistryClient:
         """
         body = await self._request("GET", f"/subjects/{_quote(subject)}/versions/latest")
         await self._parse_schema(body, kind, f"subject {subject}")
+        self._remember(body["id"], subject, body)
         return _parse_registered(body)
 
     async def get_compatibility(self, subject: str = "") -> str:
@@ -265,6 +317,22 @@ def _build_body(schema: Any) -> dict[str, str]:
 def _parse_registered(body: Mapping[str, Any]) -> RegisteredSchema:
     guid = body.get("guid")
     return RegisteredSchema(int(body["id"]), body.get("version"), uuid.UUID(guid) if guid else None)
+
+
+def _describe_rules(body: Mapping[str, Any], *, is_reader: bool) -> str:
+    """Names the rules of a schema that change values; empty if it has none. Source: Confluent's "Data Contracts".
+
+    A migration is no such rule: it converts to another version, and each record is still as its own schema says.
+    """
+    names = [
+        f"the rule {rule.get('name')!r} of the type {rule.get('type')}"
+        for phase, rules in (body.get("ruleSet") or {}).items()
+        if phase != "migrationRules" and isinstance(rules, list)
+        for rule in rules
+        if rule.get("kind") != "CONDITION" and not rule.get("disabled")
+        if not (is_reader and rule.get("mode") == "WRITE" and "ENCRYPT" not in str(rule.get("type")))
+    ]
+    return " and ".join(names)
 
 
 def _parse_error_body(response: httpx.Response) -> tuple[int, str]:

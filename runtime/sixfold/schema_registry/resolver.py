@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import structlog
 
+from sixfold import clock as clocks
 from sixfold import errors, schema_registry
 from sixfold.bus import own_events
-from sixfold.bus.base import BusError
+from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.process import Process
@@ -25,7 +26,13 @@ from sixfold.schema_registry.settings import Identifier, RegistrySettings, forma
 from sixfold.topics import filter_user_types
 from sixfold_events import DecodeError, Event, avro, canonical, keys, protobuf_format
 from sixfold_events.event import Format
-from sixfold_events.type_registry import SchemaConflictError, UnknownSchemaError, UnknownSubjectError
+from sixfold_events.type_registry import (
+    SchemaConflictError,
+    SchemaKey,
+    UnknownRulesError,
+    UnknownSchemaError,
+    UnknownSubjectError,
+)
 
 if TYPE_CHECKING:
     from sixfold.schema_registry.client import RegisteredSchema, RegistryClient
@@ -33,23 +40,29 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 UNKNOWN_TIMEOUT_S = 3600.0
-"""How long records wait for an unknown schema. Long enough to configure a forgotten registry."""
+"""How long after its timestamp a record waits for an unknown schema. Long enough to configure a forgotten registry."""
 BACKOFF_S = 0.5
 BACKOFF_MAX_S = 10.0
 RETRY_DELAY_S = 1.0
 """An unknown id is looked up again after this time, then after as long as it has been unknown."""
 RETRY_DELAY_MAX_S = 60.0
-LOOKUPS_MAX = 4
-"""A record can need the schemas and the subjects of its value and of its key."""
+LOOKUPS_MAX = 5
+"""A record can need the schemas and the subjects of its value and of its key, and the rules of its value."""
+MISSING_MAX = 10_000
+"""Limits the remembered unknown ids. Each binary value that starts with a zero can have another one."""
 
 
 class _MissingSchema(NamedTuple):
     """Tracks a schema id that was not found: since when it is missing, why, and when to look it up again."""
 
     since_s: float
-    retry_at_s: float
-    """Time of the next lookup."""
+    looked_up_s: float
     reason: str
+
+    @property
+    def retry_at_s(self) -> float:
+        """Time of the next lookup."""
+        return self.looked_up_s + min(max(self.looked_up_s - self.since_s, RETRY_DELAY_S), RETRY_DELAY_MAX_S)
 
 
 class SchemaResolver:
@@ -60,11 +73,11 @@ class SchemaResolver:
         process.look_up_schema = self._resolve_for_view
         self._settings = settings
         self._lock = SingleFlightLock(schema_registry.RegistryUnavailableError)
-        self._missing: dict[avro.Identifier, _MissingSchema] = {}
+        self._missing: dict[SchemaKey, _MissingSchema] = {}
         self._plain_topics: set[str] = set()
         """The topics of JSON classes for which the registry has no schema."""
         self._version_prefixes: dict[tuple[type[Event], str], avro.SchemaIdPrefix] = {}
-        self._resolved: set[avro.Identifier] = set()
+        self._resolved: set[SchemaKey] = set()
         self._announced = None if process.bus is None else announcements.AnnouncedSchemas(process.bus, process.clock)
         self._client: RegistryClient | None = None
         if settings.urls:
@@ -72,6 +85,7 @@ class SchemaResolver:
             from sixfold.schema_registry.client import RegistryClient
 
             self._client = RegistryClient(settings, data_dir=process.data_dir, clock=process.clock)
+            process.registry.checked_rules = set()
 
     async def close(self) -> None:
         if self._client is not None:
@@ -79,49 +93,78 @@ class SchemaResolver:
         if self._announced is not None:
             await self._announced.close()
 
-    async def resolve(self, unknown: UnknownSchemaError) -> None:
-        """Looks up the schema of a record, which can then be decoded.
+    async def resolve(self, unknown: UnknownSchemaError, time_ms: int | None = None) -> None:
+        """Looks up the schema of a record with the timestamp `time_ms`, which can then be decoded.
 
         Raises SchemaUnavailableError if the schema is unknown so far, and RegistryUnavailableError if the registry does
-        not respond; both are temporary. Raises UnusableSchemaError, and DecodeError after `UNKNOWN_TIMEOUT_S`.
+        not respond; both are temporary. Raises UnusableSchemaError, and DecodeError if the record waits no longer.
         """
         try:
             if isinstance(unknown, UnknownSubjectError):
-                return await self._resolve_subject(unknown)
-            if unknown.is_protobuf:
-                return await self._resolve_protobuf(unknown.identifier)
+                await self._resolve_subject(unknown)
+            elif isinstance(unknown, UnknownRulesError):
+                await self._resolve_rules(unknown)
+            elif unknown.is_protobuf:
+                await self._resolve_protobuf(unknown)
+            else:
+                await self._resolve_avro(unknown, time_ms)
         except schema_registry.UnusableSchemaError:
             raise
-        except (schema_registry.RegistryError, BusError) as error:
+        except (schema_registry.RegistryError, BusError) as error:  # the record is not at fault
             raise schema_registry.RegistryUnavailableError(f"{unknown}; cannot look it up: {error}") from error
-        identifier = unknown.identifier
-        async with self._lock:
-            if identifier in self._resolved:
-                return None
-            now_s = self._process.clock.monotonic()
-            missing = self._missing.get(identifier)
-            if missing is None or now_s >= missing.retry_at_s:
-                schema, reason = await self._look_up(unknown)
-                if schema is not None:
-                    self._add_schema(unknown, schema)
-                    return None
-                since_s = now_s if missing is None else missing.since_s
-                retry_at_s = now_s + min(max(now_s - since_s, RETRY_DELAY_S), RETRY_DELAY_MAX_S)
-                missing = self._missing[identifier] = _MissingSchema(since_s, retry_at_s, reason)
-            cause = f"unknown schema id {identifier}" if self._client is not None else str(unknown)
-            if now_s - missing.since_s >= UNKNOWN_TIMEOUT_S:
-                waited = f"{cause}. It remained unknown for {UNKNOWN_TIMEOUT_S / 60:g} minutes"
-                raise DecodeError(f"{waited}{missing.reason}")
-            raise schema_registry.SchemaUnavailableError(f"{cause}{missing.reason}", delay_s=missing.retry_at_s - now_s)
 
-    async def _resolve_protobuf(self, identifier: avro.Identifier) -> None:
+    async def _resolve_avro(self, unknown: UnknownSchemaError, time_ms: int | None) -> None:
+        key = (unknown.subject, unknown.identifier)
+        async with self._lock:
+            if key in self._resolved:
+                return
+            now_s = self._process.clock.monotonic()
+            missing = self._missing.get(key)
+            since_s = now_s if missing is None else missing.since_s
+            wait_s = self._compute_wait_s(unknown, now_s - since_s, time_ms)
+            # Only a recent lookup may end a record's wait.
+            if missing is None or now_s >= (missing.retry_at_s if wait_s > 0 else missing.looked_up_s + RETRY_DELAY_S):
+                reason = await self._look_up(unknown)
+                if reason is None:
+                    self._missing.pop(key, None)
+                    self._resolved.add(key)
+                    return
+                if missing is None and len(self._missing) >= MISSING_MAX:
+                    del self._missing[next(iter(self._missing))]
+                missing = self._missing[key] = _MissingSchema(since_s, now_s, reason)
+        cause = f"unknown schema id {unknown.identifier}" if self._client is not None else str(unknown)
+        if wait_s <= 0:
+            raise DecodeError(f"{cause}{missing.reason}")
+        delay_s = min(wait_s, missing.retry_at_s - now_s)
+        raise schema_registry.SchemaUnavailableError(f"{cause}{missing.reason}", delay_s=delay_s)
+
+    def _compute_wait_s(self, unknown: UnknownSchemaError, missing_s: float, time_ms: int | None) -> float:
+        """Returns how much longer a record waits for an id that has been missing for `missing_s`.
+
+        The wait starts at its timestamp. So the waits of many records end together, and no restart repeats them.
+        """
+        if unknown.expects_json and self._client is None:  # Sixfold announces a schema before it uses it
+            return 0.0
+        age_s = 0.0 if time_ms is None else abs(clocks.now_ms(self._process.clock) - time_ms) / 1000
+        return UNKNOWN_TIMEOUT_S - max(missing_s, age_s)
+
+    async def _resolve_rules(self, unknown: UnknownRulesError) -> None:
+        async with self._lock:
+            if self._client is not None:
+                with contextlib.suppress(schema_registry.NotRegisteredError):
+                    await self._client.check_readable(unknown.identifier, unknown.subject)
+            assert self._process.registry.checked_rules is not None
+            self._process.registry.checked_rules.add((unknown.subject, unknown.identifier))
+
+    async def _resolve_protobuf(self, unknown: UnknownSchemaError) -> None:
         """A message can be read without its schema, so its record does not wait for an id that is not registered."""
         schema = ""
+        key = (unknown.subject, unknown.identifier)
         async with self._lock:
-            if self._client is not None and identifier not in self._process.registry.protobuf_names:
+            if self._client is not None and key not in self._process.registry.protobuf_names:
                 with contextlib.suppress(schema_registry.NotRegisteredError):
-                    schema = str(await self._client.get_schema(identifier, "PROTOBUF"))
-            self._process.registry.protobuf_names.setdefault(identifier, protobuf_format.index_messages(schema))
+                    schema = str(await self._client.get_schema(unknown.identifier, "PROTOBUF", unknown.subject))
+            self._process.registry.protobuf_names.setdefault(key, protobuf_format.index_messages(schema))
 
     async def _resolve_subject(self, unknown: UnknownSubjectError) -> None:
         """Without a registry, a subject of keys exists if Sixfold has announced the schema of the record's key."""
@@ -142,42 +185,49 @@ class SchemaResolver:
     async def _resolve_for_view(self, topic: str, unknown: UnknownSchemaError) -> None:
         """As `resolve`. Sixfold announces no schemas of its own types, so their views do not wait for one."""
         classes = self._process.registry.list_topic_classes(topic)
-        if not classes or own_events.list_topics(classes):
+        if not isinstance(unknown, UnknownRulesError) and (not classes or own_events.list_topics(classes)):
             raise unknown
         await self.resolve(unknown)
 
-    async def _look_up(self, unknown: UnknownSchemaError) -> tuple[avro.Schema | None, str]:
-        """Looks for a record's unknown schema, first in the schema registry and then on the bus.
+    async def _look_up(self, unknown: UnknownSchemaError) -> str | None:
+        """Looks for a record's unknown schema, first in the schema registry and then on the bus, and adds it.
 
-        Returns the schema (None if it is not found), and a text that says why a lookup failed.
+        Returns None if it was found, and else a text with their answers. Raises an error if one of them gives none.
         """
         reason = ""
+        failure = None
         if self._client is not None:
             try:
-                return await self._client.get_schema(unknown.identifier), ""
+                schema = await self._client.get_schema(unknown.identifier, "AVRO", unknown.subject)
             except schema_registry.UnusableSchemaError as error:
-                self._process.registry.schema_errors[unknown.identifier] = str(error)
+                self._process.registry.schema_errors[unknown.subject, unknown.identifier] = str(error)
                 raise
-            except schema_registry.RegistryError as error:
-                if error.status in (401, 403):
-                    raise schema_registry.RegistryUnavailableError(str(error)) from error  # the record is not at fault
+            except schema_registry.NotRegisteredError as error:
                 reason = f"; the schema registry says: {error}"
-        if self._announced is not None:
-            try:
-                return await self._announced.find(unknown.identifier), reason
-            except BusError as error:
-                reason += f"; cannot read the announced schemas: {error}"
-        return None, reason
-
-    def _add_schema(self, unknown: UnknownSchemaError, schema: avro.Schema) -> None:
+            except schema_registry.RegistryError as error:  # such as the page of a proxy during an outage
+                failure = error
+            else:
+                self._add_schema(unknown.identifier, schema, unknown.subject)
+                return None
         try:
-            self._process.registry.add_schema(unknown.identifier, schema)
+            if self._announced is not None and (schema := await self._announced.find(unknown.identifier)) is not None:
+                self._add_schema(unknown.identifier, schema, None)
+                return None
+        except BusUnavailableError:
+            raise
+        except BusError as error:
+            reason += f"; cannot read the announced schemas: {error}"
+        if failure is not None:
+            raise failure
+        return reason
+
+    def _add_schema(self, identifier: avro.Identifier, schema: avro.Schema, subject: str | None) -> None:
+        try:
+            self._process.registry.add_schema(identifier, schema, subject)
         except SchemaConflictError as error:
             raise schema_registry.UnusableSchemaError(str(error)) from error
-        self._missing.pop(unknown.identifier, None)
-        self._resolved.add(unknown.identifier)
 
-    async def decode_with_lookup(self, decode: Callable[[], T]) -> T:
+    async def decode_with_lookup(self, decode: Callable[[], T], time_ms: int | None = None) -> T:
         """Calls `decode` and returns its result. Raises the errors of `decode` and of fetching a schema.
 
         If `decode` raises UnknownSchemaError, fetches the missing schema and calls `decode` again.
@@ -186,7 +236,7 @@ class SchemaResolver:
             try:
                 return decode()
             except UnknownSchemaError as unknown:
-                await self.resolve(unknown)
+                await self.resolve(unknown, time_ms)
         return decode()
 
     async def register(self, classes: Iterable[type[Event]]) -> None:
@@ -266,8 +316,19 @@ class SchemaResolver:
         name = f"{avro.get_namespace(cls)}.{cls.__name__}" if message is None else message.name
         schema = {"type": "record", "name": name}  # only the name is needed, and Avro may have no type for a field
         subject = format_subject_name(self._settings.subjects, cls.__event__.topic, schema)
-        schema_prefix = self._build_prefix(await self._register_once(cls, subject, schema))
-        return schema_prefix if message is None else message.add_message_index(schema_prefix)
+        registered = await self._register_once(cls, subject, schema)
+        if message is None:
+            return self._build_prefix(registered)
+        assert self._client is not None
+        text = await self._client.get_schema(registered.id, "PROTOBUF", subject)
+        names = protobuf_format.index_messages(str(text))  # its order can differ from that of the local file
+        position = next((position for position in names if names[position] == name), None)
+        if position is None:
+            raise schema_registry.IncompatibleError(
+                f"cannot write {cls.__name__}: expected the message {name} in version {registered.version} of {subject}, "
+                f"found {', '.join(dict.fromkeys(names.values())) or 'none'}; register its .proto file there"
+            )
+        return protobuf_format.add_message_index(self._build_prefix(registered), position)
 
     async def _register_avro(self, client: RegistryClient, cls: type[Event]) -> avro.SchemaIdPrefix:
         topic = cls.__event__.topic
@@ -280,7 +341,7 @@ class SchemaResolver:
             registered = await self._register_once(
                 cls, format_subject_name(self._settings.subjects, topic, schema), schema
             )
-            registry.add_schema(registered.id, schema)
+            registry.add_schema(registered.id, schema, f"{topic}-value")
             schema_prefix = self._build_prefix(registered)
         else:
             schema_prefix = topic_schemas.build_prefix(foreign.id, foreign.schema)
@@ -316,6 +377,12 @@ class SchemaResolver:
         return None
 
     async def _register_once(self, cls: type[Event], subject: str, schema: avro.Schema) -> RegisteredSchema:
+        assert self._client is not None
+        registered = await self._find_or_register(cls, subject, schema)
+        await self._client.check_writable(registered.id, subject)  # a new version inherits rules
+        return registered
+
+    async def _find_or_register(self, cls: type[Event], subject: str, schema: avro.Schema) -> RegisteredSchema:
         assert self._client is not None
         if (kind := _FOREIGN.get(cls.__event__.format)) is not None:
             try:
@@ -368,12 +435,15 @@ def _filter_checked_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
     return [cls for cls in dict.fromkeys(classes) if cls.__event__.format != "avro" or filter_user_types([cls])]
 
 
-async def decode_with_lookup(process: Process, decode: Callable[[], T]) -> T:
-    """Calls `decode` and returns its result. If it raises UnknownSchemaError, fetches the schema and calls it again."""
+async def decode_with_lookup(process: Process, decode: Callable[[], T], time_ms: int | None = None) -> T:
+    """Calls `decode` and returns its result. If it raises UnknownSchemaError, fetches the schema and calls it again.
+
+    `time_ms` is the timestamp of the record, from which the wait for a missing schema counts.
+    """
     try:
         return decode()
     except UnknownSchemaError:
-        return await (await process.resources.get(open_schemas)).decode_with_lookup(decode)
+        return await (await process.resources.get(open_schemas)).decode_with_lookup(decode, time_ms)
 
 
 async def get_schema_prefix(process: Process, cls: type[Event]) -> avro.SchemaIdPrefix | None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 async def _fetch_latest(client: RegistryClient, subject: str) -> SubjectVersion | None:
     try:
-        return await client.version(subject)
+        latest = await client.version(subject)
     except NotRegisteredError:
         return None
     except RegistryError as error:
@@ -29,6 +29,8 @@ async def _fetch_latest(client: RegistryClient, subject: str) -> SubjectVersion 
             raise
         _warn_unchecked(subject, error)
         return None
+    await client.check_writable(latest.id, subject)
+    return latest
 
 
 def _warn_unchecked(subject: str, error: Exception) -> None:

@@ -235,3 +235,41 @@ def test_frozen_schemas_next_to_the_code_are_found(file: str, directory: str, tm
         [sys.executable, "-c", FROZEN.format(module=module)], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert completed.stdout == "Car(plate='a', doors=None)\n", completed.stderr
+
+
+def build_stray_records(topic: str, time_ms: int) -> list[NewRecord]:
+    """Binary values that look as if each had another schema id."""
+    return [NewRecord(topic, bytes([0, 0, 0, 0, number]) + b"abc", b"a", (), 0, time_ms) for number in (7, 8, 9)]
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": Batch(size=1, window_s=0)}], ids=str)
+@pytest.mark.parametrize(("age_s", "wait_s"), [(0, 3600), (3000, 600), (7200, 0)])
+async def test_the_waits_for_unknown_schemas_end_together_an_hour_after_the_records_arrived(
+    options: dict[str, Any], age_s: int, wait_s: int
+) -> None:
+    """So a worker that starts later waits only for the rest of the hour."""
+
+    @function(on=Car, name="wash", **options)
+    async def wash(cars: Any) -> None: ...
+
+    async with Harness(wash) as harness:
+        started_s = harness.clock.monotonic()
+        await deliver(harness, *build_stray_records("announced.car", clocks.now_ms(harness.clock) - age_s * 1000))
+        assert harness.clock.monotonic() - started_s == pytest.approx(wait_s, abs=5)
+        assert len(await harness.dead_letters(wash)) == 3
+
+
+async def test_without_a_registry_a_handler_of_json_reads_announced_avro_and_waits_for_nothing_else() -> None:
+    handled: list[Any] = []
+
+    @function(on="announced.car", name="wash")
+    async def wash(car: dict[str, Any]) -> None:
+        handled.append(car)
+
+    async with Harness(wash) as harness:
+        started_s = harness.clock.monotonic()
+        await announcements.announce(harness.bus, [NewCar], harness.clock)
+        strays = build_stray_records("announced.car", clocks.now_ms(harness.clock))
+        await deliver(harness, *strays, record(NewCar(plate="a"), 0))
+        assert harness.clock.monotonic() - started_s < 1
+        assert (handled, len(await harness.dead_letters(wash))) == ([{"plate": "a", "doors": None}], 3)

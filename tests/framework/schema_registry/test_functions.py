@@ -248,6 +248,7 @@ async def test_protobuf_and_json_are_written_with_the_id_of_their_newest_schema(
     """Confluent's deserializers read it."""
     guid = uuid.UUID(int=7)
     version = {"subject": "shop-value", "version": 2, "id": 7, "guid": str(guid), "schemaType": kind}
+    version["schema"] = "package shop; message OrderCancelled {} message OrderPlaced {}" if kind == "PROTOBUF" else "{}"
     monkeypatch.setenv("SIXFOLD_REGISTRY_SUBJECTS", "topic")
     monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", identifier)
     async with serve_responses(StubResponse(200, version)) as app:

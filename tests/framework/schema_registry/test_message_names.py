@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import functools
 import json
+import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -64,6 +65,7 @@ SCHEMAS: dict[int, Any] = {
     5: [define_record(name, id="string") for name in ("Created", "Deleted", "Moved")],
     6: define_record("Deleted", id="string"),
     7: define_record("Order", status=STATUS | {"symbols": ["A", "B", "C"]}),
+    8: define_record("Order", ref={"type": "string", "logicalType": "uuid"}),
     200: {"type": "string"},
 }
 SCHEMAS[70_010] = SCHEMAS[2]
@@ -155,7 +157,22 @@ def test_only_messages_count_in_the_text_of_a_file() -> None:
         package a.b;
         message C{}"""
     names = {b"\0": "a.b.A", b"\2\0": "a.b.A", b"\4\0\0": "a.b.A.B", b"\2\2": "a.b.C"}
+    names |= {b"\1\0": "a.b.A", b"\1\1": "a.b.C"}
     assert protobuf_format.index_messages(text) == names
+
+
+@pytest.mark.parametrize("schema_id", [1, 99], ids=["registered", "not registered"])
+async def test_message_indexes_without_zigzag_are_read(schema_id: int) -> None:
+    """confluent-kafka wrote them so before 1.8.2."""
+    records = frame(schema_id, b"\1\1" + MESSAGE[1:]), frame(schema_id, b"\1\0" + MESSAGE[1:])
+    assert await read(Cancelled | Placed, *records) == [Placed(order_id="o-1"), Cancelled(order_id="o-1")]
+
+
+async def test_an_empty_text_in_a_uuid_names_the_type_that_reads_it() -> None:
+    with pytest.raises(DecodeError, match=r"ref.*expected a UUID, found empty text; declare the field as str"):
+        await read(dataclasses.make_dataclass("Order", [("ref", uuid.UUID)]), frame(8, b"\0"))
+    [order] = await read(dataclasses.make_dataclass("Order", [("ref", str)]), frame(8, b"\0"))
+    assert order.ref == ""
 
 
 async def test_tail_says_how_to_read_protobuf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
