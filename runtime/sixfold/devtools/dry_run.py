@@ -283,7 +283,8 @@ class DryRun:
         if digests and digests[0] in self._handled_digests:
             judge_repeat(record, has_same_content=digests[1] in self._handled_digests)
             return None
-        event = await resolver.decode_with_lookup(self._process, functools.partial(self._decoder.decode, record))
+        decode = functools.partial(self._decoder.decode, record)
+        event = await resolver.decode_with_lookup(self._process, decode, record.timestamp_ms)
         if isinstance(event, Skip):
             return None
         return await encryption.decrypt(self._process, self.function, event) if isinstance(event, Event) else event

@@ -71,7 +71,7 @@ def declare(cls: Any) -> Any:
 def decode(cls: Any, value: bytes, headers: Any = (), registry: TypeRegistry | None = None) -> Any:
     """Decodes a record as a worker does, after it has found no Protobuf schema with the id 7."""
     registry = registry or TypeRegistry()
-    registry.protobuf_names[7] = {}
+    registry.protobuf_names["sample-value", 7] = {}
     decoder = create_decoder(declare(cls), registry)
     return plain.get_value(decoder.decode(Record("sample", 0, 0, 0, None, value, list(headers))))
 
