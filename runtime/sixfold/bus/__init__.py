@@ -266,6 +266,14 @@ def has_changelogs(url: str) -> bool:
     return url.startswith("kafka:")
 
 
+def is_same_log(first_id: str, second_id: str) -> bool:
+    """Whether two results of `Bus.read_id` name the same log. A topic's missing id matches any id on its cluster."""
+    first_cluster, _, first_topic = first_id.rpartition(":")
+    second_cluster, _, second_topic = second_id.rpartition(":")
+    is_unknown = has_changelogs(first_id) and not (first_topic.strip("0") and second_topic.strip("0"))
+    return first_cluster == second_cluster and (is_unknown or first_topic == second_topic)
+
+
 def has_transactions(url: str) -> bool:
     """Whether an atomic commit on the bus at `url` is a transaction of one partition's producer, as on Kafka.
 

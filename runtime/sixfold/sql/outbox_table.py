@@ -79,6 +79,11 @@ def bind(bus_id: str, cursor: Cursor) -> None:
     cursor.execute(statement, {"bus_id": bus_id})
 
 
+def rebind(bus_id: str, cursor: Cursor) -> None:
+    """Replaces the id of the outbox's bus."""
+    cursor.execute(f"UPDATE {BINDING_TABLE} SET bus_id = :bus_id WHERE id = 1", {"bus_id": bus_id})
+
+
 def find_sqlite_file(cursor: Cursor) -> str:
     """Returns the absolute path of the database, without symbolic links; empty if it is in memory."""
     [(path,)] = cursor.execute("SELECT file FROM pragma_database_list WHERE name = 'main'", {}).rows

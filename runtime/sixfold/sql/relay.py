@@ -24,6 +24,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, topics
+from sixfold.bus import is_same_log
 from sixfold.concurrency.tasks import race
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files.lock import FileLock
@@ -225,8 +226,10 @@ class Relay:
             outbox_table.bind(self._bus_id, cursor)
             bus_id = outbox_table.select_bus_id(cursor)
             self._log.info("the outbox now belongs to one bus", action="outbox.bound", bus_id=bus_id)
-        if bus_id != self._bus_id:
+        if bus_id is None or not is_same_log(bus_id, self._bus_id):
             raise self._other_bus_error(bus_id)
+        if bus_id < self._bus_id:  # the topic has got its id; a missing one is zero
+            outbox_table.rebind(self._bus_id, cursor)
 
     def _other_bus_error(self, bus_id: str | None) -> errors.DeclarationError:
         advice = (

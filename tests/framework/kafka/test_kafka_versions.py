@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import json
 import os
+import subprocess
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -19,9 +20,10 @@ from aiokafka.protocol.commit import OffsetFetchRequest
 from tests.framework.kafka.conftest import working
 from tests.support import brokers, buses, naming, waiting
 from tests.support.counting_process import create_topics, pay, read_totals, run_counting
+from tests.support.payments import Payments
 from tests.support.records import create_topic, publish_numbers, read_values, values
 
-from sixfold import Context, Event, function
+from sixfold import Context, Event, TableSpec, function
 from sixfold.bus.base import Bus, NewRecord, TopicPartition, UnsupportedBrokerError
 
 pytestmark = pytest.mark.kafka
@@ -93,6 +95,39 @@ async def test_a_table_exactly_once_delivery_and_a_workflow_survive_a_kill_on_an
             assert len(await read_values(bus, "pay.paid")) == 301
             assert "step reserve" not in second.log
             assert "crashed" not in second.log
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.integrity
+@pytest.mark.timeout(600)
+async def test_an_upgrade_that_gives_topics_their_ids_stops_nothing_and_repeats_no_event(
+    java: None, tmp_path: Path
+) -> None:
+    directory = tmp_path / "kafka"
+    directory.mkdir()
+    old_protocol = "inter.broker.protocol.version=2.7"
+    with mock.patch.dict(os.environ, KAFKA_VERSION="2.8.2"), contextlib.ExitStack() as stack:
+        stack.callback(brokers.destroy, directory)
+        url = f"kafka://{await asyncio.to_thread(brokers.start_local, directory, settings=old_protocol)}"
+        applications = [Payments(url, tmp_path), Payments(url, tmp_path, tables=TableSpec("totals", shared=True))]
+
+        async def read_id() -> str:
+            async with applications[0].open_bus() as bus:
+                return await bus.read_id(applications[0].partition.topic)
+
+        for payments in applications:
+            await payments.handle([0, 1])
+        old_id = await read_id()
+        await asyncio.to_thread(subprocess.run, [brokers.LOCAL, "stop", directory], check=True)
+        properties = directory / "broker-1" / "server.properties"
+        properties.write_text(properties.read_text().replace(old_protocol, ""))
+        await asyncio.to_thread(brokers.start_local, directory)
+        for payments in applications:
+            await payments.handle([2])
+            assert payments.app.HANDLED == [0, 1, 2]
+        assert applications[1].total == 3
+        assert await read_id() != old_id
 
 
 @pytest.mark.slow

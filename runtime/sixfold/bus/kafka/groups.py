@@ -75,7 +75,7 @@ async def restore_offsets(context: ClientContext, group: str, saved: bytes) -> N
     expired = {
         TopicPartition(name, number): CommittedOffset(offset, metadata)
         for name, topic in topics.items()
-        if name in versions and versions[name].topic_id == topic.topic_id
+        if name in versions and versions[name].may_have_id(topic.topic_id)
         for number, offset, metadata in topic.commits
         if TopicPartition(name, number) not in committed
     }

@@ -23,7 +23,7 @@ from sixfold.bus.kafka import positions
 from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.bus.kafka.client import aiokafka_internals
 from sixfold.bus.kafka.client.topic_versions import TopicVersion
-from sixfold.bus.kafka.positions import NO_EPOCH, LogVersion
+from sixfold.bus.kafka.positions import NO_EPOCH, NO_TOPIC_ID, LogVersion
 
 EPOCH_ERRORS = (74, 75)
 """FENCED_LEADER_EPOCH and UNKNOWN_LEADER_EPOCH: the broker knows a later or only an earlier epoch than the request."""
@@ -106,7 +106,9 @@ async def find_changes(
             continue
         if not log.has_same_topic(before):
             changes[partition] = LogChange(log, 0)
-        elif before.leader_epoch == NO_EPOCH:
+        elif before.leader_epoch == NO_EPOCH or (
+            log.leader_epoch == before.leader_epoch and log.topic_id != NO_TOPIC_ID
+        ):
             changes[partition] = LogChange(log, NO_END)
         elif log.leader_epoch > before.leader_epoch:
             leader = versions[partition.topic].leaders[partition.partition]

@@ -2,7 +2,8 @@
 
 An offset alone does not identify a record. A partition can lose its last records and give their offsets to others, a
 topic can be created again, and a mirror has the same records at other offsets. So each stored offset names its log:
-cluster, topic id and leader epoch. `leader_epochs.py` compares such a log with the current one.
+cluster, topic id and leader epoch. `leader_epochs.py` compares such a log with the current one. An id that is unknown
+matches any id, because the upgrade of a broker gives ids to existing topics.
 
 The metadata of a committed offset is `at:CLUSTER.TOPIC_ID.EPOCH.OFFSET.SEQUENCE.TABLE`, then a semicolon and the
 consumer's own text, if there is one. It repeats the offset, because tools move offsets and keep their metadata.
@@ -21,6 +22,7 @@ if TYPE_CHECKING:  # it imports aiokafka
     from sixfold.bus.kafka.client.topic_versions import TopicVersion
 
 NO_EPOCH = -1
+NO_TOPIC_ID = "0" * 16
 _FORMAT = re.compile(
     r"at:([0-9a-f]{8})\.([0-9a-f]{16})\.(-1|\d{1,10})\.(\d{1,19})\.(\d{1,15})\.([0-9a-f]{0,8})(?:;(.*))?", re.DOTALL
 )
@@ -36,9 +38,14 @@ class LogVersion(NamedTuple):
     leader_epoch: int
     """Kafka raises it at each election. `NO_EPOCH` if it is unknown."""
 
+    def has_same_cluster(self, other: LogVersion) -> bool:
+        """Whether both are on the same cluster, as far as its id is known."""
+        return self.cluster == other.cluster or hash_name("") in (self.cluster, other.cluster)
+
     def has_same_topic(self, other: LogVersion) -> bool:
-        """Whether both are versions of the same topic."""
-        return (self.cluster, self.topic_id) == (other.cluster, other.topic_id)
+        """Whether both are versions of the same topic, as far as its id is known."""
+        has_same_id = self.topic_id == other.topic_id or NO_TOPIC_ID in (self.topic_id, other.topic_id)
+        return has_same_id and self.has_same_cluster(other)
 
 
 class StoredPosition(NamedTuple):

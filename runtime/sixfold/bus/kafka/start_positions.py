@@ -64,7 +64,7 @@ class Evidence(NamedTuple):
 
     def is_from_deleted_topic(self, stored: StoredPosition | None) -> bool:
         """Whether `stored` belongs to an earlier topic with the same name."""
-        return stored is not None and stored.log.cluster == self.log.cluster and not stored.log.has_same_topic(self.log)
+        return stored is not None and stored.log.has_same_cluster(self.log) and not stored.log.has_same_topic(self.log)
 
 
 def _get_noted_sequence(evidence: Evidence, declared: Collection[str] | None) -> int:
@@ -85,7 +85,7 @@ def check_cluster(
     stored = [positions.decode(progress.inputs.get(evidence.partition.topic, "")) for progress in tables]
     if _get_noted_sequence(evidence, declared):
         stored.append(evidence.noted)
-    if any(position and position.log.cluster != evidence.log.cluster for position in stored):
+    if any(position and not position.log.has_same_cluster(evidence.log) for position in stored):
         raise PositionError(
             f"{group}: expected tables of this Kafka cluster, found that those of partition "
             f"{evidence.partition.partition} were written on another one. A mirror changes offsets, so it is unknown "
@@ -164,7 +164,7 @@ def select_start(group: str, evidence: Evidence, change: leader_epochs.LogChange
     if start is not None and change is not None:
         start = _cut(group, partition, start, change)
     if moved_offset is not None and (start is None or moved_offset > start.offset):
-        is_mirrored = evidence.noted is not None and evidence.noted.log.cluster != evidence.log.cluster
+        is_mirrored = evidence.noted is not None and not evidence.noted.log.has_same_cluster(evidence.log)
         log.warning(
             "another program has set the committed offset; reading continues there, so events may be repeated or skipped",
             action="offset.mirrored" if is_mirrored else "offset.moved",

@@ -22,7 +22,7 @@ import msgspec
 
 from sixfold import app_imports, encryption, errors, origin, times
 from sixfold import clock as clocks
-from sixfold.bus import offset_metadata
+from sixfold.bus import is_same_log, offset_metadata
 from sixfold.bus.base import OffsetAndMetadata, Record, TopicPartition
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
@@ -391,7 +391,7 @@ class _Session:
             self._has_other_filter = any(
                 _has_other_filter(text, self._function, head.time_ms) for text in texts.values()
             )
-        if any(live.log_ids.get(topic) != log_id for topic, log_id in head.log_ids.items()):
+        if not all(is_same_log(live.log_ids.get(topic, ""), log_id) for topic, log_id in head.log_ids.items()):
             raise errors.UsageError(
                 "the export is from another bus, or a topic or group was deleted since; use a newer one"
             )

@@ -16,7 +16,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, topics
-from sixfold.bus import has_changelogs, offset_metadata
+from sixfold.bus import has_changelogs, is_same_log, offset_metadata
 from sixfold.bus.base import Bus, OffsetAndMetadata, TopicPartition
 from sixfold.bus.partitioner import describe
 from sixfold.concurrency.waits import Wait
@@ -328,7 +328,7 @@ class _Planner:
     def _check_current(self, head: lines.Head, source: Snapshot, *, is_repeated: bool = False) -> None:
         """Raises UsageError unless the export has the current state of its function."""
         path = self._file.path
-        if any(source.log_ids.get(topic) != log_id for topic, log_id in head.log_ids.items()):
+        if not all(is_same_log(source.log_ids.get(topic, ""), log_id) for topic, log_id in head.log_ids.items()):
             raise errors.UsageError(
                 f"{path} is from another bus, or a topic or group was deleted since, so its offsets mean other events. "
                 'To take only its rows, import its lines with "table", and new offsets'

@@ -6,13 +6,16 @@ import itertools
 from typing import Any
 from unittest import mock
 
+import pytest
 from hypothesis import given, strategies
 from structlog.testing import capture_logs
 
+from sixfold import bus
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import OFFSET_METADATA_CHARS_MAX, TopicPartition
 from sixfold.bus.kafka import leader_epochs, offsets, positions, start_positions
 from sixfold.bus.kafka.admin import CommittedOffset
+from sixfold.bus.kafka.client.topic_versions import Leader, TopicVersion
 from sixfold.bus.kafka.positions import LogVersion, StoredPosition
 from sixfold.testing import ManualClock
 
@@ -55,6 +58,43 @@ def test_a_group_with_tables_handles_exactly_the_records_that_they_lack(
     assert offset_metadata.decode_attempts(start.offset, start.text) == ({offset: 2} if is_same_record else {})
     assert start.log == NEW
     assert logs or (start.offset, start.text) == (committed.offset, text)
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        LogVersion(positions.hash_name(""), "0" * 16, -1),
+        OLD._replace(topic_id="0" * 16, leader_epoch=-1),
+        OLD._replace(topic_id="0" * 16),
+    ],
+    ids=["0.1.0 on Kafka 2.7", "Kafka 2.7", "the protocol of 2.7"],
+)
+async def test_an_id_that_an_upgrade_gives_to_a_topic_is_adopted(before: LogVersion) -> None:
+    versions = {PARTITION.topic: TopicVersion(b"\xbb" * 16, 1, "cluster", {0: Leader(1, OLD.leader_epoch)})}
+    current = positions.get_log_version(versions, PARTITION)
+    assert current is not None
+    stored = StoredPosition(before._replace(cluster=current.cluster) if before.cluster == OLD.cluster else before, 2, 1)
+    evidence = start_positions.Evidence(PARTITION, current, CommittedOffset(2, stored.encode()), stored)
+    start_positions.check_cluster("count", evidence, [], None)
+    changes = await leader_epochs.find_changes(mock.Mock(), {PARTITION: stored.log}, versions)
+    with capture_logs() as logs:
+        start = start_positions.select_start("count", evidence, changes.get(PARTITION))
+    assert (start, logs) == (stored._replace(log=current), [])
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_same"),
+    [
+        ("kafka:a:0000000000000000", "kafka:a:00000000000000b0", True),
+        ("kafka:a:0000000000000000", "kafka:b:0000000000000000", False),
+        ("kafka:a:00000000000000a0", "kafka:a:00000000000000b0", False),
+        ("embedded:a:0", "embedded:a:1", False),
+        ("embedded:a", "embedded:a", True),
+        ("", "kafka:a:0000000000000000", False),
+    ],
+)
+def test_only_a_missing_topic_id_matches_another_log_id(first: str, second: str, *, is_same: bool) -> None:
+    assert bus.is_same_log(first, second) == bus.is_same_log(second, first) == is_same
 
 
 def test_the_longest_metadata_fits_the_limit_of_kafka() -> None:

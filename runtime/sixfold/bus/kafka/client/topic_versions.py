@@ -111,11 +111,15 @@ class TopicVersion(NamedTuple):
     """Id, partition count and leaders of a topic. Another id means that it was created again."""
 
     topic_id: bytes
-    """`NO_ID` from brokers older than 2.8."""
+    """`NO_ID` until the brokers and their `inter.broker.protocol.version` are at 2.8."""
     partitions: int
     cluster_id: str = ""
     leaders: Mapping[int, Leader] = MappingProxyType({})
     """By partition number. Empty from brokers older than 2.8."""
+
+    def may_have_id(self, topic_id: bytes) -> bool:
+        """Whether this is the topic `topic_id`, as far as both ids are known."""
+        return self.topic_id == topic_id or NO_ID in (self.topic_id, topic_id)
 
 
 def parse_topic_versions(metadata: Mapping[str, Any]) -> dict[str, TopicVersion]:
@@ -125,7 +129,8 @@ def parse_topic_versions(metadata: Mapping[str, Any]) -> dict[str, TopicVersion]
 
 def _parse_version(metadata: Mapping[str, Any], topic: Mapping[str, Any]) -> TopicVersion:
     partitions = topic["partitions"]
+    cluster_id = metadata.get("cluster_id") or ""
     if "topic_id" not in topic:
-        return TopicVersion(NO_ID, len(partitions))
+        return TopicVersion(NO_ID, len(partitions), cluster_id)
     leaders = {entry["partition"]: Leader(entry["leader"], entry["leader_epoch"]) for entry in partitions}
-    return TopicVersion(topic["topic_id"], len(partitions), metadata["cluster_id"] or "", leaders)
+    return TopicVersion(topic["topic_id"], len(partitions), cluster_id, leaders)

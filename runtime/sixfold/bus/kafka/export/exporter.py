@@ -37,6 +37,9 @@ STALL_TIMEOUT_S = 60.0
 """How long a page waits for a transaction or a leader. Brokers abort the transaction of a lost worker after 30 s."""
 POLL_INTERVAL_S = 0.02
 _RECORD_OVERHEAD_BYTES = 100
+_MISSING_IDS = (
+    "a backup needs the ids of topics, which this Kafka lacks; use 2.8 or later, also as inter.broker.protocol.version"
+)
 
 
 @dataclasses.dataclass
@@ -108,9 +111,7 @@ class KafkaExporter:
                 "listing topics", lambda client: aiokafka_internals.send_request(client, request)
             )
         except UnsupportedBrokerError as error:
-            raise UnsupportedBrokerError(
-                "a backup needs the ids of topics, which this Kafka lacks; use 2.8 or later"
-            ) from error
+            raise UnsupportedBrokerError(_MISSING_IDS) from error
         names = {name: bool(self._without.fullmatch(name)) for _, name, *_ in response.topics if name[:2] != "__"}
         self._left_out = sorted(name for name, is_left_out in names.items() if is_left_out)
         versions = {}
@@ -121,6 +122,8 @@ class KafkaExporter:
                 raise connection.to_bus_error(
                     self._context.bootstrap, f"describing {name}", error_codes.get_class(code)()
                 )
+            if topic_id == topic_versions.NO_ID:
+                raise UnsupportedBrokerError(_MISSING_IDS)
             versions[name] = topic_versions.TopicVersion(topic_id, len(partitions))
             self._leaders.update({TopicPartition(name, index): leader for _, index, leader, *_ in partitions})
             self._replicas[name] = len(partitions[0][4])
