@@ -28,6 +28,10 @@ class Settings:
     catch_up_s: float = 3600.0
     """After a start or a suspend, records are not deleted by age for this time, so that functions can handle them.
     For a topic with a shorter retention, it is that retention."""
+    uncommitted_bytes_max: int = 1024 * 1024 * 1024
+    """Expired records stay while a group has not committed them, and their partition is smaller than this."""
+    uncommitted_ms_max: int = 90 * 24 * 3600 * 1000
+    """They stay at most this much longer, because the group of a removed function never commits again."""
     tombstone_ms: int = 24 * 3600 * 1000
     """How long a tombstone is kept in a compacted topic; a day, as Kafka's delete.retention.ms."""
     dirty_ratio_min: float = 0.5

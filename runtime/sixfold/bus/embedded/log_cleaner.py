@@ -1,5 +1,7 @@
 """Retention and compaction of the embedded log. They run in small steps, between reads and writes.
 
+Retention by age spares the records that a group has not committed, within the limits of `Settings`.
+
 Compaction keeps the newest record of each key at its offset, and deletes tombstones after a delay. It works like
 Kafka's cleaner. First, it reads the part that is not compacted yet, to find the newest offset of each key. Then it
 rewrites the log up to the end of that part in short steps, so no commit waits long. Each step may be interrupted,
@@ -10,18 +12,21 @@ always stays, so that a reader can reach the partition's end.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
+from typing import NamedTuple
 
 import apsw
 import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold.bus.base import Cleanup, TopicSpec
+from sixfold.bus.base import TopicSpec
 from sixfold.bus.embedded import Settings, integrity
 from sixfold.bus.embedded.metadata import TopicCatalog
-from sixfold.bus.embedded.storage import BatchHead, PartitionLog, Store, get_row_id_range, to_row_id
+from sixfold.bus.embedded.storage import OFFSET_MAX, BatchHead, PartitionLog, Store, get_row_id_range, to_row_id
 from sixfold.clock_guard import TOLERANCE_MS, ClockGuard
+from sixfold_events.types.system import ScheduleFired
 
 STEP_BYTES = 512 * 1024
 """Size of one step, which takes a few milliseconds."""
@@ -180,43 +185,69 @@ BATCHES_PER_STEP = 200
 """Deleting this many batches takes a few milliseconds, for which commits may have to wait."""
 
 
-def is_retention_due(log: PartitionLog, spec: TopicSpec, store: Store, cutoff_ms: int) -> bool:
+class Retention(NamedTuple):
+    """Which records of one partition may be deleted now."""
+
+    cutoff_ms: int
+    """Records before this time have expired."""
+    bytes_max: int | None
+    uncommitted: int = OFFSET_MAX
+    """From this offset on, a group still needs the records."""
+
+
+def is_retention_due(log: PartitionLog, store: Store, retention: Retention) -> bool:
     """Whether the oldest batch of a partition exceeds the topic's retention limits and must be deleted now.
 
-    Records before the time `cutoff_ms` have expired. The batch's metadata is cached in `log`, so repeated calls do not read the file.
+    The batch's metadata is cached in `log`, so repeated calls do not read the file.
     """
-    if log.start == log.end or spec.cleanup is Cleanup.COMPACT:
+    if log.start == log.end:
         return False
     if log.head is None:
         log.head = _read_first_head(log, store)
-    return log.head is not None and _is_expired(log.head, log, spec, cutoff_ms)
+    return log.head is not None and _is_expired(log.head, log, retention, store.settings)
 
 
-def _is_expired(head: BatchHead, log: PartitionLog, spec: TopicSpec, cutoff_ms: int) -> bool:
-    if head.timestamp_max < cutoff_ms:
-        return True
+def _is_expired(head: BatchHead, log: PartitionLog, retention: Retention, settings: Settings) -> bool:
+    later_bytes = log.bytes_total - head.bytes_total
     # As Kafka: delete the oldest batch only if at least `retention_bytes` remain.
-    return spec.retention_bytes is not None and log.bytes_total - head.bytes_total >= spec.retention_bytes
+    if retention.bytes_max is not None and later_bytes >= retention.bytes_max:
+        return True
+    is_spared = head.last_offset >= retention.uncommitted and later_bytes < settings.uncommitted_bytes_max
+    return head.timestamp_max < retention.cutoff_ms - (settings.uncommitted_ms_max if is_spared else 0)
+
+
+def _read_uncommitted_offsets(store: Store, catalog: TopicCatalog) -> dict[int, int]:
+    """Returns the lowest offset that a group still needs, by partition id. A schedule needs no ticks of the past."""
+    offsets: dict[tuple[int, str], dict[int, int]] = defaultdict(dict)
+    for group, partition, offset in store.execute("SELECT grp, partition, offset FROM offsets"):
+        log = store.logs.get(partition)
+        if log is not None and log.topic != ScheduleFired.__event__.topic:
+            offsets[group, log.topic][partition] = offset
+    lowest: dict[int, int] = {}
+    for (_, topic), committed in offsets.items():
+        for partition in catalog.topics[topic].partitions:  # also those that were added since the group has run
+            lowest[partition] = min(committed.get(partition, 0), lowest.get(partition, OFFSET_MAX))
+    return lowest
 
 
 def _read_first_head(log: PartitionLog, store: Store) -> BatchHead | None:
     return next(store.iter_heads(log.id, log.start), None)
 
 
-def expire(log: PartitionLog, spec: TopicSpec, store: Store, cutoff_ms: int) -> bool:
+def expire(log: PartitionLog, store: Store, retention: Retention) -> bool:
     """Deletes the oldest batches of a partition that exceed the retention limits, at most `BATCHES_PER_STEP`.
 
     Returns whether more must be deleted. Call it inside a transaction.
     """
     start = log.start
     for count, head in enumerate(store.iter_heads(log.id, log.start)):
-        if count == BATCHES_PER_STEP or not _is_expired(head, log, spec, cutoff_ms):
+        if count == BATCHES_PER_STEP or not _is_expired(head, log, retention, store.settings):
             break
         start = head.last_offset + 1
     if start == log.start:
         return False
     store.truncate(log.id, start)
-    return is_retention_due(store.logs[log.id], spec, store, cutoff_ms)
+    return is_retention_due(store.logs[log.id], store, retention)
 
 
 def sweep(store: Store) -> bool:
@@ -281,6 +312,8 @@ class LogCleaner:
         self._suspended_s = self._measure_suspended_s()
         self._cutoffs_ms: dict[int, int] = {}
         """Results of `_compute_cutoff_ms` in the current step, by age."""
+        self._uncommitted: dict[int, int] | None = None
+        """Result of `_read_uncommitted_offsets` in the current step."""
         self._loop = loop
         self._flush_writes = flush_writes
         self._on_disk_error = on_disk_error
@@ -316,15 +349,14 @@ class LogCleaner:
             return self._compact(self._compaction)
         self._read_clocks()
         now_ms = clocks.now_ms(self._clock)
+        self._uncommitted = None
         expiring = []
         for log in self._store.logs.values():
             if not log.end:
                 continue  # most partitions of a new system
             spec = self._catalog.topics[log.topic].spec
-            if spec.has_retention and is_retention_due(
-                log, spec, self._store, self._compute_cutoff_ms(spec.retention_ms)
-            ):
-                expiring.append((log.id, spec))
+            if spec.has_retention and (retention := self._find_due_retention(log, spec)):
+                expiring.append((log.id, retention))
             elif spec.cleanup.is_compacted and self._compaction is None and self._is_compaction_due(log, now_ms):
                 self._compaction = self._start_compaction(log)
         if not (expiring or self._has_trash or self._compaction):
@@ -333,11 +365,20 @@ class LogCleaner:
         if expiring or self._has_trash:
             self._flush_writes()
             with self._store.transaction():
-                for partition, spec in expiring[:PARTITIONS_PER_STEP]:
-                    cutoff_ms = self._compute_cutoff_ms(spec.retention_ms)
-                    has_more |= expire(self._store.get_for_update(partition), spec, self._store, cutoff_ms)
+                for partition, retention in expiring[:PARTITIONS_PER_STEP]:
+                    has_more |= expire(self._store.get_for_update(partition), self._store, retention)
                 self._has_trash = self._has_trash and sweep(self._store)
         return has_more or self._has_trash or len(expiring) > PARTITIONS_PER_STEP
+
+    def _find_due_retention(self, log: PartitionLog, spec: TopicSpec) -> Retention | None:
+        """Returns what may be deleted in `log`; None if nothing. It reads the offsets only if a batch has expired."""
+        retention = Retention(self._compute_cutoff_ms(spec.retention_ms), spec.retention_bytes)
+        if not is_retention_due(log, self._store, retention):
+            return None
+        if self._uncommitted is None:
+            self._uncommitted = _read_uncommitted_offsets(self._store, self._catalog)
+        retention = retention._replace(uncommitted=self._uncommitted.get(log.id, OFFSET_MAX))
+        return retention if is_retention_due(log, self._store, retention) else None
 
     def _measure_suspended_s(self) -> float:
         return self._clock.boot_time().seconds - self._clock.monotonic()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import itertools
 import random
 import socket
 from pathlib import Path
@@ -28,6 +30,7 @@ from sixfold.bus.embedded.metadata import TopicCatalog
 from sixfold.bus.embedded.server import Server
 from sixfold.clock_guard import ClockGuard
 from sixfold.files.lock import FileLock
+from sixfold.topics import TICKS
 
 TOPIC = Subscription(frozenset({"t"}))
 PARTITIONS = {"t": [1, 2, 3, 4]}
@@ -73,6 +76,31 @@ async def test_offsets_continue_after_all_records_were_deleted(directory: Path) 
         assert await bus.offsets(PARTITION) == (5, 5)
         assert (await bus.publish([NewRecord("t", b"new")]))[0].offset == 5
         assert await bus.lag("g", ["t"]) == {PARTITION: 1}
+
+
+@pytest.mark.parametrize(
+    ("topic", "limits", "starts"),
+    [
+        ("t", {}, [1, 0]),
+        ("t", {"uncommitted_bytes_max": 1500}, [2, 2]),
+        ("t", {"uncommitted_ms_max": 1000}, [4, 4]),
+        (TICKS.name, {}, [4, 4]),
+    ],
+)
+async def test_retention_spares_what_a_group_has_not_committed_up_to_a_limit(
+    directory: Path, topic: str, limits: dict[str, Any], starts: list[int]
+) -> None:
+    """The group has no offset in the second partition. The topic `unread` shows when retention has run."""
+    async with EmbeddedBus(directory, clock=CLOCK, settings=dataclasses.replace(QUICK, **limits)) as bus:
+        ClockGuard(directory.parent, CLOCK).confirm()
+        await bus.create_topics([TopicSpec(name=name, partitions=2, retention_ms=1000) for name in (topic, "unread")])
+        async with bus.assign([TopicPartition(topic, 0)], group="g") as consumer:
+            await consumer.commit(offsets={TopicPartition(topic, 0): 1})
+        old_ms = clocks.now_ms(CLOCK) - 3600_000
+        for name, number, _ in itertools.product((topic, "unread"), range(2), range(4)):
+            await bus.publish([NewRecord(name, bytes(1000), partition=number, timestamp_ms=old_ms)])
+        await waiting.wait_until_equal(lambda: bus.offsets(TopicPartition("unread", 1)), (4, 4))
+        assert [(await bus.offsets(TopicPartition(topic, number))).start for number in range(2)] == starts
 
 
 @pytest.mark.parametrize("seed", range(2))
