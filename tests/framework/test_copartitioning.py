@@ -122,6 +122,19 @@ async def test_partitions_added_while_a_function_was_down_are_noticed(name: str)
             await harness.until_idle()
 
 
+async def test_the_error_for_a_record_from_before_added_partitions_names_them() -> None:
+    key = next(key for number in range(99) if is_moved(key := b"%d" % number))
+    async with Harness(KEYED["join"](name="seeded", on=Order), topics=topic_pair(6, 6)) as harness:
+        await harness.publish_records(create_record(Order(number=int(key)), partition=2))
+        with pytest.raises(DeclarationError, match="It fits 3 partitions, and the further ones of the 6 have no older"):
+            await harness.until_idle()
+
+
+def is_moved(key: bytes) -> bool:
+    """Whether `key` is in partition 2 of three, and no partitioner leaves it there with six."""
+    return select_partition(key, 3) == 2 and all(select(key, 6) != 2 for select in PARTITIONERS.values())
+
+
 async def test_without_keyed_state_topics_may_differ_in_size_and_grow() -> None:
     @function(on=[Order, Payment], emits=Bill, timers=True)
     async def free(event: Order | Payment, ctx: Context) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import msgspec
 import structlog
 
 from sixfold import times
+from sixfold.bus import offset_metadata
 from sixfold.bus.base import LATEST, Bus, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction
@@ -51,6 +53,15 @@ async def commit_ends(bus: Bus, group: str, patterns: Collection[str]) -> None:
         await bus.reset_offsets(group, missing)
 
 
+async def read_first_counts(bus: Bus, function: AnyFunction) -> dict[str, int]:
+    """Returns the number of partitions that each topic had when `function` first read it. Raises BusError."""
+    counts = {}
+    for partition, text in (await bus.committed_metadata(function.name)).items():
+        if count := offset_metadata.decode_time(offset_metadata.PARTITIONS_PREFIX, text):
+            counts[partition.topic] = count
+    return counts
+
+
 async def save(bus: Bus, data_dir: Path, functions: Iterable[AnyFunction], elapsed_ms: range = range(0)) -> None:
     """Stores the ends for `functions`, before a supervisor starts each in its own process. Raises BusError.
 
@@ -62,7 +73,12 @@ async def save(bus: Bus, data_dir: Path, functions: Iterable[AnyFunction], elaps
         if patterns := list_patterns(function):
             ends = await read_ends(bus, patterns)
             committed = await bus.committed(function.name)
-            searches = [_find_start(bus, tp, end, elapsed_ms) for tp, end in ends if tp not in committed]
+            first_counts = await read_first_counts(bus, function)
+            # A partition that was added since the function's first start is read from its beginning.
+            added = {tp for tp, _ in ends if tp.partition >= first_counts.get(tp.topic, math.inf)}
+            searches = [
+                _find_start(bus, tp, end, elapsed_ms) for tp, end in ends if tp not in committed and tp not in added
+            ]
             new_starts = dict(await asyncio.gather(*searches))
             if elapsed_ms and any(new_starts.values()):
                 _log_skipped(function, new_starts, elapsed_ms.start)

@@ -6,12 +6,13 @@ import asyncio
 import dataclasses
 
 import pytest
+from structlog.testing import capture_logs
 from tests.framework.sample_events import ONE, Order
 from tests.support.waiting import eventually
 
 from sixfold import Context, function
 from sixfold import clock as clocks
-from sixfold.bus.base import NewRecord
+from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.testing import LIMITS, Harness
 from sixfold.worker import runner, start_offsets
 
@@ -54,3 +55,20 @@ async def test_timestamps_show_the_events_since_the_command_unless_they_are_in_t
         await harness.bus.publish([NewRecord(topic, b"", timestamp_ms=now_ms - 1000 * age_s) for age_s in ages_s])
         await start_offsets.save(harness.bus, harness.process.data_dir, [mail], range(now_ms - 10_000, now_ms))
         assert start_offsets.load(harness.process.data_dir, mail) == (((topic, 0), start),)
+
+
+async def test_no_warning_names_added_partitions_because_they_are_read_from_their_beginning() -> None:
+    @function(on=Order, start="latest")
+    async def mail(order: Order, ctx: Context) -> None: ...
+
+    async with Harness(mail, topics=ONE) as harness:
+        await harness.publish(Order(number=0))
+        await harness.until_idle()
+        await harness.stop()
+        topic = Order.__event__.topic
+        now_ms = clocks.now_ms(harness.process.clock)
+        await harness.bus.alter_topic(TopicSpec(name=topic, partitions=2))
+        await harness.bus.publish([NewRecord(topic, b"", partition=1, timestamp_ms=now_ms - 60_000)])
+        with capture_logs() as logs:
+            await start_offsets.save(harness.bus, harness.process.data_dir, [mail], range(now_ms - 10_000, now_ms))
+        assert not logs
