@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import enum
 from typing import Annotated
 
@@ -11,7 +12,7 @@ import typer
 
 from sixfold import errors, released, times
 from sixfold.bus import reader
-from sixfold.bus.base import Bus
+from sixfold.bus.base import EARLIEST, LATEST, Bus
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, View, command, table
@@ -114,7 +115,7 @@ async def rewind_function(
         str,
         typer.Option(
             metavar="TARGET",
-            help="earliest, latest, committed, an offset, a time such as 2026-03-01T12:00Z, or 1h (ago).",
+            help="earliest, latest, committed, remaining, an offset, a time such as 2026-03-01T12:00Z, or 1h (ago).",
         ),
     ],
     topic: Annotated[str | None, typer.Option(help="Only this topic.", show_default=False)] = None,
@@ -131,9 +132,10 @@ async def rewind_function(
 ) -> Result:
     """Move a paused or stopped function to other offsets, to handle events again or to skip them.
 
-    A function that is not released needs --app.
+    A function that is not released needs --app, except for `--to remaining`.
 
     `--to committed` accepts the offsets that the function's group has now, for example after a failover to a mirror.
+    `--to remaining` accepts the loss of deleted records or offsets, and changes nothing else.
 
     Example:  sixfold rewind accept --to 2026-03-01T12:00Z --dry-run
     """
@@ -141,7 +143,7 @@ async def rewind_function(
     bus = process.require_bus()
     catalog = base.get_catalog(ctx)
     application = {} if function in catalog.functions else await released.load_functions(process, catalog, function)
-    declared = application.get(function) or await _find_function(process, catalog, function, dry_run=dry_run)
+    declared = application.get(function) or await _find_function(process, catalog, function, request, dry_run=dry_run)
     if not force:
         await _check_unforced(bus, catalog, declared, request, dry_run=dry_run)
     async with contextlib.nullcontext() if dry_run else writer.lock_function(process, function):
@@ -207,21 +209,36 @@ async def grow_function(
 
 def _parse_target(text: str) -> rewind.Target:
     match text:
-        case "earliest" | "latest" | "committed":
+        case "earliest" | "latest" | "committed" | "remaining":
             return text
     if text.isdecimal():
         return int(text)
-    return times.to_datetime(parse_time_ms(text, "--to: expected earliest, latest, committed, an offset or a time"))
+    return times.to_datetime(
+        parse_time_ms(text, "--to: expected earliest, latest, committed, remaining, an offset or a time")
+    )
 
 
-async def _find_function(process: Process, catalog: Catalog, name: str, *, dry_run: bool) -> AnyFunction:
+async def _find_function(
+    process: Process, catalog: Catalog, name: str, request: rewind.Request, *, dry_run: bool
+) -> AnyFunction:
     """Returns the declaration of the function or event source mapping `name`. Only that says which state it has."""
     mapping = None if name in catalog.functions else await _find_mapping(process, name)
     if mapping is None:
-        return catalog.function(name)
+        needs_code = name in catalog.functions or request.target != "remaining"
+        return (None if needs_code else await _find_reported(process, name)) or catalog.function(name)
     if mapping.enabled and not dry_run:
         raise errors.UsageError(f"the mapping {name} is enabled; first run {_format_update(mapping, '--no-enabled')}")
     return dead_letters.create_placeholder(name, (mapping.topic,), mapping.destination)
+
+
+async def _find_reported(process: Process, name: str) -> AnyFunction | None:
+    """Returns a placeholder with the topics and the start that the function has last reported."""
+    reports = (await functions.read_latest_reports(process, include_ended=True)).get(name)
+    if not reports or reports[-1].start == "timestamp":  # a report lacks that time
+        return None
+    entry = reports[-1]
+    placeholder = dead_letters.create_placeholder(name, tuple(entry.topics), None)
+    return dataclasses.replace(placeholder, start=LATEST if entry.start == "latest" else EARLIEST)
 
 
 async def _check_unforced(

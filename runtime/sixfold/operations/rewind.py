@@ -21,7 +21,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import offset_metadata
-from sixfold.bus.base import Bus, OffsetAndMetadata, Offsets, TopicPartition
+from sixfold.bus.base import EARLIEST, Bus, OffsetAndMetadata, Offsets, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
@@ -36,7 +36,7 @@ from sixfold.topics import TICKS, list_uses
 from sixfold.worker import changes, dead_letters, pause, topic_monitor
 from sixfold.workflows.functions import WorkflowFunction
 
-Target = Literal["earliest", "latest", "committed"] | int | datetime.datetime
+Target = Literal["earliest", "latest", "committed", "remaining"] | int | datetime.datetime
 TableChoice = Literal["empty", "keep"]
 StateKind = Literal["table", "windows", "timers", "seen ids", "event time"]
 
@@ -154,6 +154,10 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
             initial = readable.start
             if partition.topic not in (function.retry_topic, function.by_key_topic) and start.at != "earliest":
                 initial = readable.end if start.at == "latest" else await bus.offset_at(partition, start.timestamp_ms)
+            if target == "remaining" and partition not in committed:  # its tables may know the position
+                own_start = EARLIEST if partition.topic in (function.retry_topic, function.by_key_topic) else start
+                async with bus.assign([partition], group=function.name, start=own_start) as consumer:
+                    initial = max(consumer.position(partition), readable.start)
             at_time = None
             if isinstance(target, datetime.datetime):
                 at_time = await bus.offset_at(partition, round(target.timestamp() * 1000))
@@ -196,6 +200,8 @@ def build_plan(
 
     `topology` has the function's application; by default, it has no other function.
     """
+    if request.target == "remaining":
+        return _plan_remaining(function, request, offsets)
     topology = topology or Topology([function])
     others = list(topology.functions.values())
     inputs = _list_inputs(function, {partition.topic for partition in offsets})
@@ -248,6 +254,42 @@ def build_plan(
     input_offsets = {partition: offsets[partition] for partition in selected if partition.topic in inputs}
     warnings = [*plan.warnings, *_list_recreation_warnings(input_offsets)]
     return msgspec.structs.replace(plan, losses=_list_losses(function, input_offsets), warnings=warnings)
+
+
+def _plan_remaining(
+    function: AnyFunction, request: Request, offsets: Mapping[TopicPartition, PartitionOffsets]
+) -> Plan:
+    """Moves only the offsets that are missing, or whose records were deleted. All other progress and all state stay."""
+    if request.tables == "empty":
+        raise errors.UsageError("`--to remaining` keeps all state; to empty the tables, use `--to earliest`")
+    moves = []
+    warnings = []
+    for partition in _select_partitions(function, request, offsets):
+        entry = offsets[partition]
+        start, end = entry.readable
+        if entry.committed is None:
+            warnings.append(
+                f"{partition.topic}:{partition.partition} has no offset; events may be repeated or skipped."
+            )
+        elif entry.committed < start:
+            warnings.append(
+                f"Up to {start - entry.committed:,} records of {partition.topic}:{partition.partition} are lost."
+            )
+        else:
+            continue
+        moves.append(
+            Move(
+                topic=partition.topic,
+                partition=partition.partition,
+                old_offset=entry.committed,
+                new_offset=entry.initial if entry.committed is None else start,
+                start_offset=start,
+                end_offset=end,
+                keeps_finished=True,
+            )
+        )
+    command = request.format_command(function.name)
+    return Plan(function=function.name, command=command, moves=moves, state=[], repeated_outputs=[], warnings=warnings)
 
 
 def _list_recreation_warnings(inputs: Mapping[TopicPartition, PartitionOffsets]) -> list[str]:

@@ -37,16 +37,6 @@ class SkippedRecords:
             log.info("a record was left out; `sixfold status` counts them", action="skip", **self._to_labels(skip))
         self.counts[skip] += 1
 
-    def add_deleted(self, topic: str, partition: int, first: int, end: int) -> None:
-        """Reports that retention deleted the offsets from `first` to before `end`."""
-        structlog.get_logger().warning(
-            f"{end - first} records of {topic}:{partition} were deleted before {self._function} read them",
-            action="skip",
-            reason="deleted",
-            function=self._function,
-            offsets=f"{first} to {end - 1}",
-        )
-
     def report(self) -> list[CountReport]:
         """Returns the counts, to be published in the process's metrics report."""
         return [

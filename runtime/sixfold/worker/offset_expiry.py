@@ -1,11 +1,12 @@
-"""Warns if Kafka has deleted the offsets of a function that was stopped for longer than `offsets.retention.minutes`.
+"""Stops a function whose offsets Kafka has deleted, because it did not run for longer than `offsets.retention.minutes`.
 
 On the cluster, such a function looks like a new one. So a file in the data directory lists the partitions in which
-it has committed.
+it has committed, and the ids of their topics: a topic that was created again is read from its beginning.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import re
@@ -14,13 +15,17 @@ from pathlib import Path
 
 import structlog
 
-from sixfold.bus import TopicPartition, has_changelogs
+from sixfold.bus import TopicPartition, has_changelogs, is_same_log
+from sixfold.bus.base import PositionError
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold.state import journal
+from sixfold.topics import TICKS
+from sixfold.worker import lost_input
 
 _LINE = re.compile(r"^(.+):([0-9]{1,9})\n", re.MULTILINE)
+_ID_LINE = re.compile(r"^(\S+) (\S+) id\n", re.MULTILINE)
 
 
 class OffsetExpiryCheck:
@@ -45,30 +50,48 @@ class OffsetExpiryCheck:
                     file.write(_format_lines(new_partitions))
 
     async def run(self, topics: Collection[str]) -> None:
-        """Call it with the function's inputs, before a worker starts. Raises BusError."""
+        """Call it with the function's inputs, before a worker starts. Raises PositionError and BusError."""
         function = self._function
         path = self._get_path()
         if path is None:
             return
-        self._noted = _read_partitions(path)
-        expected = {partition for partition in self._noted if partition.topic in topics}
-        if not expected:
-            return
-        lost = expected.difference(await self._process.require_bus().committed(function.name))
-        if not lost:
-            return
-        structlog.get_logger().warning(
-            "the function's offsets have expired, or were deleted alone or with their topic, so it begins at its start "
-            "position again, and may repeat or skip events; correct that with `sixfold rewind`, and check "
-            "offsets.retention.minutes on the brokers",
-            action="offsets.lost",
-            function=function.name,
-            partitions=", ".join(_format_lines(lost).split()),
-            start=function.start.at,
+        bus = self._process.require_bus()
+        text = _read_text(path)
+        noted_ids = dict(_ID_LINE.findall(text))
+        log_ids = noted_ids | dict(zip(topics, await asyncio.gather(*map(bus.read_id, topics)), strict=True))
+        recreated = {topic for topic, log_id in noted_ids.items() if not is_same_log(log_id, log_ids[topic])}
+        if function.start.at == "latest":  # it would skip the first events of the new topic
+            recreated.clear()
+        self._noted = {
+            TopicPartition(topic, int(number)) for topic, number in _LINE.findall(text) if topic not in recreated
+        }
+        expected = {tp for tp in self._noted if tp.topic in topics and tp.topic != TICKS.name}
+        missing = sorted(expected.difference(await bus.committed(function.name))) if expected else []
+        counts = await bus.count_partitions(topics) if missing else {}
+        existing = [tp for tp in missing if tp.partition < counts.get(tp.topic, 0)]
+        ranges = await bus.written_offsets(existing) if existing else {}
+        if lost := [partition for partition in existing if ranges[partition].end]:
+            self._report(lost)
+        if missing or log_ids != noted_ids:
+            self._noted.difference_update(missing)
+            id_lines = "".join(f"{topic} {log_id} id\n" for topic, log_id in log_ids.items())
+            with contextlib.suppress(OSError, private_files.PrivateFileError):
+                private_files.make_directory(path.parent)
+                private_files.replace(path, (id_lines + _format_lines(self._noted)).encode())
+
+    def _report(self, lost: Iterable[TopicPartition]) -> None:
+        function = self._function
+        problem = (
+            f"expected committed offsets in {', '.join(_format_lines(lost).split())}, found none: they have expired "
+            "or were deleted, so it is unknown which events are handled. Raise offsets.retention.minutes on the brokers"
         )
-        self._noted -= lost
-        with contextlib.suppress(OSError, private_files.PrivateFileError):
-            private_files.replace(path, _format_lines(self._noted).encode())
+        if not lost_input.is_service(function):
+            consequence = "skips the events that wait" if function.start.at == "latest" else "repeats events"
+            raise PositionError(
+                f"{function.name}: {problem}. Rewind to the time at which it has stopped. Or begin at its start= "
+                f"again, which {consequence}: {lost_input.format_rewind(function)}"
+            )
+        structlog.get_logger().warning(problem, action="offsets.lost", function=function.name)
 
     def _get_path(self) -> Path | None:
         url = self._process.require_bus().url
@@ -82,10 +105,9 @@ def _format_lines(partitions: Iterable[TopicPartition]) -> str:
     return "".join(f"{topic}:{number}\n" for topic, number in sorted(partitions))
 
 
-def _read_partitions(path: Path) -> set[TopicPartition]:
-    """Ignores a missing file and damaged lines."""
+def _read_text(path: Path) -> str:
+    """Returns nothing for a missing file. The patterns ignore damaged lines."""
     try:
-        text = path.read_text(errors="replace")
+        return path.read_text(errors="replace")
     except OSError:
-        return set()
-    return {TopicPartition(topic, int(number)) for topic, number in _LINE.findall(text)}
+        return ""

@@ -26,9 +26,9 @@ from sixfold import clock as clocks
 from sixfold.bus import binding, offset_metadata
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, Record, TopicPartition
 from sixfold.declaration.functions import AnyFunction
-from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
 from sixfold.worker.dispatcher import Dispatcher
+from sixfold.worker.lost_input import DeletionCheck
 from sixfold.worker.partition import Partition, PartitionState, estimate_backlog_bytes
 from sixfold.worker.queues import QueuedRecord, WaitingKey
 from sixfold.worker.settings import WorkerSettings
@@ -279,12 +279,12 @@ def get_parking(state: PartitionState) -> Parking | None:
 class Rereader:
     """Reads the records of a worker's parked keys again. The caller must start `run` as a task."""
 
-    def __init__(self, parts: ParkingParts, bus: Bus, clock: clocks.Clock, counters: Counters) -> None:
+    def __init__(self, parts: ParkingParts, bus: Bus, clock: clocks.Clock, deletion_check: DeletionCheck) -> None:
         self.page_count = 0
         self._parts = parts
         self._bus = bus
         self._clock = clock
-        self._counters = counters
+        self._deletion_check = deletion_check
         self._consumers: dict[Partition, Consumer] = {}
 
     async def run(self, partitions: Mapping[TopicPartition, Partition]) -> None:
@@ -313,8 +313,8 @@ class Rereader:
         if consumer.position(tp) != start:
             await consumer.seek(tp, start)
         records = (await consumer.fetch(records_max=PAGE_RECORDS, wait_s=PAGE_WAIT_S)).get(tp, [])
-        for deleted in consumer.pop_deleted_ranges().values():
-            self._counters.skips.add_deleted(*tp, *deleted)
+        if partition.accepting:
+            self._deletion_check.check(consumer.pop_deleted_ranges())
         self.page_count += consumer.position(tp) > start
         if partition.accepting:
             verified = records if self._parts.function.raw_topics else binding.verify_all(records)

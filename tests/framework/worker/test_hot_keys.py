@@ -12,7 +12,9 @@ from structlog.testing import capture_logs
 
 from sixfold import Context, Event, Retry, TemporaryError, function, publisher
 from sixfold.bus import TopicPartition, TopicSpec, offset_metadata
+from sixfold.bus.base import PositionError
 from sixfold.declaration.functions import AnyFunction
+from sixfold.operations import rewind
 from sixfold.testing import LIMITS, Harness, simulation
 
 
@@ -146,7 +148,9 @@ def test_a_key_is_not_parked_across_records_that_have_overtaken_it() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_parked_records_that_retention_deletes_are_reported_and_the_others_are_handled_once(restarts: bool) -> None:
+def test_parked_records_that_retention_deletes_stop_the_function_and_after_a_rewind_the_others_are_handled_once(
+    restarts: bool,
+) -> None:
     async def scenario() -> None:
         customers = Customers("hot")
         async with customers.open_harness() as harness:
@@ -161,13 +165,22 @@ def test_parked_records_that_retention_deletes_are_reported_and_the_others_are_h
             if restarts:
                 harness.start()
             await harness.clock.sleep(10)
+            with pytest.raises(PositionError, match="rewind count --to remaining"):
+                await harness.until_idle()
+            assert max(customers.numbers.get("hot", [0])) < 1_000
+            await harness.stop()
+            (run,) = harness._runners
+            declared, run.bug = run.function, None
+            offsets = await rewind.read_offsets(harness.bus, declared, "remaining")
+            plan = rewind.build_plan(declared, rewind.Request("remaining"), offsets)
+            await rewind.apply(harness.bus, plan, harness.clock)
+            harness.start()
+            await harness.clock.sleep(10)
             await harness.until_idle()
             assert [number for number in customers.numbers.pop("hot") if number >= 1_000] == list(range(1_000, 2_000))
             assert list(customers.numbers.values()) == [[0]] * 10
 
-    with capture_logs() as logs:
-        simulation.run(scenario())
-    assert any("were deleted before count read them" in line["event"] for line in logs)
+    simulation.run(scenario())
 
 
 @pytest.mark.parametrize("ordering", ["key", "partition", "none", "time"])

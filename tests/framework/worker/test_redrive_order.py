@@ -13,13 +13,14 @@ from structlog.testing import capture_logs
 from tests.support.waiting import wait_until_equal
 
 from sixfold import Batch, Context, EffectivelyOnce, Event, PermanentError, Retry, function
-from sixfold.bus.base import BusUnavailableError, TopicPartition, TopicSpec
+from sixfold import clock as clocks
+from sixfold.bus.base import BusUnavailableError, Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.clock import SystemClock
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.testing import Harness, simulation
 from sixfold.testing.harness import LIMITS
-from sixfold.worker import redrive_order
+from sixfold.worker import dead_letters, redrive_order
 from sixfold.worker.dead_letters import DeadLetter, DeadLetters
 
 
@@ -217,8 +218,10 @@ async def test_a_letter_of_key_by_is_compared_with_the_events_of_its_new_key() -
 
 
 @pytest.mark.parametrize("retry", [Retry(), Retry(mode="topic")])
-@pytest.mark.parametrize("failure_count", [1, 2])
-def test_a_redrive_does_not_count_an_event_again_whose_id_has_expired(failure_count: int, retry: Retry) -> None:
+@pytest.mark.parametrize(("failure_count", "out_of_order"), [(1, False), (2, False), (1, True)])
+def test_a_redrive_does_not_count_an_event_again_whose_id_has_expired(
+    failure_count: int, out_of_order: bool, retry: Retry
+) -> None:
     """The event is delivered twice, and the first or both deliveries fail."""
     counted: list[int] = []
     failures = [PermanentError("down")] * failure_count
@@ -239,7 +242,9 @@ def test_a_redrive_does_not_count_an_event_again_whose_id_has_expired(failure_co
                     await asyncio.sleep(1)
                     await harness.publish(Moved(person="bob", number=0))
                 async with DeadLetters(harness.bus, count) as letters:
-                    await letters.redrive({number}, rate_per_s=1000)
+                    await letters.redrive(
+                        None if out_of_order else {number}, rate_per_s=1000, out_of_order=out_of_order
+                    )
             await asyncio.sleep(60)
             assert sum(counted) == 1
             async with DeadLetters(harness.bus, count) as letters:
@@ -247,3 +252,148 @@ def test_a_redrive_does_not_count_an_event_again_whose_id_has_expired(failure_co
             assert "has the same id" in letter.skipped
 
     simulation.run(scenario())
+
+
+class Addresses(Registry):
+    """Stores the last plain value of each key from the topics `web` and `crm`. Values in `broken` fail."""
+
+    def __init__(self, crm_partitions: int = 2, **options: Any) -> None:
+        self.broken = set()
+        self.rows: dict[str, int] = {}
+
+        async def store(address: dict[str, int], ctx: Context) -> None:
+            if address["n"] in self.broken:
+                raise PermanentError(f"broken {address['n']}")
+            self.rows[ctx.key] = address["n"]
+            if "emits" in options:
+                ctx.emit(address, key=ctx.key)
+
+        self.function = function(on=["web", "crm"], **options)(store)
+        self.harness = Harness(
+            self.function,
+            topics=[
+                TopicSpec(name="web", partitions=2),
+                TopicSpec(name="crm", partitions=crm_partitions),
+                TopicSpec(name="copies", cleanup=Cleanup.COMPACT),
+            ],
+            limits=dataclasses.replace(LIMITS, topics_s=0.02),
+            clock=SystemClock(),
+            allow_dead_letters=True,
+        )
+
+    async def send(self, topic: str, number: int | None, *, skew_s: int = 0, keys: Sequence[str] = ("ada",)) -> None:
+        value = None if number is None else b'{"n": %d}' % number
+        stamp_ms = clocks.now_ms(SystemClock()) + skew_s * 1000
+        await self.harness.bus.publish([NewRecord(topic, value, key.encode(), timestamp_ms=stamp_ms) for key in keys])
+        await self.harness.until_idle()
+
+
+def drop_positions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes workers write the dead letters of 0.1.0."""
+    to_dead_letter = dead_letters.to_dead_letter
+
+    def to_old_letter(*arguments: Any, positions: str = "", **options: Any) -> NewRecord:
+        return to_dead_letter(*arguments, **options)
+
+    monkeypatch.setattr(dead_letters, "to_dead_letter", to_old_letter)
+
+
+@pytest.mark.parametrize("has_positions", [True, False])
+async def test_a_later_event_in_an_added_partition_is_found(
+    has_positions: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_positions:
+        drop_positions(monkeypatch)
+    addresses = Addresses()
+    addresses.broken = {1}
+    keys = [f"key-{number}" for number in range(20)]
+    async with addresses.harness as harness:
+        await addresses.send("web", 1, keys=[*keys, "alone"])
+        await harness.stop()
+        for topic in ("web", "crm"):
+            await harness.bus.alter_topic(TopicSpec(name=topic, partitions=4))
+        harness.start()
+        await addresses.send("web", 2, skew_s=-120, keys=keys)
+        addresses.broken = set()
+        await addresses.redrive()
+    assert addresses.rows == {**dict.fromkeys(keys, 2), "alone": 1}
+
+
+@pytest.mark.parametrize("crm_partitions", [2, 3])
+@pytest.mark.parametrize("options", [{}, {"ordering": "key", "concurrency": 4}], ids=str)
+@pytest.mark.parametrize(
+    ("steps", "broken", "waiting"),
+    [
+        ([("web", 0), ("crm", -120)], {0}, {0}),
+        ([("web", 0), ("crm", -5 * 86400)], {0}, {0}),
+        ([("crm", 120), ("web", 0)], {1}, set()),
+        ([("web", 0), ("crm", -120), ("web", -240)], {0, 1, 2}, set()),
+    ],
+    ids=["behind", "far behind", "ahead", "all fail"],
+)
+async def test_offsets_decide_what_is_later_and_not_the_clocks_of_producers(
+    steps: list[tuple[str, int]], broken: set[int], waiting: set[int], options: dict[str, Any], crm_partitions: int
+) -> None:
+    addresses = Addresses(crm_partitions, **options)
+    addresses.broken = broken
+    async with addresses.harness:
+        for number, (topic, skew_s) in enumerate(steps):
+            await addresses.send(topic, number, skew_s=skew_s)
+        await addresses.redrive()  # they fail again, and keep their positions
+        addresses.broken = set()
+        await addresses.redrive()
+        assert addresses.rows == {"ada": len(steps) - 1}
+        if crm_partitions != 2 and len(broken) > 1:  # letters of different partitions are redriven side by side
+            waiting = broken - {max(broken)}
+        assert set(map(get_number, (await addresses.list_waiting()).values())) == waiting
+
+
+@pytest.mark.parametrize("broken", [{0}, {0, 1}], ids=str)
+async def test_a_letter_without_positions_undoes_no_event_of_a_slow_clock(
+    broken: set[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    drop_positions(monkeypatch)
+    addresses = Addresses()
+    addresses.broken = broken
+    async with addresses.harness:
+        await addresses.send("web", 0)
+        await addresses.send("crm", 1, skew_s=-120)
+        addresses.broken = set()
+        await addresses.redrive()
+    assert addresses.rows == {"ada": 1}
+
+
+@pytest.mark.parametrize("options", [{"emits": "copies"}, {"tables": "rows"}], ids=["forwarded", "a dead letter"])
+async def test_a_redrive_does_not_bring_back_a_deleted_key(options: dict[str, Any]) -> None:
+    addresses = Addresses(**options)
+    addresses.broken = {1}
+    async with addresses.harness:
+        await addresses.send("crm", 0)
+        await addresses.send("web", 1)
+        await addresses.send("crm", None, skew_s=-120)
+        first, *deletions = await addresses.list_waiting()
+        assert len(deletions) == ("tables" in options)
+        async with DeadLetters(addresses.harness.bus, addresses.function) as letters:
+            await letters.drop(deletions)  # the operator has deleted the rows
+        addresses.broken = set()
+        await addresses.redrive({first})
+        (letter,) = (await addresses.list_waiting()).values()
+    assert (addresses.rows, "later event crm:" in letter.skipped) == ({"ada": 0}, True)
+
+
+async def test_letters_of_key_by_with_one_new_key_are_handled_in_their_order() -> None:
+    broken = {0, 1}
+
+    def find_street(event: Any) -> str:
+        if event.number in broken:
+            raise ValueError(event.number)
+        return "north"
+
+    registry = Registry(key_by={Moved: find_street, Renamed: find_street}, ordering="partition")
+    _, copier = key_by.expand([registry.function])
+    async with registry.harness:
+        await registry.publish(Moved(person="a", number=0), Moved(person="a", number=1))
+        broken.clear()
+        for number in await registry.list_waiting(copier):
+            await registry.redrive({number}, target=copier)
+    assert registry.handled == [0, 1]

@@ -7,9 +7,7 @@ import contextlib
 import dataclasses
 import re
 import types
-import uuid
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any, cast
 
 import msgspec
@@ -20,30 +18,26 @@ from tests.framework.sample_events import (
     Bill,
     Order,
     billing,
-    create_record,
     filter_logs,
     orders,
-    recording_function,
     wait_until_committed,
 )
 from tests.support.timeouts import HANG_TIMEOUT_S
-from tests.support.waiting import CLOCK, deliver, eventually, wait_until_equal
+from tests.support.waiting import CLOCK, deliver, eventually
 from tests.support.wrapped import WrappedBus
 
 from sixfold import Batch, BatchContext, Breaker, Context, Event, Retry, TemporaryError, function
 from sixfold import clock as clocks
 from sixfold.bus import BusRejectedError, NewRecord, TopicSpec
-from sixfold.bus.base import Bus, TopicPartition
+from sixfold.bus.base import Bus
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation.plain_outputs import UndeclaredEmitError
-from sixfold.process import Process
 from sixfold.telemetry import metrics
 from sixfold.telemetry.metrics import INTERVAL_S
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import runner
 from sixfold.worker.runner import FunctionRunner, create_topics, run_functions
 from sixfold.worker.settings import WorkerSettings
-from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 
 
@@ -221,42 +215,6 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
         ]
         assert await harness.dead_letters(take) == []
     assert len(filter_logs(logs, "skip")) == len(skip_counts)
-
-
-class Hit(Event, topic=f"skipped-{uuid.uuid4().hex[:8]}.hits", key="number"):
-    number: int
-
-
-@pytest.mark.timeout(180)
-async def test_records_deleted_before_they_were_read_are_counted_and_logged(bus: Bus, tmp_path: Path) -> None:
-    topic = Hit.__event__.topic
-    handled = list[int]()
-    summer = recording_function(handled, on=Hit, name=f"{topic}.summer")
-
-    async def publish(*numbers: int, age_ms: int = 0) -> None:
-        stamp_ms = clocks.now_ms(CLOCK) - age_ms
-        await bus.publish([create_record(Hit(number=number), timestamp_ms=stamp_ms) for number in numbers])
-
-    async def run_until(numbers: list[int]) -> runner.FunctionRunner:
-        process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Hit]), bus=bus)
-        run = runner.FunctionRunner(summer, process)
-        task = asyncio.create_task(run.run(process.stopping))
-        await eventually(lambda: handled == numbers, f"it handled {numbers}", 60)
-        process.stopping.set()
-        await task
-        return run
-
-    await bus.create_topics([TopicSpec(name=topic, partitions=1)])
-    await publish(1, age_ms=3_600_000)
-    await run_until([1])
-    await publish(2, 3, 4, age_ms=3_600_000)
-    await bus.alter_topic(TopicSpec(name=topic, partitions=1, retention_ms=60_000))
-    await wait_until_equal(lambda: bus.offsets(TopicPartition(topic, 0)), (4, 4), 45)
-    await publish(5)
-    with capture_logs() as logs:
-        await run_until([1, 5])
-    expected_message = f"3 records of {topic}:0 were deleted before {summer.name} read them"
-    assert [line["log_level"] for line in logs if line["event"] == expected_message] == ["warning"]
 
 
 @pytest.mark.parametrize("iterations", range(1, 7))
