@@ -110,6 +110,34 @@ async def test_an_export_has_the_rows_of_its_offsets_under_traffic(
     assert report.exact == 3
 
 
+async def test_the_plan_of_an_erasure_names_what_the_key_still_has(tmp_path: Path) -> None:
+    async def erase(*lines: Any) -> str:
+        plan = await import_lines(harness.bus, track, tmp_path, lines, harness.clock)
+        return "".join(warning for warning in plan.warnings if "still have" in warning)
+
+    async with Harness(track) as harness:
+        await deliver(harness, *(Visit(user=user, at_ms=now_ms(harness.clock)) for user in ("eve", "evelyn")))
+        await harness.stop()
+        assert not await erase({"table": "profiles", "key": "eve/card", "event_key": "eve", "value": {}})
+        remains = await erase({"table": "profiles", "key": "eve", "delete": True})
+        assert set(remains.partition(": ")[2].partition(". ")[0].split(", ")) == {
+            "the row 'eve/card' in profiles",
+            "the row 'eve' in recent",
+            "a window of 'eve' in hours",
+            "the timer 'named/eve/near'",
+            "the timer 'named/eve/far'",
+        }
+        exported = await export(harness.bus, track, tmp_path)
+        own = [line for line in exported if "eve" in (line.get("timer") or line.get("key", "")).split("/")]
+        deletions = [
+            {name: line[name] for name in ("table", "key", "event_key", "timer", "partition") if name in line}
+            | {"delete": True}
+            for line in own
+            if line.get("table") != "hours"
+        ]
+        assert "still have: a window of 'eve' in hours. " in await erase(*deletions)
+
+
 async def test_a_renamed_function_continues_with_all_kinds_of_state(tmp_path: Path) -> None:
     clock = ManualClock()
     visit = Visit(user="ada", at_ms=now_ms(clock))

@@ -92,6 +92,8 @@ async def import_file(
         planner = _Planner(bus, function, file, live, clock, force=force)
         plan = await planner.plan()
         kept_warnings = erasure.list_warnings(kept_paths, (file.rows, planner.writes.rows))  # slow, so before the pause
+        if file.head is None:
+            kept_warnings += erasure.describe_remains(function, live, file.rows)
         if dry_run:
             plan.warnings.extend(kept_warnings)
             on_plan(plan)
