@@ -50,6 +50,7 @@ from sixfold.schema_registry import resolver
 from sixfold.state import declarations, rows, timers
 from sixfold.state.partitioners import Partitioners
 from sixfold.worker import pause, retry, settings
+from sixfold.worker.event_time import arrivals
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW
 from sixfold.worker.queues import to_queued
 from sixfold_events import plain
@@ -447,10 +448,12 @@ class _Session:
         await first.open(self._head.time_ms)
         await second.open(self._snapshot_ms)
         has_handled = Replayer(self._function, self._process, live).has_handled
+        arrival_rows = live.scan(PROGRESS_TABLE, number, *arrivals.KEY_RANGE)
+        arrival_reader = arrivals.ArrivalReader(arrival_rows, self._head.revision.time_ms)
         async with contextlib.aclosing(self._inputs.read(number, has_handled)) as pages:
             async for records in pages:
                 self._note_imported(records)
-                items = to_queued(first.partition, records)
+                items = to_queued(first.partition, arrival_reader.restore(records))
                 watched_outputs = await second.handle(items)  # before the other replay can fill a cache
                 self._spool.add_replayed(await first.handle(items), watched_outputs)
                 self._spool.add_causes(first.pop_causes())
