@@ -148,7 +148,7 @@ def _match_items(value: Any, data: Sequence[Any]) -> list[tuple[Any, Any]]:
     read = functools.cache(lambda cls, index: _read_values(cls, data[index]))
 
     def count_differences(item: Any, index: int) -> float:
-        values = read(type(item), index)
+        values = read(item.__class__, index)
         return math.inf if values is None else sum(getattr(item, name, None) != value for name, value in values.items())
 
     unused = list(range(len(data)))

@@ -16,7 +16,16 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from sixfold_events import avro, cloudevents, connect_json, discriminator, json_dialects, json_format, models
+from sixfold_events import (
+    avro,
+    cloudevents,
+    connect_json,
+    discriminator,
+    json_dialects,
+    json_format,
+    models,
+    unset_fields,
+)
 from sixfold_events.conversion import Converter, has_name, is_union
 from sixfold_events.errors import DecodeError, EventDataError, OtherTypeError
 from sixfold_events.event import Declaration, EventDefinitionError
@@ -135,7 +144,10 @@ class Reader:
             datum, converter = connect_json.parse(value)
             if converter is not connect_json.PLAIN:
                 return self._convert(datum, converter)
-        return self._read_json(value)
+        event = self._read_json(value)
+        if headers and self._has_models:
+            unset_fields.restore(event.value, headers)
+        return event
 
     def read_untyped(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> Any:
         """Returns the value as a filter sees it: as data, or else as text. Raises UnknownSchemaError."""

@@ -45,6 +45,7 @@ from sixfold_events import (
     json_format,
     keys,
     protobuf_format,
+    unset_fields,
 )
 from sixfold_events.avro import Schema
 from sixfold_events.errors import GLUE_PREFIXES, GLUE_REASON, DecodeError, EventDataError
@@ -253,6 +254,15 @@ class TypeRegistry:
 
         Raises UnknownSchemaError if this process does not know the schema with which the record was written.
         """
+        headers = tuple(headers)
+        event = self._decode_value(cls, value, headers, topic)
+        if headers and unset_fields.can_be_unset(cls):
+            unset_fields.restore(event, headers)
+        return event
+
+    def _decode_value(
+        self, cls: type[Event], value: bytes | None, headers: Iterable[cloudevents.Header], topic: str
+    ) -> Event:
         if value is None:
             raise DecodeError(f"{cls.__event__.type}: the record has no value (a tombstone); expected an event")
         topic = topic or cls.__event__.topic

@@ -15,7 +15,9 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from sixfold import Batch, Event, event_type, function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.devtools import invoke
+from sixfold.sql import stored_events
 from sixfold.testing import Harness
+from sixfold_events import cloudevents
 
 LONG = decimal.Decimal("1.123456789012345678")
 SOURCE = (
@@ -112,6 +114,12 @@ async def test_an_event_that_is_emitted_to_the_topic_of_its_class_keeps_its_unde
     assert await run(declare(cls, replace, emits=cls), SOURCE) == [
         DECLARED | {"name": "*", "rate": parse(repr(float(LONG)))}
     ]
+
+
+def test_an_inbox_stores_such_an_event_with_its_undeclared_fields():
+    cls = event_type(format="json")(define_user("pydantic"))
+    payload = cloudevents.Payload(cls, None, None, SOURCE, ())
+    assert stored_events.to_payload(stored_events.store(payload), cls, None) == payload
 
 
 async def test_a_list_of_models_keeps_the_fields_of_its_items():

@@ -67,7 +67,7 @@ def store(event: Any) -> StoredEvent:
         return StoredEvent(event.__event__.type, event.__event__.version, event.__event__.topic, deleted_key=event.key)
     payload = event if isinstance(event, cloudevents.Payload) else None  # JSON with undeclared fields
     if payload is not None:
-        event = json_format.codec(payload.type).decode_current(payload.value or b"")
+        event = json_format.codec(event.type).decode_current(payload.value or b"")
     cls: type[Event] = type(require_event(event))
     if encrypted := get_encrypted_fields(cls):
         raise errors.DeclarationError(
