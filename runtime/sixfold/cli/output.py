@@ -220,7 +220,8 @@ def fail(error: SixfoldError) -> NoReturn:
 
 def print_error(error: SixfoldError) -> None:
     """Prints `error` to standard error."""
-    errors.print(f"[bold red]error:[/bold red] {escape(str(error))}", highlight=False, soft_wrap=True)
+    message = "\n".join(map(escape_markup, str(error).split("\n")))
+    errors.print(f"[bold red]error:[/bold red] {message}", highlight=False, soft_wrap=True)
 
 
 def to_exit_code(error: SixfoldError) -> int:

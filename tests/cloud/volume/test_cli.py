@@ -104,11 +104,14 @@ def _many_records(sixfold: Sixfold, tmp_path: Path) -> None:
 
 def _wrong_input_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
     """Exit code 2, what was expected, and the volume is as before."""
+    (tmp_path / "binary").write_bytes(b"\x96\n\x01\n")
     for args, message in (
         ((), "use one of --data"),
         (("--data", "x", "--count", "1"), "use one of --data"),
         (("--file", "-"), "is empty"),
         (("--file", str(tmp_path / "none")), "cannot read"),
+        (("--file", str(tmp_path / "binary")), "use --binary"),
+        (("--file", str(tmp_path / "binary"), "--binary", "--skip", "9"), "skips all 2 records"),
         (("--data", "x", "--skip", "9"), "--skip 9 skips all 1 records"),
     ):
         assert message in sixfold.run_failing("volume", "append", *args, code=2)

@@ -113,6 +113,11 @@ def publish_file(sixfold: Sixfold, content: bytes, *args: str):
     return result, asyncio.run(read())
 
 
+def test_an_error_about_a_file_cannot_control_the_terminal(sixfold: Sixfold, app: list[str]) -> None:
+    text = json.dumps(json.loads(ORDER) | {"a\x1b[31m": 1})
+    assert "a\\u001b[31m" in sixfold.run_failing(*app, "publish", "order.placed", "--file", "-", code=2, text=text)
+
+
 INDENTED = '{\n  "name": "Zoë",\n\n  "n": 1.10\n}'
 
 

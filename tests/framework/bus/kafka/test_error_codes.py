@@ -24,6 +24,10 @@ def hide(error: BaseException) -> list[BaseException]:
     return [wrapper, *map(kafka.KafkaError, texts)]
 
 
+def test_a_denied_topic_names_the_acls_of_the_probes() -> None:
+    assert "--run-port" in str(convert(error_codes.get_class(29)()))
+
+
 def test_every_code_keeps_its_name_and_meaning_however_aiokafka_reports_it() -> None:
     assert sorted(error_codes.CODES) == [-1, *range(1, 134)]
     for code, meaning in error_codes.CODES.items():
