@@ -243,7 +243,6 @@ class ThreadedConsumer(_ThreadProxy):
         """The worker's event loop."""
         self.buffer = RecordBuffer(
             clock,
-            consumer.bootstrap,
             is_ready=lambda: consumer.is_ready,
             fetch=lambda wait_s: thread.call(self._fetch(wait_s)),
             seek=lambda partition, offset: thread.call(consumer.seek(partition, offset)),

@@ -152,9 +152,7 @@ def test_a_batch_is_read_in_parts_and_a_record_above_the_limit_is_a_defect(
 
 async def test_one_fetch_inflates_only_some_of_many_batches_with_large_keys() -> None:
     batches = [build_batch(offset, [(bytes(4 * MIB), b"")], "zstd") for offset in range(20)]
-    buffer = RecordBuffer(
-        clocks.SystemClock(), "", is_ready=lambda: True, fetch=mock.AsyncMock(), seek=mock.AsyncMock()
-    )
+    buffer = RecordBuffer(clocks.SystemClock(), is_ready=lambda: True, fetch=mock.AsyncMock(), seek=mock.AsyncMock())
     buffer.add([FetchedBatches(ORDERS, FetchedRecords(ORDERS, b"".join(batches), 0), buffer.assignment)])
     assert [len((await buffer.fetch(500, 0))[ORDERS]) for _ in range(5)] == [4] * 5
 

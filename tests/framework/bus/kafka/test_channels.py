@@ -174,7 +174,7 @@ async def test_the_position_stays_at_an_undecodable_record() -> None:
         return True
 
     seek = mock.AsyncMock()
-    buffer = RecordBuffer(clocks.SystemClock(), "kafka:9092", is_ready=lambda: True, fetch=fetch, seek=seek)
+    buffer = RecordBuffer(clocks.SystemClock(), is_ready=lambda: True, fetch=fetch, seek=seek)
     buffer.clear(OWNED)
     assert [record.offset for record in (await buffer.fetch(100, 1.0))[PARTITION]] == [10, 11]
     assert buffer.position(PARTITION) == 12

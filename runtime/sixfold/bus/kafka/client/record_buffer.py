@@ -31,7 +31,6 @@ class RecordBuffer:
     def __init__(
         self,
         clock: clocks.Clock,
-        bootstrap: str,
         *,
         is_ready: Callable[[], bool],
         fetch: Callable[[float], Awaitable[bool]],
@@ -44,7 +43,6 @@ class RecordBuffer:
         method `add`, and returns whether there were any. `seek` changes the offset of the next fetch.
         """
         self._clock = clock
-        self._bootstrap = bootstrap
         self._is_ready = is_ready
         self._fetch = fetch
         self._seek = seek
