@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors, row_codec
+from sixfold import errors, outcomes, row_codec
 from sixfold.bus import binding, has_changelogs, offset_metadata, reader
 from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Record, Start, TopicPartition
 from sixfold.declaration import identity, key_by, topic_patterns
@@ -26,7 +26,7 @@ from sixfold.declaration.functions import INTERNAL_TABLES, INTERNAL_TOPIC_SUFFIX
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import declarations, row_types, rows, timers, windows
-from sixfold.state.copartitioning import Copartitioning
+from sixfold.state.copartitioning import Copartitioning, CopartitioningError
 from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Declaration, Input, Selection
 from sixfold.state.overlay import TableReader
 from sixfold.state.partitioners import Partitioners
@@ -180,7 +180,7 @@ async def check_start(bus: Bus, function: AnyFunction, empty_topics: Collection[
 async def check_backlog(process: Process, function: AnyFunction, copartitioning: Copartitioning) -> None:
     """Checks the last records of each topic that a join has not read before. Raises CopartitioningError.
 
-    A misplaced record stops the function in any case. But by then, other partitions could have missed its row.
+    A misplaced record, or a topic without keys, stops the function in any case. But by then, other partitions could have missed its row.
     """
     if not function.is_join or function.start.at != "earliest":
         return
@@ -192,14 +192,19 @@ async def check_backlog(process: Process, function: AnyFunction, copartitioning:
             continue
         read_topics.add(item.topic)
         ends = await reader.end_offsets(bus, await list_partitions(bus, item.topic))
-        for record in await reader.read_last_records(
-            bus, {partition: end for partition, end in ends.items() if end}, SAMPLE_RECORDS
-        ):
-            if copartitioning.may_be_misplaced(record):
-                with contextlib.suppress(DecodeError, errors.TemporaryError):  # its attempt reports these
-                    decode_record = functools.partial(decode, binding.verify(record))
-                    look_up = functools.partial(resolver.decode_with_lookup, process, decode_record)
-                    await copartitioning.decode_and_admit(record, look_up)
+        filled = {partition: end for partition, end in ends.items() if end}
+        records = await reader.read_last_records(bus, filled, SAMPLE_RECORDS)
+        has_no_keys = len(records) >= outcomes.BAD_KEYS_MAX and all(record.key is None for record in records)
+        for record in filter(copartitioning.may_be_misplaced, records):
+            decode_record = functools.partial(decode, binding.verify(record))
+            look_up = functools.partial(resolver.decode_with_lookup, process, decode_record)
+            try:
+                await copartitioning.decode_and_admit(record, look_up)
+            except outcomes.RecordKeyError as error:
+                if has_no_keys:
+                    raise CopartitioningError(f"{function.name}: {error}") from None
+            except (DecodeError, errors.TemporaryError):
+                pass  # its attempt reports these
 
 
 async def check_key_by(process: Process, function: AnyFunction) -> set[str]:

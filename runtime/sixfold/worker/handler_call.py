@@ -214,8 +214,8 @@ def apply_worker_result(effects: Effects | BatchEffects, result: Any) -> None:
     Raises ResultError for a Struct or a model in a function that emits or replies: it was probably meant as an event.
     """
     function = effects.function
-    if type(result) in _list_output_types(function) and not effects.unawaited_calls:
-        emit_value(cast("Effects", effects), result)  # the usual result, without the checks of `apply_result`
+    if isinstance(effects, Effects) and type(result) in _list_output_types(function) and not effects.unawaited_calls:
+        emit_value(effects, result)  # the usual result, without the checks of `apply_result`
         return
     if apply_result(effects, result):
         return

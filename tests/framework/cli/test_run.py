@@ -162,7 +162,7 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
         pass
     counts = {"read": 1, "handled": 0, "dead_letters": 1, "skipped": {}, "skipped_types": {}}
     assert sixfold.json("status", "accept")["outcomes"] == counts
-    assert re.search(r"dead letters +1", sixfold.run_ok("status", "accept"))
+    assert re.search(r"dead letters\W+1", sixfold.run_ok("status", "accept"))
     assert "accept" in sixfold.run_failing("status", "acept", code=2)
     [row] = sixfold.json(*app, "dlq", "list")
     assert (row["function"], row["topic"], row["original_offset"]) == ("accept", "order.placed", position["offset"])
