@@ -229,7 +229,7 @@ async def test_other_versions_finish_parked_keys(ordering: Any, batch: bool, tmp
     async def add(call: Call, ctx: Context) -> None:
         calls.append(call)
 
-    async def add_all(events: list[Call], ctx: Context) -> None:
+    async def add_all(events: list[Call]) -> None:
         calls.extend(events)
 
     await park(tmp_path, tables={})

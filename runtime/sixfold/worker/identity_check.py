@@ -43,34 +43,34 @@ class IdentityCheck:
 
     async def check_start(self) -> None:
         """Call it before the worker joins its group."""
-        await self.check_name()
+        await self.check_name(is_member=False)
         function = self._function
         if self._is_exempt or function.name not in self._process.topology.functions:
             return
         if problem := await find_rename(self._process, function):
             raise changes.IncompatibleChangeError(f"{_get_declared_name(function)}: {problem}")
 
-    async def check_name(self) -> None:
+    async def check_name(self, *, is_member: bool = True) -> None:
         """Checks that no other application has committed offsets under the function's name."""
         function = self._function
         if self.is_settled or self._identity is None:
             return
         name = _get_declared_name(function)
-        texts = await self._process.require_bus().committed_metadata(name)
+        bus = self._process.require_bus()
+        texts = await bus.committed_metadata(name)
         if name == function.name:  # a rewind changes only the offsets of the present inputs
             sources = function.resolve_sources({partition.topic for partition in texts})
             texts = {partition: text for partition, text in texts.items() if partition.topic in sources}
         identities = sorted(set(filter(None, map(identity.decode, texts.values()))))
-        for stored in identities:
-            if not identity.is_same_function(function, self._identity, stored):
-                command = _format_rewind(self._process.topology.functions.get(name, function))
-                raise changes.IncompatibleChangeError(
-                    f"{name}: expected the offsets of {self._identity.format_application()} under this name, found those "
-                    f"of {stored.format_application()}. Two functions with one name would each get only some of the "
-                    f"events, so give this one another name=. If it is the same function, stop it everywhere, and run "
-                    f"{command}"
-                )
-        self.is_settled = bool(identities)
+        others = [stored for stored in identities if not identity.is_same_function(function, self._identity, stored)]
+        self.is_settled = bool(identities) and not others
+        if others and (await changes.read_progress(bus, name) or len(await bus.list_members(name)) > is_member):
+            raise changes.IncompatibleChangeError(
+                f"{name}: expected the offsets of {self._identity.format_application()} under this name, found those of "
+                f"{others[0].format_application()}. Two functions with one name would each get only some of the events, "
+                "so give this one another name=. If it is the same function, stop it everywhere, and run "
+                f"{_format_rewind(self._process.topology.functions.get(name, function))}"
+            )
 
     async def watch(self, clock: clocks.Clock, interval_s: float, has_all_partitions: Callable[[], bool]) -> None:
         """Finds an application that has joined the group before its first commit. Never returns."""
