@@ -15,6 +15,7 @@ from sixfold.bus import offset_metadata
 from sixfold.bus.base import Consumer, FencedError, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
+from sixfold.invocation import event_ids
 from sixfold.process import Process
 from sixfold.state import declarations
 from sixfold.worker import changes, progress, truncated_inputs
@@ -66,6 +67,7 @@ class Takeover:
         self._known_windows = {spec.name for spec in function.windows}
         """The windows that the function has, or whose removal was logged."""
         self._has_listed_tables = False
+        self._uses_event_ids = str(function.module).partition(".")[0] not in ("sixfold", "sixfold_functions")
         self.checked_pages = 0
         """Number of pages of rows that were checked. It shows the watchdog that a long check advances."""
 
@@ -239,9 +241,33 @@ class Takeover:
                 checkpoint=None if state is None else state.checkpoint,
                 writers=find_writers(function, self._process, partition.topic),
             )
+        await self._load_first_suffixed_offsets(bases)
         await self._commit_keys(bases, texts)
         await self._commit_first_offsets(bases)
         return texts
+
+    async def _load_first_suffixed_offsets(self, bases: Mapping[TopicPartition, int]) -> None:
+        """Commits those that it adopts before the first call, because a later owner would adopt others."""
+        function = self._function
+        if not self._uses_event_ids:
+            return
+        first_offsets = await event_ids.read_first_offsets(self._process.require_bus(), function.name)
+        self._process.first_suffixed_offsets[function.name] = first_offsets
+        texts = {tp: await self._consumer.metadata(tp) for tp in bases if tp in first_offsets}
+        adopted = {
+            tp: event_ids.add_part(text, tp, first_offsets)
+            for tp, text in texts.items()
+            if not event_ids.is_stored(text)
+        }
+        if adopted:
+            with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
+                await self._consumer.commit(offsets={tp: bases[tp] for tp in adopted}, metadata=adopted)
+
+    def encode_partition_parts(self, partition: TopicPartition) -> str:
+        """Returns the parts of the metadata that each offset of `partition` gets."""
+        text = self.encode_fixed_parts(partition.topic)
+        first_offsets = self._process.first_suffixed_offsets.get(self._function.name, {})
+        return event_ids.add_part(text, partition, first_offsets) if self._uses_event_ids else text
 
     def _note_filter(self, metadata: str) -> None:
         """A repair cannot replay the records that an earlier filter has left out, so it needs the time of the change."""

@@ -39,7 +39,7 @@ from sixfold.devtools.repair.replays import PartitionReplay
 from sixfold.devtools.repair.unstable_calls import UnstableCalls
 from sixfold.devtools.replayer import Replayer
 from sixfold.files import private_files
-from sixfold.invocation import dry_run_mode
+from sixfold.invocation import dry_run_mode, event_ids
 from sixfold.invocation.resources import FunctionResources
 from sixfold.operations.tables import exporting, importing, kept_exports, row_store, writer
 from sixfold.operations.tables.file_reader import FileReader
@@ -117,6 +117,7 @@ async def repair(
     """
     check_function(function, force=force)
     bus = process.require_bus()
+    process.first_suffixed_offsets[function.name] = await event_ids.read_first_offsets(bus, function.name)
     resources = await process.resources.get(FunctionResources)
     await resources.open([function], settings.DEFAULT.open_s)
     for cls in function.written_classes:  # a stored timer and a missing output need the id of their schema
