@@ -72,6 +72,16 @@ async def test_start_that_cannot_write_its_root_key_continues_sealed(tmp_path: P
         await later.close()
 
 
+@pytest.mark.parametrize("mark", ["", "\ufeff"], ids=["today", "0.1.0"])
+def test_a_passphrase_in_a_file_with_a_byte_order_mark_opens_the_key(mark: str, tmp_path: Path) -> None:
+    root_key.create(tmp_path, passphrase=mark + PASSPHRASE, cost=CHEAP)
+    file = tmp_path / "passphrase"
+    file.write_text(PASSPHRASE + "\r\n", encoding="utf-8-sig")
+    file.chmod(0o600)
+    secret = UnsealSecret(passphrase=root_key.read_passphrase(file))
+    assert root_key.decrypt_file(tmp_path, root_key.load(tmp_path), secret)
+
+
 def test_a_passphrase_opens_what_it_sealed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Given, or from a private file that the environment names; without one no other key is made."""
     monkeypatch.delenv(root_key.PASSPHRASE_FILE, raising=False)

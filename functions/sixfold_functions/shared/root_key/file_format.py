@@ -19,6 +19,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from sixfold_functions.shared.root_key import seals
+from sixfold_functions.shared.root_key.seals.passphrase import PassphraseSeal
 from sixfold_functions.shared.root_key.seals.seal import RootKeyError, Seal, UnsealSecret
 
 KEY_BYTES = 32
@@ -143,11 +144,22 @@ class RootKeyFile(NamedTuple):
 
     def decrypt(self, secret: UnsealSecret) -> KeySet:
         """Decrypts the file's secrets with the passphrase, PIN or other secret in `secret`. Raises RootKeyError."""
-        self.seal.open(secret)
         try:
-            return msgspec.json.decode(self.seal.unwrap(self.wrapped, self.aad), type=KeySet)
+            return msgspec.json.decode(self._unwrap(secret), type=KeySet)
         except msgspec.MsgspecError as error:
             raise RootKeyError(f"cannot read the key set: {error}; it was written by a newer version") from error
+
+    def _unwrap(self, secret: UnsealSecret) -> bytes:
+        self.seal.open(secret)
+        try:
+            return self.seal.unwrap(self.wrapped, self.aad)
+        except RootKeyError:
+            if not (isinstance(self.seal, PassphraseSeal) and secret.passphrase):
+                raise
+        # 0.1.0 has sealed with the byte order mark of a passphrase's file.
+        self.seal.close()
+        self.seal.open(UnsealSecret(passphrase=f"\ufeff{secret.passphrase}"))
+        return self.seal.unwrap(self.wrapped, self.aad)
 
     def __repr__(self) -> str:
         return f"RootKeyFile({self.seal!r})"

@@ -126,6 +126,10 @@ class KeySeal(Seal):
         if self._key is None:
             self._key = secret.shared_secret if len(secret.shared_secret) == KEY_BYTES else self.load_key(secret)
 
+    def close(self) -> None:
+        """Forgets the key, so that `open` can try another secret."""
+        self._key = None
+
     @abstractmethod
     def load_key(self, secret: UnsealSecret) -> bytes:
         """Returns the root key, which is read or derived with the secret in `secret`.
