@@ -19,6 +19,7 @@ from tests.support.waiting import deliver
 from sixfold import Batch, Event, Retry, Tombstone, function
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record
+from sixfold.devtools import recording
 from sixfold.process import Process
 from sixfold.schema_registry import IncompatibleError, UnusableSchemaError, resolver
 from sixfold.schema_registry.resolver import SchemaResolver
@@ -112,6 +113,18 @@ async def test_one_id_is_another_schema_in_each_context(on: Any, hint: Any) -> N
     records = [Record(topic, 0, 0, 0, None, value, ()) for topic, value in values.items()]
     payments = await read(CONTEXTS, declare(on, hint), *records * 2)
     assert [(payment.payer, payment.payee) for payment in payments] == [("ada", "shop")] * 4
+
+
+async def test_a_recording_keeps_both_schemas_of_one_id(tmp_path: Path) -> None:
+    records = [Record(topic, 0, 0, 0, None, PREFIX + b"\2a\2b", ()) for topic in ("us.pay", "eu.pay")]
+    async with open_registry(CONTEXTS) as (schemas, registry):
+        process = Process(name="test", data_dir=tmp_path, registry=registry)
+        process.resources.provide(resolver.open_schemas, schemas)
+        lines = await recording._collect_schemas(process, records)
+    replayed = TypeRegistry()
+    for line in lines:
+        replayed.add_schema(line.identifier, line.schema, line.subject)
+    assert [replayed.decode_any(PREFIX + b"\2a\2b", (), record.topic)["payer"] for record in records] == ["a", "b"]
 
 
 async def test_the_id_of_a_key_is_looked_up_with_the_subject_of_keys() -> None:

@@ -1129,22 +1129,19 @@ class _FetchResults(OrderedDict[TopicPartition, FetchResult | FetchError]):
 
     def __setitem__(self, partition: TopicPartition, result: FetchResult | FetchError) -> None:
         if isinstance(result, FetchResult):
-            source = result._partition_records
-            source._records = None  # `source` is in a reference cycle, which would keep the response in memory
-            data = self.data.pop(partition)
-            records = FetchedRecords(partition, data, source.next_fetch_offset, source._aborted_transactions)
-            result.getall = functools.partial(_take_undecoded, result, records)
+            result._partition_records._records = None  # it is in a reference cycle, which would keep the response
+            result.getall = functools.partial(_take_undecoded, result, self.data.pop(partition))
         super().__setitem__(partition, result)
 
 
-def _take_undecoded(
-    result: FetchResult, records: FetchedRecords, records_max: int | None = None
-) -> list[FetchedRecords]:
+def _take_undecoded(result: FetchResult, data: bytes, records_max: int | None = None) -> list[FetchedRecords]:
     """Returns all records of a response as one list item, and advances the position. Replaces `FetchResult.getall`."""
     del result.getall  # this reference cycle would keep the batches in memory
     partition = result._topic_partition
     if not result.check_assignment(partition):
         return []
+    source = result._partition_records
+    records = FetchedRecords(partition, data, source.next_fetch_offset, source._aborted_transactions)
     result._partition_records = None
     result._assignment.state_value(partition).consumed_to(records.end_offset)
     return [records]

@@ -72,7 +72,11 @@ class FetchedRecords:
             data = batches.popleft()
             batch = self._open(data)
             try:
-                records = () if self._is_skipped(batch) else self._inflate(batch, data)
+                records = batch
+                if self._is_skipped(batch):
+                    records = ()
+                elif data[_MAGIC_AT] < 2 or batch.compression_type:
+                    records = self._inflate(batch, data)
                 try:
                     for raw in records or ():
                         offset = raw.offset
@@ -129,8 +133,6 @@ class FetchedRecords:
         """Returns `batch` for aiokafka's parser; None if it is too large for that."""
         if data[_MAGIC_AT] < 2:
             self.inflated_bytes += _measure_legacy(data)
-            return batch
-        if not batch.compression_type:
             return batch
         content = bytearray(data[:_RECORDS_AT])
         for part in decompression.iter_parts(batch.compression_type, data[_RECORDS_AT:]):
