@@ -299,7 +299,8 @@ async def test_a_delayed_commit_does_not_store_its_note_with_a_later_offset() ->
             await wait_until_committed(harness, "take", 2)
             await harness.stop()
             async with harness.bus.assign([first], group="take") as consumer:
-                assert (await consumer.metadata(first)).startswith("app-id:")  # the last part
+                parts = (await consumer.metadata(first)).split(";")
+                assert [part.partition(":")[0] for part in parts] == ["ids-from", "app-id"]  # those of each commit
 
 
 async def test_an_event_without_a_key_for_a_compacted_topic_fails_only_its_record() -> None:
