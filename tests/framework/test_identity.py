@@ -17,7 +17,7 @@ from tests.framework.cli import commands
 from tests.support import buses, naming
 from tests.support.waiting import eventually
 
-from sixfold import user_code
+from sixfold import function, user_code
 from sixfold.bus.base import Bus, NewRecord, TopicPartition, TopicSpec
 from sixfold.declaration import code_digest
 from sixfold.errors import DeclarationError
@@ -218,6 +218,18 @@ HARMLESS = {
 async def test_what_changes_no_identity_stops_nothing(shop: Shop, old: str, new: str, file: str, calls: int) -> None:
     await shop.run(old)
     assert len(await shop.run(new, file, calls=calls)) == calls
+
+
+async def test_a_renamed_function_with_only_a_schedule_and_a_table_stops(tmp_path: Path) -> None:
+    async def run(name: str) -> None:
+        declared = function(every="* * * * *", tables="runs", name=name)(lambda tick: None)
+        async with Harness(declared, data_dir=tmp_path) as test:
+            await test.advance(120)
+            await test.until_idle()
+
+    await run("report")
+    with pytest.raises(DeclarationError, match='keep name="report"'):
+        await run("summary")
 
 
 @embedded_only

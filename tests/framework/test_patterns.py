@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import re
 from pathlib import Path
 
@@ -15,10 +16,12 @@ from sixfold.bus.base import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.testing import Harness
+from sixfold.testing.harness import LIMITS as DEFAULT_LIMITS
 from sixfold.worker import runner, topic_monitor
 from sixfold_events.type_registry import TypeRegistry
 
 pytestmark = pytest.mark.integrity
+LIMITS = dataclasses.replace(DEFAULT_LIMITS, topics_s=0.05)
 
 
 async def list_sources(bus: Bus, pattern: str) -> set[str]:
@@ -74,7 +77,7 @@ async def test_a_topic_with_such_an_ending_is_read_from_its_first_record() -> No
     async def audit(value: dict, ctx: Context) -> None:
         topics.append(ctx.record.topic)
 
-    async with Harness(audit, topics=[TopicSpec(name="pay.retry")]) as harness:
+    async with Harness(audit, limits=LIMITS, topics=[TopicSpec(name="pay.retry")]) as harness:
         for topic in ("pay.card", "pay.retry", "pay.dlq"):
             await harness.publish({}, topic=topic)
             await harness.until_idle()
@@ -106,7 +109,7 @@ def forward(
 
 async def run_cycle(*functions: AnyFunction) -> list[str]:
     """Returns the errors of the dead letters."""
-    async with Harness(*functions) as harness:
+    async with Harness(*functions, limits=LIMITS) as harness:
         await harness.publish(0, topic="logs.web")
         await harness.until_idle()
         return [letter.error_message for declared in functions for letter in await harness.dead_letters(declared)]
@@ -134,7 +137,7 @@ async def test_a_cycle_through_two_applications_ends_too(tmp_path: Path) -> None
     calls = []
     for name in ["errors", "slow"] * 4:
         async with Harness(
-            App(name, [forward(name, "logs.*", calls)]), data_dir=tmp_path, allow_dead_letters=True
+            App(name, [forward(name, "logs.*", calls)]), data_dir=tmp_path, limits=LIMITS, allow_dead_letters=True
         ) as harness:
             if not calls:
                 await harness.publish(0, topic="logs.web")

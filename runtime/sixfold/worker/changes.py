@@ -3,6 +3,7 @@
 A worker calls `check_start` and `check_key_by` before it joins its group, and `TableCheck.check` for each partition number that it gets.
 `sixfold release` calls all for the new code. They change nothing, so the previous version can still continue. Progress
 beyond an offset needs no check except for parked keys, because `worker/progress.py` converts it for each ordering.
+`identity_check.py` checks the function's name.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from sixfold.bus import binding, has_changelogs, offset_metadata, reader
 from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Record, Start, TopicPartition
 from sixfold.declaration import identity, key_by, topic_patterns
 from sixfold.declaration.event_options import KeyFunction
-from sixfold.declaration.functions import INTERNAL_TABLES, INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
+from sixfold.declaration.functions import INTERNAL_TABLES, TIMERS_TABLE, AnyFunction, is_internal_topic
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import declarations, row_types, rows, timers, windows
@@ -31,6 +32,7 @@ from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Declaration, I
 from sixfold.state.overlay import TableReader
 from sixfold.state.partitioners import Partitioners
 from sixfold.state.queries import CommittedRows
+from sixfold.worker import foreign_topics
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import DecodeError, Event, plain
 from sixfold_events.event import get_key
@@ -67,10 +69,13 @@ async def list_partitions(bus: Bus, pattern: str) -> list[TopicPartition]:
     is_pattern = topic_patterns.has_wildcard(pattern)
     specs = {} if is_pattern else await bus.topics([pattern])
     counts = await bus.count_partitions() if is_pattern else {name: spec.partitions for name, spec in specs.items()}
+    is_foreign: dict[str, bool] = {}
+    if is_pattern:
+        await foreign_topics.classify(bus, counts, [pattern], is_foreign)
     return [
         TopicPartition(topic, number)
         for topic, count in counts.items()
-        if not is_pattern or (topic_patterns.is_match(topic, pattern) and not topic.endswith(INTERNAL_TOPIC_SUFFIXES))
+        if not is_pattern or (topic_patterns.is_match(topic, pattern) and not is_internal_topic(topic, is_foreign))
         for number in range(count)
     ]
 
@@ -224,7 +229,8 @@ async def check_key_by(process: Process, function: AnyFunction) -> set[str]:
         raise IncompatibleChangeError(
             f"{target.name}: expected the state of the events that {target.name}{key_by.SUFFIX} has copied, found that "
             f"{target.by_key_topic} was created again, and that no changelog has rows. If the input still has all events, "
-            f"give the function a new name=. To continue without that state: `sixfold rewind {target.name} --to "
+            f'give the function a new name= and start="earliest". '
+            f"To continue without that state: `sixfold rewind {target.name} --to "
             "earliest --tables keep`"
         )
     for item in declarations.list_inputs(target):
@@ -596,7 +602,7 @@ class TableCheck:
             if positions := await _format_positions(self._process.require_bus(), function.name, items):
                 self._warnings.append(
                     f"{addition} applies only from {positions} on, so the state lacks the events before. If they "
-                    "matter, and the topic still has all of them, give the function a new name="
+                    'matter, and the topic still has all of them, give the function a new name= and start="earliest"'
                 )
 
     async def _find_problem(

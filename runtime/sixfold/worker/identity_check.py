@@ -22,6 +22,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.identity import Identity
 from sixfold.process import Process
 from sixfold.state import declarations
+from sixfold.topics import TICKS
 from sixfold.worker import changes
 
 GROUPS_AT_ONCE = 16
@@ -57,7 +58,11 @@ class IdentityCheck:
             return
         name = _get_declared_name(function)
         bus = self._process.require_bus()
-        texts = await bus.committed_metadata(name)
+        try:
+            texts = await bus.committed_metadata(name)
+        except BusRejectedError:  # the ACLs of a router need not cover its workflow's group
+            self.is_settled = True
+            return
         if name == function.name:  # a rewind changes only the offsets of the present inputs
             sources = function.resolve_sources({partition.topic for partition in texts})
             texts = {partition: text for partition, text in texts.items() if partition.topic in sources}
@@ -139,6 +144,8 @@ async def find_rename(process: Process, function: AnyFunction, removed: Collecti
                 return ""
     sources = {(changes.get_group(function.name, item), item.topic) for item in declarations.list_inputs(function)}
     partitions = {partition for _, topic in sources for partition in await changes.list_partitions(bus, topic)}
+    if function.tables and not sources and await bus.count_partitions([TICKS.name]):  # it has only a schedule
+        partitions.add(TopicPartition(TICKS.name, 0))
     ranges = await bus.written_offsets(sorted(partitions)) if partitions else {}
     if not any(offsets.end for offsets in ranges.values()):
         return ""
