@@ -64,20 +64,21 @@ class PositionTracker:
         self._process = process
         self._partitions = partitions
         self._counts: Mapping[str, int] = {}
-        self._committed: Mapping[TopicPartition, int] = {}
+        self.committed: Mapping[TopicPartition, int] = {}
+        """The group's offsets, from the last takeover or later."""
 
     async def run(self, counts: Mapping[str, int], bus_clock: clocks.Clock) -> None:
         """Follows the other workers until it is cancelled. `counts` has the partitions of each topic of the worker."""
         self._counts = counts
         while True:
+            await bus_clock.sleep(REFRESH_S)
             if len(self._partitions) < sum(counts.values()):
                 with contextlib.suppress(BusError):
-                    self._committed = await self._process.require_bus().committed(self._function.name)
-            await bus_clock.sleep(REFRESH_S)
+                    self.committed = await self._process.require_bus().committed(self._function.name)
 
     def encode(self, failed: Partition) -> str:
         """Returns the positions for the record that fails now in `failed`; empty if they are too many."""
-        known = {**self._committed, **{tp: _find_position(partition) for tp, partition in self._partitions.items()}}
+        known = {**self.committed, **{tp: _find_position(partition) for tp, partition in self._partitions.items()}}
         counts = {topic: count for topic, count in self._counts.items() if topic != self._function.retry_topic}
         for topic, number in known:
             if topic in counts:

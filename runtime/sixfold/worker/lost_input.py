@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 
 import structlog
 
@@ -33,9 +33,10 @@ class DeletionCheck:
         self._first_offsets: dict[TopicPartition, int] = {}
         """Where the function begins in partitions that it has not read before, and that have records."""
 
-    async def note_assigned(self, bases: Mapping[TopicPartition, int]) -> set[TopicPartition]:
+    async def note_assigned(
+        self, bases: Mapping[TopicPartition, int], committed: Container[TopicPartition]
+    ) -> set[TopicPartition]:
         """Returns the partitions that need an offset now: without one, a later deletion would leave no trace."""
-        committed = await self._bus.committed(self._function.name) if bases else {}
         unread = [partition for partition in bases if partition not in committed]
         ranges = await self._bus.written_offsets(unread) if unread else {}
         empty = {partition for partition in unread if bases[partition] >= ranges[partition].end}

@@ -304,7 +304,11 @@ async def test_a_change_waits_for_the_batch_of_its_mapping_and_delays_no_other(s
     await served.call(CREATE, FunctionName="worked", **BODY | {"Topics": ["returns"]})
     await eventually(lambda: "returns" in calls, "the other mapping runs")
     gate.set()
-    await eventually(lambda: served.bus.committed(first["UUID"]), "the batch is committed")
+
+    async def is_committed() -> bool:
+        return any((await served.bus.committed(first["UUID"])).values())
+
+    await eventually(is_committed, "the batch is committed")
     stopping.set()
     await work
     assert calls == ["orders", "returns"]

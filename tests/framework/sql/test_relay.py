@@ -89,6 +89,18 @@ async def test_another_bus_gets_no_row_until_the_statement_in_its_error_moves_th
         assert (await read_numbers(first), await read_numbers(second)) == ([], [1])
 
 
+async def test_an_outbox_adopts_the_id_that_an_upgrade_gives_to_a_topic(bank: Bank) -> None:
+    async with open_relays(bank, 1) as (harness, [relay]):
+        await harness.stop()
+        harness.process.is_test = False
+        for topic_id in ("0", "a", "0", "a"):  # brokers are upgraded one after another
+            relay._bus_id = f"kafka:cluster:{topic_id:0>16}"
+            await relay.run_once()
+        relay._bus_id = "kafka:cluster:000000000000000b"
+        with pytest.raises(errors.DeclarationError, match="belongs to the bus kafka:cluster:000000000000000a"):
+            await relay.run_once()
+
+
 async def test_an_embedded_log_keeps_its_id_and_a_copy_has_another(tmp_path: Path) -> None:
     async def read_id(directory: Path) -> str:
         async with Harness(events=[Deposited], data_dir=directory) as harness:

@@ -6,22 +6,26 @@ import asyncio
 import dataclasses
 import random
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
+from tests.support import naming
 from tests.support.waiting import wait_until_equal
 
 from sixfold import Batch, Context, EffectivelyOnce, Event, PermanentError, Retry, function
 from sixfold import clock as clocks
-from sixfold.bus.base import BusUnavailableError, Cleanup, NewRecord, TopicPartition, TopicSpec
+from sixfold.bus.base import Bus, BusUnavailableError, Cleanup, NewRecord, Placement, TopicPartition, TopicSpec
 from sixfold.clock import SystemClock
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
+from sixfold.process import Process
 from sixfold.testing import Harness, simulation
 from sixfold.testing.harness import LIMITS
-from sixfold.worker import dead_letters, redrive_order
+from sixfold.worker import dead_letters, redrive_order, runner
 from sixfold.worker.dead_letters import DeadLetter, DeadLetters
+from sixfold_events.type_registry import TypeRegistry
 
 
 class Moved(Event, type="home.moved", key="person"):
@@ -317,6 +321,53 @@ async def test_a_later_event_in_an_added_partition_is_found(
         addresses.broken = set()
         await addresses.redrive()
     assert addresses.rows == {**dict.fromkeys(keys, 2), "alone": 1}
+
+
+@pytest.mark.slow
+async def test_a_letter_has_the_positions_of_other_workers(bus: Bus, names: naming.Names, tmp_path: Path) -> None:
+    """Each key is in partition 0 of `web`. Another worker has handled its events in partition 1 of `crm`."""
+    web, crm = names("web"), names("crm")
+    rows: dict[str, int] = {}
+    broken = {1}
+
+    @function(on=[web, crm], name=names("store"))
+    async def store(address: dict[str, int], ctx: Context) -> None:
+        if address["n"] in broken:
+            raise PermanentError("broken")
+        rows[ctx.key] = address["n"]
+
+    async def handle(topic: str, number: int, keys: Sequence[bytes], skew_s: int = 0) -> None:
+        partition = TopicPartition(topic, int(topic == crm))
+        stamp_ms = clocks.now_ms(SystemClock()) + skew_s * 1000
+        await bus.publish(
+            [NewRecord(topic, b'{"n": %d}' % number, key, (), partition.partition, stamp_ms) for key in keys]
+        )
+        await run_until_committed(partition)
+
+    async def run_until_committed(partition: TopicPartition) -> None:
+        async def read_lag() -> int:
+            return (await bus.lag(store.name, [partition.topic]))[partition]
+
+        process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([]), bus=bus)
+        settings = dataclasses.replace(LIMITS, placement=Placement(partitions=frozenset({partition.partition})))
+        task = asyncio.create_task(
+            runner.run_functions(process, [store], stopping=process.stopping, settings=settings, tunes_gc=False)
+        )
+        try:
+            await wait_until_equal(read_lag, 0)
+        finally:
+            process.stopping.set()
+            await task
+
+    await bus.create_topics([TopicSpec(name=web, partitions=1), TopicSpec(name=crm, partitions=2)])
+    await handle(crm, 0, [b"ada", b"bob"], skew_s=120)
+    await handle(web, 1, [b"ada", b"bob"])
+    await handle(crm, 2, [b"bob"], skew_s=-120)
+    broken.clear()
+    async with DeadLetters(bus, store) as letters:
+        await letters.redrive(None)
+    await run_until_committed(TopicPartition(store.retry_topic, 0))
+    assert rows == {"ada": 1, "bob": 2}
 
 
 @pytest.mark.parametrize("crm_partitions", [2, 3])

@@ -256,6 +256,6 @@ async def test_a_step_on_kafka_leaves_its_offset_out_and_the_offset_then_names_i
             row = await bus.read_row(count.name, store.TABLE, partition.partition, changelog.PROGRESS_KEY)
             return position is not None and position.sequence == changelog.decode_progress(row).sequence
 
-        (partition,) = await bus.committed(count.name)
+        (partition,) = [partition for partition, offset in (await bus.committed(count.name)).items() if offset]
         await waiting.eventually(is_named, "the offset names the last commit")
         is_checked.set()
