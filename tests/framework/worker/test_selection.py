@@ -121,9 +121,13 @@ async def test_a_record_older_than_age_max_s_is_dead_lettered() -> None:
     assert handled == [1] * 4 + [2], "at 0, 10, 30 and 60 seconds; at 90 it would be too old"
 
 
-@pytest.mark.parametrize(("down_s", "dead_letter_count"), [(120, 0), (3600, 2)])
-async def test_a_test_call_of_an_open_breaker_is_one_attempt(down_s: int, dead_letter_count: int) -> None:
-    @function(on=Order, retry=Retry(jitter=0, breaker=Breaker()))
+@pytest.mark.parametrize(
+    ("down_s", "options", "dead_letter_count"), [(120, {}, 0), (3600, {}, 1), (3600, {"attempts_max": 10}, 2)]
+)
+async def test_a_test_call_of_an_open_breaker_is_one_attempt(
+    down_s: int, options: dict[str, Any], dead_letter_count: int
+) -> None:
+    @function(on=Order, retry=Retry(jitter=0, breaker=Breaker(), **options))
     async def take(order: Order, ctx: Context) -> None:
         if ctx.clock.monotonic() < down_s:
             raise ConnectionError("the bank does not answer")
