@@ -25,6 +25,7 @@ from sixfold.process import Process
 from sixfold.testing import Harness, harness
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.types.system import ScheduleFired
 
 pytestmark = pytest.mark.integrity
 embedded_only = pytest.mark.parametrize("bus_location", ["embedded"], indirect=True)
@@ -224,7 +225,7 @@ async def test_a_renamed_function_with_only_a_schedule_and_a_table_stops(tmp_pat
     async def run(name: str) -> None:
         declared = function(every="* * * * *", tables="runs", name=name)(lambda tick: None)
         async with Harness(declared, data_dir=tmp_path) as test:
-            await test.advance(120)
+            await test.publish(ScheduleFired(function=name, at_ms=0))
             await test.until_idle()
 
     await run("report")
