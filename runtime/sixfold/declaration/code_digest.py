@@ -128,6 +128,7 @@ def _index_definitions(source: str) -> dict[int, list[_Definition]]:
     with contextlib.suppress(SyntaxError, ValueError):  # the file has changed since its import
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, _Definition):
-                first, *_ = (*getattr(node, "decorator_list", ()), node)
-                definitions.setdefault(first.lineno, []).append(node)
+                decorators = [] if isinstance(node, ast.Lambda) else node.decorator_list
+                first_line = decorators[0].lineno if decorators else node.lineno
+                definitions.setdefault(first_line, []).append(node)
     return definitions

@@ -562,7 +562,7 @@ class TableCheck:
         bus = self._process.require_bus()
         name = self._function.name
         table_reader = CommittedRows(bus, name)
-        neighbors = set()
+        neighbors: set[str] = set()
         for number in range(await bus.count_table_partitions(name, table)):
             row = await table_reader.get_row(table, number, rows.DECLARATION_KEY)
             if row is None:
