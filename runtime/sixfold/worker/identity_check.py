@@ -144,8 +144,8 @@ async def find_rename(process: Process, function: AnyFunction, removed: Collecti
                 return ""
     sources = {(changes.get_group(function.name, item), item.topic) for item in declarations.list_inputs(function)}
     partitions = {partition for _, topic in sources for partition in await changes.list_partitions(bus, topic)}
-    if function.tables and not sources and await bus.count_partitions([TICKS.name]):  # it has only a schedule
-        partitions.add(TopicPartition(TICKS.name, 0))
+    if function.tables and not sources:  # its state comes from its schedule
+        partitions.update(await changes.list_partitions(bus, TICKS.name))
     ranges = await bus.written_offsets(sorted(partitions)) if partitions else {}
     if not any(offsets.end for offsets in ranges.values()):
         return ""
