@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from tests.support import buses, naming
 from tests.support.waiting import eventually, wait_until_equal
 
-from sixfold import Context, Event, Retry, function
+from sixfold import Context, Event, Retry, Run, function, workflow
 from sixfold.bus.base import Bus, Cleanup, NewRecord, Offsets, PositionError, TopicPartition, TopicSpec
 from sixfold.catalog import load_catalog
 from sixfold.declaration import key_by
@@ -25,6 +25,8 @@ from sixfold.process import Process
 from sixfold.testing import LIMITS
 from sixfold.topics import TICKS
 from sixfold.worker import lost_input, runner
+from sixfold.workflows.functions import build_functions
+from sixfold.workflows.inbox import STATUS_SUFFIX
 from sixfold_events.type_registry import TypeRegistry
 
 
@@ -166,6 +168,45 @@ async def test_a_function_stops_at_deleted_copies_of_key_by(
     await shop.publish("ada", 4)
     await shop.run_until(4)
     assert (shop.handled, shop.totals) == ([1, 3, 4], {"ada": 3})
+
+
+@pytest.mark.slow
+async def test_a_workflow_stops_at_deleted_messages_of_its_inbox(
+    bus: Bus, bus_location: buses.BusLocation, names: naming.Names
+) -> None:
+    shop = Shop(bus, names, bus_location.data_dir)
+
+    async def note(number: int) -> None:
+        shop.handled.append(number)
+
+    @workflow(on=shop.function.on[0], steps=[note], name=names("pay-out"), start="earliest")
+    async def pay_out(pay: Any, run: Run) -> None:
+        await run.step(note, pay.number)
+
+    router, owner = build_functions(pay_out)
+    shop.registry = TypeRegistry([*router.event_classes, *owner.event_classes])
+    await shop.publish("ada", 1)
+
+    async def has_ended() -> bool:
+        return any((await bus.lag(names("nobody"), [pay_out.name + STATUS_SUFFIX])).values()) and bool(shop.handled)
+
+    async with shop.run(router, owner):
+        await eventually(has_ended, "the first run has ended")
+    await shop.publish("bob", 2)
+
+    async def has_message() -> bool:
+        unrouted = await bus.lag(router.name, [shop.topic])
+        waiting = await bus.lag(owner.name, owner.topics)
+        return any(waiting.values()) and not any(unrouted.values()) and not await bus.in_transaction(owner.topics)
+
+    async with shop.run(router):
+        await eventually(has_message, "the start is in the inbox")
+    await shop.delete_all(owner.topics[0])
+    await shop.run_printed_command(await shop.run_until_stopped(owner), bus_location.url)
+    await shop.publish("eve", 3)
+    async with shop.run(router, owner):
+        await eventually(lambda: 3 in shop.handled, "a later run has a step")
+    assert set(shop.handled) == {1, 3}
 
 
 async def test_records_that_were_deleted_before_the_first_start_or_after_their_handling_stop_nothing(
