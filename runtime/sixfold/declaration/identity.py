@@ -106,16 +106,17 @@ def _quote(name: str) -> str:
 def is_same_function(function: AnyFunction, own: Identity, stored: Identity) -> bool:
     """Whether `stored`, which is of the same name as `function`, can be that of another version of it."""
     has_same_code = own.code_digest == stored.code_digest
+    is_global = "<locals>" not in getattr(get_handler(function), "__qualname__", "")
     if own.app and stored.app:
-        is_global = "<locals>" not in getattr(get_handler(function), "__qualname__", "")
         return own.app == stored.app or (is_global and has_same_code and own.file_hash == stored.file_hash)
     if own.module == stored.module or own.file_hash == stored.file_hash:
         return True
     if (module := sys.modules.get(stored.module)) and _hash_path(_get_path(stored.module)) == stored.file_hash:
-        # That module is a part of this application, so it shows whether the function has left it.
+        # That module is a part of this application, so it shows whether the function has left it. A local handler
+        # is a variant of its function, as in a test of an upgrade.
         members = (member for member in vars(module).values() if isinstance(member, Function | FunctionGroup))
         others = (other for member in members for other in _list_functions(member) if other.name == function.name)
-        return all(get_handler(other) is get_handler(function) for other in others)
+        return not is_global or all(get_handler(other) is get_handler(function) for other in others)
     return has_same_code and not _is_defined(stored.module, function.name)
 
 
