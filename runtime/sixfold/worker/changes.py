@@ -286,7 +286,9 @@ class _KeyByCheck:
 
     async def has_lost_state(self) -> bool:
         """Whether `NAME.by-key` and the changelogs were deleted. The offsets that would show it go with that topic."""
-        if not self._by_key_partitions or self._handled.keys() & self._by_key_partitions:
+        # A commit that was retried during the deletion leaves an offset of the old topic, beyond the new end.
+        has_offset = any(self._handled.get(tp, end + 1) <= end for tp, end in self._copy_ends.items())
+        if not self._by_key_partitions or has_offset:
             return False
         texts = [text for partition, text in self._metadata.items() if self._copied.get(partition)]
         noted_ids = {offset_metadata.get_part(offset_metadata.COPIED_TO_PREFIX, text) for text in texts} - {""}
