@@ -14,7 +14,7 @@ from sixfold.bus.base import Cleanup, NewRecord, TopicSpec
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
 from sixfold.gateway.function_status import summarize_reports
-from sixfold.telemetry import skipped_records
+from sixfold.telemetry.skipped_records import TYPES_MAX
 from sixfold.telemetry.outcome_counts import OutcomeCounts
 from sixfold.testing import Harness
 from sixfold.worker.dead_letters import DeadLetters
@@ -111,7 +111,7 @@ async def test_other_types_are_counted_by_a_limited_number_of_names() -> None:
         assert summarize_reports([harness.worker(job).counters.report()])[0] == "ok"
     assert counts.skipped == {"other_type": 202}
     assert counts.skipped_types["USD"] == 2
-    assert len(counts.skipped_types) == skipped_records.TYPES_MAX + 1
+    assert len(counts.skipped_types) == TYPES_MAX + 1
     *rows, total = counts.list_rows()
     assert sum(row.records for row in rows) == total.records == 202
 

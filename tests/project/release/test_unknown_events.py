@@ -20,7 +20,7 @@ from sixfold.bus.own_events import UnknownFormatError
 from sixfold.catalog import load_catalog
 from sixfold.clock import SystemClock
 from sixfold.devtools.samples import build_sample
-from sixfold.outcomes import SkipReason, skip_other_type
+from sixfold.outcomes import Skip, SkipReason
 from sixfold.schema_registry import resolver
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker.decoder import create_decoder
@@ -107,7 +107,7 @@ def test_a_process_without_the_services_skips_the_other_types_of_their_topics() 
 
     decoder = create_decoder(handle, TypeRegistry([UserChanged, Order]))
     record = to_stored(encode(create_sample(GroupChanged)))
-    assert decoder.decode(record) == skip_other_type(GroupChanged.__event__.type)
+    assert decoder.decode(record) == Skip(SkipReason.OTHER_TYPE, GroupChanged.__event__.type)
     with pytest.raises(DecodeError, match="unknown type"):  # in a user's topic, it becomes a dead letter
         decoder.decode(replace(record, topic=Order.__event__.topic))
 
