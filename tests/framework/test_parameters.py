@@ -162,3 +162,14 @@ def test_a_filter_on_a_field_that_the_annotation_lacks_is_refused(hint, pattern,
 )
 def test_a_filter_that_can_match_a_plain_record_is_accepted(hint, pattern):
     assert declare_filter(hint, pattern).filter == ({"value": pattern},)
+
+
+@pytest.mark.parametrize("hint", [Annotated[int, msgspec.Meta(gt=0)], list[Annotated[int, msgspec.Meta(gt=0)]] | None])
+def test_a_constraint_on_the_first_parameter_is_not_ignored(hint: Any) -> None:
+    async def handle(value: Any) -> None: ...
+
+    handle.__annotations__["value"] = Annotated[int, "a note"]
+    function(on="numbers")(handle)
+    handle.__annotations__["value"] = hint
+    with pytest.raises(FunctionDefinitionError, match=r"Meta\(gt=0\).*take a model"):
+        function(on="numbers")(handle)

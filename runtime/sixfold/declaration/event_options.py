@@ -106,6 +106,11 @@ def select_inputs(on: Any, annotation: Annotation, *, is_batch: bool) -> Inputs:
         return Inputs(declared, () if is_default else tuple(dict.fromkeys((*own_topics, *names))))
     if shared := set(names).intersection(own_topics):
         raise ValueError(f"on= has the topic {min(shared)} and an event class of it; remove one")
+    if annotation.constraints:
+        raise ValueError(
+            f"the annotation of the handler's first parameter has {annotation.constraints[0]!r}, which only the field of "
+            "a model can have; take a model, such as a RootModel of pydantic, or check the value in the handler"
+        )
     plain_types = tuple(plain.get_type(name, hints or (Any,)) for name in names)
     plain.Reader(plain_types[0])  # checks the types
     has_patterns = any(map(topic_patterns.has_wildcard, names))

@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 _UNIONS = (typing.Union, types.UnionType)
 _SEQUENCES = (list, tuple, collections.abc.Sequence, collections.abc.Collection, collections.abc.Iterable)
 
+_VALIDATING_MODULES = ("annotated_types", "msgspec", "pydantic.functional_validators")
+
 CONTEXTS = ("Context", "SyncContext", "BaseContext")
 """The names of the classes that can annotate the context of one event. Their modules import this one."""
 BATCH_CONTEXTS = ("BatchContext", "SyncBatchContext", "BaseBatchContext")
@@ -34,6 +36,8 @@ class Annotation(NamedTuple):
     """The source of an annotation that cannot be evaluated."""
     hint: Any = Any
     """The whole annotation."""
+    constraints: tuple[Any, ...] = ()
+    """The rules of validation in its `Annotated` parts, which `hint` lacks."""
 
     def list_hints(self, *, is_batch: bool) -> tuple[Any, ...]:
         """Returns the types that one event can have, with their arguments and without None."""
@@ -159,11 +163,20 @@ def resolve_annotation(annotation: Any, handler: Callable[..., Any], *, include_
     return typing.get_type_hints(holder, global_names, _find_locals(definition), include_extras)["value"]
 
 
+def _list_constraints(hint: Any) -> list[Any]:
+    constraints = [constraint for argument in typing.get_args(hint) for constraint in _list_constraints(argument)]
+    for item in getattr(hint, "__metadata__", ()):
+        rules = getattr(item, "metadata", [item])  # pydantic's `Field` has its rules there
+        constraints += [rule for rule in rules if type(rule).__module__.startswith(_VALIDATING_MODULES)]
+    return constraints
+
+
 def _evaluate(annotation: Any, handler: Callable[..., Any]) -> Annotation:
     if annotation is inspect.Signature.empty:
         return Annotation()
     try:
         hint = resolve_annotation(annotation, handler)
+        constraints = _list_constraints(resolve_annotation(annotation, handler, include_extras=True))
     except Exception as error:
         return Annotation(problem=f"{type(error).__name__}: {error}", text=str(annotation))
     members: list[Any] = []
@@ -174,7 +187,7 @@ def _evaluate(annotation: Any, handler: Callable[..., Any]) -> Annotation:
             members += [item for argument in typing.get_args(member) or [Any] for item in list_members(argument)]
         else:
             members.append(typing.get_origin(member) or member)
-    return Annotation(tuple(dict.fromkeys(members)), is_list, hint=hint)
+    return Annotation(tuple(dict.fromkeys(members)), is_list, hint=hint, constraints=tuple(constraints))
 
 
 def _find_locals(definition: Any) -> dict[str, Any]:
