@@ -35,6 +35,28 @@ def build_headers(value: Any) -> tuple[tuple[str, bytes], ...]:
     return ((HEADER, msgspec.json.encode(unset)),) if unset else ()
 
 
+def build_missing_headers(value: Any, data: Any) -> list[tuple[str, bytes]]:
+    """Does the same as `build_headers` for a Struct that stands for a model, and was read from the JSON `data`."""
+    unset = _describe_missing(value, data)
+    return [(HEADER, msgspec.json.encode(unset))] if unset else []
+
+
+def _describe_missing(value: Any, data: Any) -> dict[str, Any]:
+    parts: dict[str, tuple[Any, Any]] = {}
+    unset: dict[str, Any] = {}
+    if isinstance(data, list) and isinstance(value, list | tuple):
+        parts = {str(index): pair for index, pair in enumerate(zip(value, data, strict=False))}
+    elif isinstance(data, dict) and isinstance(value, Mapping):
+        parts = {name: (part, data.get(name)) for name, part in value.items()}
+    elif isinstance(data, dict) and models.has_fields(type(value)):
+        for field in models.list_fields(type(value)):
+            if name := next(filter(data.__contains__, models.list_names(field)), None):
+                parts[field.encode_name] = (getattr(value, field.name), data[name])
+            else:
+                unset[field.encode_name] = None
+    return {name: inner for name, pair in parts.items() if (inner := _describe_missing(*pair))} | unset
+
+
 def restore(value: Any, headers: Iterable[tuple[str, bytes | None]]) -> None:
     """Marks the fields of the decoded `value` as unset that the headers of its record name. Raises DecodeError."""
     if header := dict(headers).get(HEADER):

@@ -14,7 +14,7 @@ from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold_events import Event, EventDefinitionError, avro
+from sixfold_events import Event, EventDefinitionError, avro, unset_fields
 from sixfold_events.event import Format
 
 STORED_MODULE = "<stored>"
@@ -54,6 +54,16 @@ class Application(NamedTuple):
 
 class StoredTypeError(errors.UsageError):
     """The stored schema of an event type is not enough to publish its events."""
+
+
+def is_rebuilt(cls: type[Event]) -> bool:
+    """Whether `cls` is made from a `StoredType`."""
+    return cls.__module__ == STORED_MODULE
+
+
+def build_headers(event: Event, data: Any) -> list[tuple[str, bytes]]:
+    """Returns the headers that a rebuilt class omits for the JSON `data`. The real one may know its unset fields."""
+    return unset_fields.build_missing_headers(event, data) if is_rebuilt(type(event)) else []
 
 
 def may_exist(data_dir: Path, bus_url: str) -> bool:

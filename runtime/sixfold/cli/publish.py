@@ -213,7 +213,7 @@ async def _publish(
     data: str | None,
     file: str | None,
     count: int,
-    headers: publisher.Headers,
+    headers: Mapping[str, str],
     *,
     deleted_key: str | None,
     as_json: bool,
@@ -281,22 +281,24 @@ class _Encoder:
     cls: type[Event]
     spec: bus.TopicSpec | None
     schema_prefix: avro.SchemaIdPrefix | None
-    headers: publisher.Headers
+    headers: Mapping[str, str]
     process: Process | None = None
     """The process that encrypts fields; None if the type has no encrypted fields."""
 
     async def encode_json(self, text: bytes) -> bus.NewRecord:
         """Encodes one JSON object as a record. Raises EventDataError."""
         event = json_format.decode(self.cls, text)
+        if released.is_rebuilt(self.cls):
+            return self.encode(event, released.build_headers(event, json_format.parse(text)))
         return self.encode(event if self.process is None else await encryption.encrypt(self.process, event))
 
-    def encode(self, event: Event | Tombstone) -> bus.NewRecord:
+    def encode(self, event: Event | Tombstone, headers: Sequence[tuple[str, bytes]] = ()) -> bus.NewRecord:
         """Encodes an event as a record with a new id."""
         time_ms, microsecond = divmod(clocks.next_time_us(clocks.SystemClock()), 1000)
         attributes = cloudevents.Attributes(
             id=uuid.uuid4().hex, type=self.cls.__event__.type, source=SOURCE, time_ms=time_ms, microsecond=microsecond
         )
-        return publisher.encode(event, attributes, self.spec, self.schema_prefix, self.headers)
+        return publisher.encode(event, attributes, self.spec, self.schema_prefix, [*self.headers.items(), *headers])
 
 
 async def _repeat(record: bus.NewRecord, count: int) -> AsyncIterator[RecordChunk]:

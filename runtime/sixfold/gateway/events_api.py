@@ -99,7 +99,8 @@ class EventsApi:
                 types[attributes.type] = await self._find_type(attributes.type)
             cls, spec = types[attributes.type]
             decode = functools.partial(decode_data, cloud_event, cls, self._process.registry)
-            return await self._encode(await resolver.decode_with_lookup(self._process, decode), attributes, spec)
+            event = await resolver.decode_with_lookup(self._process, decode)
+            return await self._encode(event, attributes, spec, released.build_headers(event, cloud_event.get("data")))
         except (AmbiguousTypeError, UnknownNameError, released.StoredTypeError) as error:
             raise _field_error(422, str(error), "type", index) from error
         except publisher.EventTooLargeError as error:
@@ -127,7 +128,7 @@ class EventsApi:
         return cls, await released.fetch_topic(self._process, cls)
 
     async def _encode(
-        self, event: Event, attributes: cloudevents.Attributes, spec: bus.TopicSpec | None
+        self, event: Event, attributes: cloudevents.Attributes, spec: bus.TopicSpec | None, headers: publisher.Headers
     ) -> bus.NewRecord:
         topic = event.__event__.topic
         try:
@@ -139,13 +140,13 @@ class EventsApi:
         except RegistryError as error:
             raise Problem(409, str(error)) from error
         try:
-            return publisher.encode(event, attributes, spec, schema_prefix)
+            return publisher.encode(event, attributes, spec, schema_prefix, headers)
         except publisher.EventTooLargeError:
             # The existing topic may allow larger records than its declaration.
             existing_spec = (await self._bus.topics([topic])).get(topic)
             if existing_spec is None:
                 raise
-            return publisher.encode(event, attributes, existing_spec, schema_prefix)
+            return publisher.encode(event, attributes, existing_spec, schema_prefix, headers)
 
 
 def parse_attributes(cloud_event: Mapping[str, Any], clock: clocks.Clock) -> cloudevents.Attributes:

@@ -13,10 +13,11 @@ import msgspec
 import pydantic
 import pytest
 
+from sixfold import released
 from sixfold.catalog import load_catalog
 from sixfold.devtools.samples import build_sample
 from sixfold.released import StoredType
-from sixfold_events import Event, EventDefinitionError, Field, cloudevents, event_type, json_format
+from sixfold_events import Event, EventDefinitionError, Field, cloudevents, event_type, json_format, models
 from sixfold_events.errors import EventDataError
 from sixfold_functions.serverless import stored_types
 
@@ -123,7 +124,11 @@ def encode(cls: Any, data: Any) -> cloudevents.Message:
 )
 def test_both_classes_write_the_same_record(cls: Any, required: Any) -> None:
     for data in (required, build_sample(cls)):
-        assert encode(rebuild(cls), data) == encode(cls, data)
+        message = encode(rebuild(cls), data)
+        if models.has_pydantic(cls):
+            unset = released.build_headers(json_format.convert(rebuild(cls), data), data)
+            message = msgspec.structs.replace(message, headers=[*message.headers, *unset])
+        assert message == encode(cls, data)
 
 
 def test_the_types_of_the_services_keep_their_key_and_value() -> None:
