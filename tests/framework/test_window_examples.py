@@ -48,7 +48,7 @@ async def test_a_mean_a_list_and_a_join_equal_sql(is_replay: bool, guide: types.
                 await harness.advance(rng.choice([45, 600]))
         if is_replay:
             harness.start()
-        await harness.advance(datetime.timedelta(hours=2))
+        await harness.advance(datetime.timedelta(days=2))
         means, curves, matches = [
             sorted(map(msgspec.structs.astuple, await harness.emitted(cls)))
             for cls in (guide.Mean, guide.Curve, guide.Match)

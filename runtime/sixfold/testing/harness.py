@@ -56,7 +56,7 @@ from sixfold.invocation.resources import FunctionResources, ResourceError
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.schema_registry.settings import RegistrySettings
-from sixfold.state import queries
+from sixfold.state import queries, windows
 from sixfold.state.rows import DECLARATION_KEY
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
@@ -558,6 +558,10 @@ class Harness:
                 "advance() needs a ManualClock; on Kafka, and with another clock, time passes by itself"
             )
             end_s = self.clock.monotonic() + seconds
+            has_quiet_keys = any(spec.closes_quiet_keys for function in self._functions for spec in function.windows)
+            if has_quiet_keys and seconds * 1000 >= windows.QUIET_MS:
+                await self.advance(0)  # a key is quiet from when its last event was handled
+                seconds = end_s - self.clock.monotonic()
             has_workflows = any(isinstance(function, WorkflowFunction) for function in self._functions)
             while has_workflows and not self.process.stopping.is_set():
                 await self.until_idle()
