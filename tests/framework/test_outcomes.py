@@ -14,8 +14,8 @@ from sixfold.bus.base import Cleanup, NewRecord, TopicSpec
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
 from sixfold.gateway.function_status import summarize_reports
-from sixfold.telemetry.skipped_records import TYPES_MAX
 from sixfold.telemetry.outcome_counts import OutcomeCounts
+from sixfold.telemetry.skipped_records import TYPES_MAX
 from sixfold.testing import Harness
 from sixfold.worker.dead_letters import DeadLetters
 

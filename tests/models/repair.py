@@ -234,7 +234,8 @@ class Incident:
             if payment := self._failed.pop(event_id.decode(), None):
                 self._model.handle(payment)
         async with DeadLetters(self._harness.bus, self._function, clock=self._clock) as letters:
-            await letters.redrive(None, out_of_order=True)
+            numbers = {listed.number async for listed in letters.iter_letters()}  # also with a copy in their batch
+            await letters.redrive(numbers, out_of_order=True)
 
         async def is_handled() -> bool:  # a worker is also idle before it has found the retry topic
             lag = await self._harness.bus.lag(self._function.name, [self._function.retry_topic])

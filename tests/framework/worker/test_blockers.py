@@ -182,9 +182,11 @@ async def test_a_workflow_names_the_step_that_has_its_slots() -> None:
         id: str
 
     may_end = asyncio.Event()
+    charging: list[str] = []
 
     @step(name="charge", timeout_s=3600)
     async def charge(started: Started, ctx: StepContext) -> None:
+        charging.append(started.id)
         await may_end.wait()
 
     @workflow(name="pay", on=Started, by="id", steps=[charge], concurrency=2)
@@ -201,6 +203,7 @@ async def test_a_workflow_names_the_step_that_has_its_slots() -> None:
 
         await harness.publish(*(Started(id=str(number)) for number in range(3)))
         await eventually(lambda: worker.counters.records == 3, "all runs have started")
+        await eventually(lambda: len(charging) == 2, "the step has all slots")
         assert not list_blockers()
         clock.advance(40)
         assert [item.description for item in list_blockers()] == [

@@ -227,7 +227,7 @@ def test_a_damaged_or_far_future_origin_has_no_writer(header: bytes) -> None:
 )
 def test_options_that_contradict_time_order_are_rejected(options: dict[str, object], message: str) -> None:
     with pytest.raises(FunctionDefinitionError, match=message):
-        function(on=Paid, **options)(track.handler)  # type: ignore[call-overload]
+        function(on=Paid, name="track", **options)(lambda event: None)  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize("seed", seeds(20))

@@ -242,7 +242,7 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
     ],
 )
 def test_an_invalid_declaration_is_rejected(arguments: dict[str, Any], message: str) -> None:
-    async def take(order: Order, ctx: Context) -> None: ...
+    async def take(order: Order, ctx: Any) -> None: ...
 
     options: dict[str, Any] = {"on": Order, "name": "take", **arguments}
     handler = options.pop("handler", take)

@@ -31,12 +31,12 @@ class RememberingRegistry(TypeRegistry):
         """The batch that was last sent with each first LSN, and its bytes."""
 
     def decode_as(
-        self, cls: type[Event], value: bytes | None, headers: Iterable[tuple[str, bytes | None]] = ()
+        self, cls: type[Event], value: bytes | None, headers: Iterable[tuple[str, bytes | None]] = (), topic: str = ""
     ) -> Event:
         cached = self._cache.get(value) if value is not None else None
         if type(cached) is cls:
             return cached
-        event = super().decode_as(cls, value, headers)
+        event = super().decode_as(cls, value, headers, topic)
         if value is not None:
             self.remember(value, event)
         return event

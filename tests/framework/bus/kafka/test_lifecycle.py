@@ -176,6 +176,18 @@ async def test_all_reachable_brokers_are_used_or_all_if_none_is_reachable(
     assert sorted(reachable.split(",")) == sorted(expected.format(*both).split(","))
 
 
+class FetchedOnce:
+    """Decoded records in the place of `FetchedRecords`."""
+
+    inflated_bytes = 0
+
+    def __init__(self, records: list[Record]) -> None:
+        self._records = iter(records)
+
+    def __iter__(self) -> Any:
+        return self._records
+
+
 class Member:
     bootstrap = "127.0.0.1:1"
 
@@ -229,7 +241,7 @@ async def test_records_that_arrive_while_a_fetch_is_cancelled_are_returned_by_th
     """The client has counted them as read, so it does not fetch them again."""
     consumer, inner, _ = member
     record = Record("orders", 0, 0, 0, None, b"first", ())
-    inner.fetched = [FetchedBatches(ORDERS, iter([record]), inner.owned)]
+    inner.fetched = [FetchedBatches(ORDERS, FetchedOnce([record]), inner.owned)]
     fetching = asyncio.create_task(consumer.fetch(wait_s=5))
     await asyncio.sleep(0)
     assert inner.fetch_started.wait(HANG_TIMEOUT_S)  # blocks this event loop, so the fetch cannot return yet
