@@ -256,7 +256,7 @@ async def count_or_delete(event: Visit | Tombstone, ctx: Context) -> None:
         ({"on": [Visit, Left]}, "the new type defaults.left"),
         ({"tables": ["counts", "users"]}, "the new table 'users'"),
         ({"filter": ()}, "the change of filter="),
-        ({"handler": count_or_delete}, "Tombstone in the annotation"),
+        ({"handler": count_or_delete}, "the handling of deletions"),
         ({"filter": {"key": ["a"]}}, None),
     ],
 )

@@ -143,8 +143,9 @@ class Shop:
     async def run_printed_command(self, reason: str) -> None:
         _, *arguments = shlex.split(re.findall(r"`(sixfold .*?)`", reason)[0].replace("TOKEN", self.token))
         cli = commands.Sixfold(self.directory / "cli" / "data")
-        cli.data_dir = self.location.data_dir
-        result = await asyncio.to_thread(cli.spawn, "--bus", self.location.url, *arguments)
+        # Here, the log is not in the directory of the process.
+        arguments[arguments.index("--data-dir") + 1] = str(self.location.data_dir)
+        result = await asyncio.to_thread(cli.spawn, *arguments)
         assert result.returncode == 0, result.stderr
 
 

@@ -261,7 +261,7 @@ async def show_outcomes(ctx: typer.Context, name: str) -> Result:
             rows = table(counts.list_rows(), {"Outcome": "outcome", "Records": lambda row: f"{row.records:,}"})
             views += [render_running([status]), rows]
     main, *companion = entries
-    views.append("counted since its processes started" + ("" if name in running else "; they have ended"))
+    views.append("counted by its running processes" if name in running else "counted by its ended processes")
     return Result({**main, "key_by": next(iter(companion), None)}, views)
 
 

@@ -95,7 +95,7 @@ def list_additions(previous: Selection, selection: Selection) -> list[str]:
     if previous.patterns and not is_narrower:
         additions.append("the change of filter=")
     if selection.tombstones and not previous.tombstones:
-        additions.append("Tombstone in the annotation")
+        additions.append("the handling of deletions")
     return additions
 
 

@@ -27,8 +27,8 @@ from sixfold_events.event import NULL_KEY_NAME, find_key_text, get_key
 _SHOWN_MAX = 100
 """Characters of a key in an error message."""
 _NEW_NAME = (
-    "A function that has handled events then needs a new name=, under which it handles and emits them again; its state "
-    "then lacks those that the input no longer has"
+    'A function that has handled events then needs a new name= and start="earliest", and handles and emits them again; '
+    "its state then lacks those that the input no longer has"
 )
 _SHARING = (
     "With TableSpec(…, shared=True), each partition has its own rows, which all its events may use. For rows that all keys read, "

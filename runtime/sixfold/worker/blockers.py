@@ -65,7 +65,7 @@ class BlockerMonitor:
 def _build_blocker(key: WaitingKey, age_s: int, later_bytes: int, spec: TopicSpec | None) -> Blocker:
     record = key.record
     name = (record.key or b"")[:KEY_BYTES_MAX].decode(errors="backslashreplace")
-    subject = "a record without a key" if record.key is None else f"the key {name!r}"
+    subject = "one record" if record.key is None else f"the key {name!r}"
     position = f"{'parked at' if key.is_parked else 'at'} {record.topic}:{record.partition}:{record.offset}"
     text = f"events wait behind {subject} ({position}, age {timedelta(seconds=age_s)})"
     limits = (spec.retention_ms, spec.retention_bytes) if spec and spec.has_retention else (None, None)

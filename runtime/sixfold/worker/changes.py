@@ -64,6 +64,14 @@ def format_count(count: int) -> str:
     return f"{count or 'no'} event{'' if count == 1 else 's'}"
 
 
+def format_rewind(process: Process, function: AnyFunction, suffix: str = "") -> str:
+    """Returns the command that accepts a change of `function`, or of its companion with `suffix`."""
+    location = ["--bus", process.bus_url, "--data-dir", str(process.data_dir)]
+    rewind = ["rewind", function.name + suffix, "--to", "committed"]
+    tables = ["--tables", "keep"] if function.tables and not suffix else []
+    return f"`{shlex.join(['sixfold', *location, '--app', str(identity.get_file(function)), *rewind, *tables])}`"
+
+
 async def list_partitions(bus: Bus, pattern: str) -> list[TopicPartition]:
     """Returns the partitions of a topic, or of the topics that match a pattern. Omits topics that this user may not see."""
     is_pattern = topic_patterns.has_wildcard(pattern)
@@ -340,8 +348,7 @@ class _KeyByCheck:
         if is_equal is None and (has_same_name or await self._has_copies()):  # the tables also store the name
             return (
                 f"the key of {item.type} {change}, and {function.by_key_topic} cannot show that all stored keys stay the "
-                f"same. If they do, run `sixfold --app {shlex.quote(str(identity.get_file(function)))} rewind "
-                f"{function.name}{key_by.SUFFIX} --to committed`. Otherwise {_NEW_NAME}"
+                f"same. If they do, run {format_rewind(self._process, function, key_by.SUFFIX)}. Otherwise {_NEW_NAME}"
             )
         return (
             "" if is_equal else f"the key of {item.type} {change}, but the state is stored by another key; {_NEW_NAME}"
@@ -603,8 +610,9 @@ class TableCheck:
             self._additions.add(addition)
             if positions := await _format_positions(self._process.require_bus(), function.name, items):
                 self._warnings.append(
-                    f"{addition} applies only from {positions} on, so the state lacks the events before. If they "
-                    'matter, and the topic still has all of them, give the function a new name= and start="earliest"'
+                    f"{addition} applies only from {positions} on, so the state lacks its effect on the events "
+                    "before. If that matters, and the topic still has all of them, give the function a new name= and "
+                    'start="earliest"'
                 )
 
     async def _find_problem(

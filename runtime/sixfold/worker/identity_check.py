@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shlex
 import sys
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
@@ -74,7 +73,7 @@ class IdentityCheck:
                 f"{name}: expected the offsets of {self._identity.format_application()} under this name, found those of "
                 f"{others[0].format_application()}. Two functions with one name would each get only some of the events, "
                 "so give this one another name=. If it is the same function, stop it everywhere, and run "
-                f"{_format_rewind(self._process.topology.functions.get(name, function))}"
+                f"{changes.format_rewind(self._process, self._process.topology.functions.get(name, function))}"
             )
 
     async def watch(self, clock: clocks.Clock, interval_s: float, has_all_partitions: Callable[[], bool]) -> None:
@@ -176,12 +175,13 @@ async def find_rename(process: Process, function: AnyFunction, removed: Collecti
             cure = f"keep {old_name} in this release, and remove it in the next"
             cure += "" if had_start else '; or set start="latest" to skip existing events'
         elif had_start:
-            cure = f"run {_format_rewind(function)}"
+            cure = f"let it begin as its start= says: {changes.format_rewind(process, function)}"
         else:
             cure = 'set start="earliest" to handle the existing events, or start="latest" to skip them'
+        subject = "a new one with empty tables" if function.tables else "a new one"
         return (
             f"it would {effect} of {', '.join(topics)} that {old_name} has handled, which the application no longer "
-            f'declares. If it is the same function, keep name="{old_name}". If it is a new one, {cure}'
+            f'declares. If it is the same function, keep name="{old_name}". If it is {subject}, {cure}'
         )
     return ""
 
@@ -202,8 +202,3 @@ def _get_owner(group: str) -> str:
 
 def _get_declared_name(function: AnyFunction) -> str:
     return function.workflow.name if hasattr(function, "workflow") else function.name
-
-
-def _format_rewind(function: AnyFunction) -> str:
-    command = ["sixfold", "--app", str(identity.get_file(function)), "rewind", function.name, "--to", "committed"]
-    return f"`{shlex.join([*command, '--tables', 'keep'] if function.tables else command)}`"

@@ -144,7 +144,7 @@ def test_a_record_is_a_line_or_a_json_value(sixfold: Sixfold, encoding: str, tex
     ("last", "message"),
     [
         (b"\xe9", "input.json:31: not UTF-8"),
-        (b'{\n"a": 1,\n}', "line 33: not valid JSON"),
+        (b'{\n"a": 1,\n}', "not valid JSON, in the value that starts at line 31"),
         (b'{\n"a": 1', "line 32: not valid JSON"),
         (b"x" * 1_000_001, "line 31: the record has"),
     ],

@@ -80,7 +80,7 @@ def test_a_record_without_a_usable_timestamp_is_named(timestamp_ms: int) -> None
     key = probe.build_key(None)
     key = key._replace(record=msgspec.structs.replace(key.record, timestamp_ms=timestamp_ms))
     assert [probe.observe([key]) for _ in range(3)] == [[], [], ["blocked"]]
-    assert probe.describe() == ["events wait behind a record without a key (at orders:3:0, age 0:00:10)"]
+    assert probe.describe() == ["events wait behind one record (at orders:3:0, age 0:00:10)"]
 
 
 def test_names_are_limited_and_printable_and_all_parked_keys_are_counted() -> None:
@@ -201,14 +201,14 @@ async def test_a_workflow_names_the_step_that_has_its_slots() -> None:
             worker.update_gauges()
             return worker.counters.blockers
 
+        await harness.until_idle()  # a takeover would send each run that it finds another message
         await harness.publish(*(Started(id=str(number)) for number in range(3)))
         await eventually(lambda: worker.counters.records == 3, "all runs have started")
         await eventually(lambda: len(charging) == 2, "the step has all slots")
         assert not list_blockers()
         clock.advance(40)
-        assert [item.description for item in list_blockers()] == [
-            "runs have waited 40 s for a slot, behind the step charge"
-        ]
+        (blocker,) = await eventually(list_blockers, "the waiting step is committed")
+        assert blocker.description == "runs have waited 40 s for a slot, behind the step charge"
         may_end.set()
         await harness.until_idle()
         assert not list_blockers()
