@@ -33,7 +33,7 @@ def list_rows(samples: Mapping[tuple[str, str, str], Sequence[float]]) -> list[R
     `samples` has the value of each round, by workload, figure and side.
     """
     rows = []
-    for workload in (*work.WORKLOADS, *work.PLAIN, *work.ORDERS):
+    for workload in (*work.WORKLOADS, *work.FORMS, *work.ORDERS):
         ours, theirs = (samples.get((workload, "cpu_us", side), ()) for side in _SIDES)
         if ours and theirs:
             rounds = [Row(workload, {"sixfold": our, "quix": their}) for our, their in zip(ours, theirs, strict=True)]

@@ -30,15 +30,15 @@ def measure(lab: Lab, side: Side, event_count: int) -> dict[str, float]:
         worker = trial.start_worker()
         worker.wait_until_ready()
         samples = [Progress(0, worker.read_usage().cpu_s)]
-        for batch in backlog.read_batches(trial, worker, input_count):
-            result_count += len(batch)
-            if result_count * 10 >= event_count * len(samples):
-                samples.append(Progress(result_count, worker.read_usage().cpu_s))
-            for result in batch:
-                number = result.at_ms - work.FIRST_MS
-                if 0 <= number < input_count and result == work.compute_numbered_total(number):
-                    has_result[number] = True
+        for end_offsets in backlog.watch_output(trial, worker, input_count):
+            if sum(end_offsets) * 10 >= event_count * len(samples):  # without transactions, each offset is a result
+                samples.append(Progress(sum(end_offsets), worker.read_usage().cpu_s))
         pss_mb = worker.read_usage().pss_mb
+        for output in backlog.read_outputs(trial, worker, input_count):
+            result_count += 1
+            number = output.result.at_ms - work.FIRST_MS
+            if 0 <= number < input_count and output.result == work.compute_numbered_total(number):
+                has_result[number] = True
         right_count = sum(has_result)
         wrong_count = (input_count - right_count) + (result_count - right_count)
         if wrong_count:
@@ -49,7 +49,7 @@ def measure(lab: Lab, side: Side, event_count: int) -> dict[str, float]:
         (end.cpu_s - start.cpu_s) * 1e6 / (end.result_count - start.result_count)
         for start, end in itertools.pairwise(samples)
     ]
-    if len(costs_us) == 10 and all(costs_us):  # a short run can have several tenths in one batch
+    if len(costs_us) == 10 and all(costs_us):  # a short run can have several tenths in one sample
         figures |= {f"tenth_{number}_us": cost_us for number, cost_us in enumerate(costs_us, 1)}
         figures["growth"] = costs_us[-1] / costs_us[1]
     return figures
