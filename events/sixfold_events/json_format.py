@@ -150,7 +150,7 @@ class ValueCodec:
         """Raises TypeError if msgspec cannot decode the type `hint`."""
         self._has_models = models.contains_model(hint)
         self.decode = models.build_json_decoder(hint)
-        self._is_proven = round_trip.build_predicate(hint)
+        self._is_proven = round_trip.build_predicate(hint) if models.is_pydantic(hint) else lambda value: False
 
     def encode(self, value: Any) -> bytes:
         """Raises msgspec.ValidationError if a part of `value` has the wrong type, or would be lost."""

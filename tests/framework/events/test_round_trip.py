@@ -8,7 +8,7 @@ import enum
 import uuid
 from decimal import Decimal
 from types import GenericAlias
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Optional
 from unittest import mock
 
 import msgspec
@@ -89,6 +89,83 @@ def test_a_proof_never_changes_the_result(hint: Any, values: st.SearchStrategy[A
         with mock.patch.object(round_trip, "build_predicate", return_value=lambda value: False):
             expected = encode(model)
         assert encode(model) == expected
+
+
+@dataclasses.dataclass
+class Line:
+    sku: str = "a"
+    cents: float = 1.5
+
+
+class Entry(msgspec.Struct):
+    sku: str = "a"
+    note: str | None = None
+    price: Decimal = Decimal(1)
+    at: datetime.datetime = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
+    tags: list[str] = []
+
+
+PLAIN_DATA = st.recursive(
+    st.none() | st.floats() | st.binary() | st.sampled_from([1, "a", Color.RED, (1,), bytearray(), Line()]),
+    lambda parts: st.lists(parts) | st.dictionaries(st.sampled_from(["a", 1, None, Color.RED, (1,)]), parts),
+    max_leaves=4,
+)
+ROW_KINDS = [*KINDS, (bytes, st.binary()), (Any, PLAIN_DATA), (list, PLAIN_DATA), (dict, PLAIN_DATA)]
+
+
+def wrap(hint: Any, value: Any, key: Any) -> list[tuple[Any, Any]]:
+    """Returns each container of `hint`, with a value."""
+    struct = msgspec.defstruct("Row", [("value", hint)])
+    dataclass = dataclasses.make_dataclass("Row", [("value", hint)])
+    return [
+        (Optional[hint], value),  # noqa: UP045 (not every hint has `|`)
+        (GenericAlias(list, hint), [value]),
+        (GenericAlias(dict, (str, hint)), {key: value}),
+        (struct, struct(value)),
+        (dataclass, dataclass(value)),
+    ]
+
+
+def encode_row(hint: Any, value: Any) -> bytes | type[Exception]:
+    try:
+        return row_codec.Codec[Any](hint).encode(value)
+    except (row_codec.RowTypeError, row_codec.RowValueError) as error:
+        return type(error)
+
+
+@pytest.mark.parametrize(("hint", "values"), ROW_KINDS, ids=map(str, range(len(ROW_KINDS))))
+@examples(30)
+@given(data=st.data())
+def test_a_proof_never_changes_a_row(hint: Any, values: st.SearchStrategy[Any], data: st.DataObject) -> None:
+    _, other_values = data.draw(st.sampled_from(ROW_KINDS))
+    value = data.draw(values if data.draw(st.integers(0, 3)) < 3 else other_values | st.none())
+    for _ in range(data.draw(st.integers(0, 3))):
+        hint, value = data.draw(st.sampled_from(wrap(hint, value, data.draw(st.sampled_from(["a", "", 1])))))
+    with mock.patch.object(round_trip, "build_predicate", return_value=lambda value: False):
+        expected = encode_row(hint, value)
+    assert encode_row(hint, value) == expected
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Any, [{"sku": "a", "tags": ["b"]}]),
+        (list, [{"sku": "a"}]),
+        (dict, {"items": [1, None]}),
+        (list[dict[str, Any]], [{"sku": "a"}]),
+        (Entry, Entry()),
+        (list[Entry], [Entry()]),
+        (list[Line], [Line()]),
+        (dict[str, list[Part]] | None, {"a": [Part()]}),
+    ],
+    ids=str,
+)
+def test_a_row_of_containers_and_classes_is_not_read_back(hint: Any, value: Any) -> None:
+    codec = row_codec.Codec[Any](hint)
+    with mock.patch.object(row_codec, "_find_difference", return_value=None) as compare:
+        data = codec.encode(value)
+    assert compare.call_count == 0
+    assert codec.decode(data) == value
 
 
 def test_a_plain_nested_model_has_a_proof() -> None:
