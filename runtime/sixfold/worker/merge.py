@@ -117,9 +117,9 @@ class _InputGroup:
         number = next_request_number
         if source.target is not None and records[-1].offset < source.target.offset:
             number = source.target.request_number + 1
-        others = [other for other in self.inputs.values() if other is not source]
+        others = (other for other in self.inputs.values() if other is not source)
         items = to_queued(source.partition, records)
-        if not self.has_records and all(other.reached_request >= number for other in others):
+        if all(other.reached_request >= number for other in others) and not self.has_records:
             submit(items)
             return
         source.buffer += [
@@ -212,22 +212,23 @@ class Merger:
         self._started_waiting = asyncio.Event()
         self._needs_request = asyncio.Event()
 
-    def add(self, partition: Partition, records: Sequence[Record]) -> None:
-        """Takes the fetched `records` of `partition`. Call it also if only the consumer's position has moved."""
-        rank = self._ranks.get(partition.tp.topic)
-        if rank is None:
-            if records:
+    def add(self, fetched: Mapping[Partition, Sequence[Record]]) -> None:
+        """Takes the records of one fetch. Call it also for partitions where only the consumer's position has moved."""
+        states = dict.fromkeys(partition.state for partition in fetched if partition.tp.topic in self._ranks)
+        for state in states:
+            if state not in self._groups:
+                self._groups = {other: group for other, group in self._groups.items() if other.owned or other in states}
+                self._groups[state] = _InputGroup(state, self._ranks)
+            self._groups[state].update_inputs()
+        for partition, records in fetched.items():
+            rank = self._ranks.get(partition.tp.topic)
+            partition.is_merged = rank is not None
+            if records and rank is None:
                 self._submit(to_queued(partition, records))
-            return
-        partition.is_merged = True
-        if partition.state not in self._groups:
-            self._groups = {state: group for state, group in self._groups.items() if state.owned}
-            self._groups[partition.state] = _InputGroup(partition.state, self._ranks)
-        group = self._groups[partition.state]
-        group.update_inputs()
-        if records:
-            group.add(rank, records, self._next_request_number, self._submit)
-        self._release(group)
+            elif records and rank is not None:
+                self._groups[partition.state].add(rank, records, self._next_request_number, self._submit)
+        for state in states:
+            self._release(self._groups[state])
 
     @property
     def is_waiting(self) -> bool:

@@ -8,6 +8,7 @@ import random
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import structlog
@@ -19,8 +20,9 @@ from tests.support.waiting import deliver, eventually
 
 from sixfold import Context, Event, Publisher, Retry, TemporaryError, function
 from sixfold import clock as clocks
-from sixfold.bus import Bus, TopicSpec
+from sixfold.bus import Bus, NewRecord, TopicSpec
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
+from sixfold.worker import merge
 from sixfold_events import cloudevents
 
 TYPES = (Order, Bill, Payment)
@@ -172,6 +174,30 @@ async def test_ties_follow_the_declaration_and_a_time_in_the_future_is_not_await
         )
         assert clocks.now_ms(harness.clock) == now_ms
     assert handled == [Payment(number=1), Order(number=2), Order(number=3), Order(number=4)]
+
+
+def test_merging_a_backlog_is_linear_in_the_number_of_topics() -> None:
+    async def count_visits(topic_count: int) -> int:
+        handled: list[int] = []
+
+        @function(on="in.*")
+        async def note(event: dict[str, int]) -> None:
+            handled.append(event["number"])
+
+        specs = [TopicSpec(name=f"in.{number}", partitions=1) for number in range(topic_count)]
+        records = [NewRecord(spec.name, b'{"number": 1}') for spec in specs]
+        async with Harness(note, topics=specs) as harness:
+            await harness.stop()
+            await Publisher(harness.bus, source="/test").publish_records(*records)
+            with mock.patch.object(merge._Input, "check_target", autospec=True, side_effect=check_target) as visit:
+                harness.start()
+                await harness.until_idle()
+        assert len(handled) == topic_count
+        return visit.call_count
+
+    check_target = merge._Input.check_target
+    few, many = (simulation.run(count_visits(count), seed=1) for count in (5, 50))
+    assert many <= 15 * few
 
 
 async def test_topics_with_different_partition_counts_are_handled_and_logged() -> None:
