@@ -193,7 +193,7 @@ def _print(lines: list[LogLine], *, as_json: bool) -> None:
         if as_json:
             sys.stdout.write(f"{line.text}\n")
         else:
-            output.console.print(_format_line(line), soft_wrap=True)
+            output.print_view(_format_line(line))
     sys.stdout.flush()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import copy
 import json
 import math
 import os
@@ -16,9 +17,9 @@ import msgspec
 import typer
 from rich.cells import cell_len
 from rich.console import Console, Group, RenderableType
-from rich.markup import escape
+from rich.markup import escape, render
 from rich.segment import Segment, Segments
-from rich.table import Column, Table
+from rich.table import Column, Row, Table
 from rich.text import Text
 
 from sixfold import bus, times
@@ -230,13 +231,17 @@ def to_exit_code(error: SixfoldError) -> int:
 
 
 def print_view(rendered: RenderableType) -> None:
-    """Prints a table or text to standard output. Nothing is truncated, and a string is not wrapped."""
+    """Prints a table or text to standard output. Nothing is truncated, and text is not wrapped."""
     _widen()
     for part in rendered.renderables if isinstance(rendered, Group) else (rendered,):
         for column in part.columns if isinstance(part, Table) else ():
             if not column.no_wrap:
                 column.overflow = "fold"
-    console.print(rendered, soft_wrap=isinstance(rendered, str))
+    if isinstance(rendered, Text) and not console.is_terminal:
+        print(rendered.plain, flush=True)  # noqa: T201 (Rich is slow, and a file needs no styles)
+    else:
+        view = _merge_rows(rendered) if isinstance(rendered, Table) else rendered
+        console.print(view, soft_wrap=isinstance(view, str | Text))
 
 
 def _widen() -> None:
@@ -269,18 +274,23 @@ def _measure_min_width(column: Column) -> int:
     return 3 + min(max(map(cell_len, parts), default=0), column.min_width or PIPE_WIDTH)
 
 
-def merge_rows(table: Table) -> Table:
+def _merge_rows(table: Table) -> Table:
     """Joins all rows of `table` into one row of many lines. It looks the same, but Rich draws it much faster.
 
-    Returns `table` itself if a cell has markup or needs several lines. Only the settings of the columns are kept.
+    Returns `table` itself if its rows have lines between them or styles, or if a cell needs several lines.
     """
-    _widen()
-    columns = [[str(cell) for cell in (column.header, *column.cells)] for column in table.columns]
-    is_plain = all(cell.isprintable() and "[" not in cell for cells in columns for cell in cells)
-    width = 1 + sum(3 + max(map(cell_len, cells)) for cells in columns)
-    if not table.rows or not is_plain or width > console.width:
+    if not all(isinstance(cell, str) for column in table.columns for cell in column.cells):
         return table
-    merged = Table(*(column.copy() for column in table.columns))
+    texts = [[render(str(cell), emoji=False) for cell in (column.header, *column.cells)] for column in table.columns]
+    columns = [[text.plain for text in column] for column in texts]
+    is_plain = all(text.plain.isprintable() and not text.spans for column in texts for text in column[1:])
+    has_row_settings = table.show_lines or any(row != Row() for row in table.rows)
+    width = 1 + sum(3 + max(map(cell_len, cells)) for cells in columns)
+    if not table.rows or not is_plain or has_row_settings or width > console.width:
+        return table
+    merged = copy.copy(table)
+    merged.columns = [column.copy() for column in table.columns]
+    merged.rows = []
     blocks = []
     for column, cells in zip(merged.columns, columns, strict=True):
         # With a fixed width and finished lines, Rich neither measures nor wraps the cells.

@@ -185,7 +185,7 @@ def _render_table(rows: list[dict[str, Any]]) -> Table:
         if waiting := row["in_transaction"]:
             lag = f"{lag}\n{waiting:,} records wait for an open transaction".lstrip()
         table.add_row(escape(row["name"]), str(row["partitions"]), f"{row['records']:,}", row["cleanup"], escape(lag))
-    return output.merge_rows(table)
+    return table
 
 
 @command(app, "create")
@@ -444,7 +444,7 @@ async def _tail(
                 if as_json:
                     output.print_json(output.record_to_json(record, process.registry))
                 else:
-                    output.console.print(output.record_to_text(record, process.registry), soft_wrap=True)
+                    output.print_view(output.record_to_text(record, process.registry))
 
 
 async def _follow(

@@ -11,10 +11,13 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import msgspec
 import pytest
+from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 from tests.framework.cli.commands import ORDER, ORDERS, Sixfold, read_until
 from tests.support import commandline, disks
 from tests.support.timeouts import HANG_TIMEOUT_S
@@ -404,6 +407,41 @@ def test_a_table_loses_no_text_and_is_wrapped_only_in_a_terminal(
     output.print_view(table)
     cells = [line.split("│")[1].strip() for line in capsys.readouterr().out.splitlines() if line.startswith("│")]
     assert ("".join(cells), len(cells) > 1) == (key, bool(columns))
+
+
+@pytest.mark.parametrize("settings", [{}, {"box": None, "title": "Rows"}, {"show_lines": True}], ids=str)
+@pytest.mark.parametrize("cell", ["", "[1, 2]", r"\[red] :key:", "[red]late[/red]", "東京", "a\nb", Text("text")])
+def test_a_table_in_a_file_looks_as_rich_draws_it(
+    settings: dict[str, Any], cell: str | Text, capsys: pytest.CaptureFixture[str]
+) -> None:
+    table = Table("key", "value", **settings)
+    table.columns[0].justify = "right"
+    table.add_row("a", cell)
+    table.add_row("a long key", "b")
+    output.print_view(table)
+    printed = capsys.readouterr().out
+    output.console.print(table)
+    assert printed == capsys.readouterr().out
+
+
+def test_rich_does_not_draw_each_row_of_a_table_in_a_file(capsys: pytest.CaptureFixture[str]) -> None:
+    def count_renderings(row_count: int) -> int:
+        table = Table("key", "value")
+        for number in range(row_count):
+            table.add_row(str(number), output.escape_markup('{"tags": ["a"], "flags": [true]}'))
+        with mock.patch.object(Console, "render", autospec=True, side_effect=Console.render) as render:
+            output.print_view(table)
+        assert capsys.readouterr().out.count("[true]") == row_count
+        return render.call_count
+
+    assert count_renderings(100) == count_renderings(2)
+
+
+def test_rich_does_not_draw_a_line_in_a_file(capsys: pytest.CaptureFixture[str]) -> None:
+    with mock.patch.object(Console, "render", autospec=True, side_effect=Console.render) as render:
+        output.print_view(Text("[a] " * 100 + "end", "dim"))
+    assert render.call_count == 0
+    assert capsys.readouterr().out == "[a] " * 100 + "end\n"
 
 
 class ShortWriter(io.RawIOBase):

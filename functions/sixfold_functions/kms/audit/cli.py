@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 from rich import progress
+from rich.text import Text
 
 from sixfold import clock as clocks
 from sixfold import errors
@@ -325,12 +326,8 @@ def _print_entry(entry: AuditRecordAppended, *, as_json: bool) -> None:
     refs = (record.get("requestParameters") or {}).get("refs", "")
     target = f"{keys}  {refs}" if refs else keys
     outcome = f"rejected: {entry.error_code}" if entry.error_code else "allowed"
-    output.console.print(
-        output.escape_control(f"{record.get('eventTime', '')}  {entry.event_name}  {outcome}  {caller}  {target}"),
-        markup=False,
-        highlight=False,
-        soft_wrap=True,
-    )
+    line = f"{record.get('eventTime', '')}  {entry.event_name}  {outcome}  {caller}  {target}"
+    output.print_view(Text(output.escape_control(line)))
 
 
 app.command("show-key")(key)
