@@ -30,7 +30,8 @@ def encode(
     """
     try:
         is_handled = handled is not None and value is handled.value
-        if type(value) is dict and not (is_handled or read) and _has_json_types(value.values()):
+        is_new_dict = type(value) is dict and not (is_handled or read)
+        if is_new_dict and (_SCALARS.issuperset(map(type, value.values())) or _has_json_types(value.values())):
             return _encode(value)  # the usual case, which needs no conversion
         if value is None or isinstance(value, bytes | bytearray | memoryview):
             return None if value is None else bytes(value)

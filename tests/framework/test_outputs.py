@@ -13,7 +13,7 @@ import pytest
 from tests.framework.sample_events import Order
 
 from sixfold import Context, Event, event_type, function
-from sixfold.bus.base import NewRecord, Record
+from sixfold.bus.base import UNKNOWN_BYTES, NewRecord, Record
 from sixfold.invocation import outputs
 from sixfold.invocation.effects import Effects
 from sixfold.process import Process
@@ -44,7 +44,9 @@ CLASSES: list[Any] = [Flat, Keyless, Model]
 async def emit(order: Order, ctx: Context) -> None: ...
 
 
-def encode_outputs(seed: int, directory: Path, *, reads_cause: bool) -> tuple[list[NewRecord], int]:
+def encode_outputs(
+    seed: int, directory: Path, *, reads_cause: bool, uses_publisher: bool = False
+) -> tuple[list[NewRecord], int]:
     rng = random.Random(seed)
     names = ["ce_id", "ce_id", "ce_source", "ce_correlationid", "traceparent", "tracestate"]
     values = [None, b"", b"a", b"bb", b"ccc", b"dddd", "é".encode(), b"\xff"]
@@ -66,6 +68,8 @@ def encode_outputs(seed: int, directory: Path, *, reads_cause: bool) -> tuple[li
             cls(text=rng.choice(["", "ü", "ü" * 300])), headers=rng.choice([None, None, {"größe": "1"}])
         )
     effects.close()
+    if uses_publisher:
+        effects.emitted[0].size_bytes = UNKNOWN_BYTES
     return effects.encode_outputs(), effects.size_bytes
 
 
@@ -75,8 +79,7 @@ def test_outputs_are_the_records_of_a_publisher_and_within_their_estimated_size(
 ) -> None:
     for seed in range(300):
         records, estimated_bytes = encode_outputs(seed, tmp_path, reads_cause=reads_cause)
-        with mock.patch.object(outputs, "get_encoder", return_value=None):
-            expected, _ = encode_outputs(seed, tmp_path, reads_cause=False)
+        expected, _ = encode_outputs(seed, tmp_path, reads_cause=False, uses_publisher=True)
         assert records == expected
         sizes = list(map(compute_record_bytes, expected))
         assert list(map(compute_record_bytes, records)) == sizes

@@ -15,17 +15,36 @@ RunStep = Callable[[Callable[[Any], Any], Any], Any]
 @types.coroutine
 def await_in_steps(coroutine: Coroutine[Any, Any, T], run_step: RunStep) -> Generator[Any, Any, T]:
     """Does the same as `await coroutine`. `run_step` runs each part of it from one wait to the next."""
-    resume: Callable[[Any], Any] = coroutine.send
-    argument = None
+    try:
+        awaited = run_step(coroutine.send, None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    return (yield from resume_in_steps(coroutine, run_step, awaited))
+
+
+@types.coroutine
+def resume_in_steps(coroutine: Coroutine[Any, Any, T], run_step: RunStep, awaited: Any) -> Generator[Any, Any, T]:
+    """Does the same as `await_in_steps` after the first step, which has returned `awaited`."""
     while True:
+        try:
+            argument = yield awaited
+            resume: Callable[[Any], Any] = coroutine.send
+        except BaseException as error:  # such as a cancellation
+            argument = error
+            resume = coroutine.throw
         try:
             awaited = run_step(resume, argument)
         except StopIteration as stop:
             result: T = stop.value
             return result
-        try:
-            argument = yield awaited
-            resume = coroutine.send
-        except BaseException as error:  # such as a cancellation
-            argument = error
-            resume = coroutine.throw
+
+
+def run_without_waits(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Returns the result of a coroutine that never waits, so it needs no event loop."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise AssertionError(f"{coroutine} has waited")

@@ -413,6 +413,10 @@ class Function(Generic[P, R]):
         return handler if count == 2 else lambda *arguments: handler(*arguments[:count])
 
     @functools.cached_property
+    def takes_only_event(self) -> bool:
+        return handler_types.count_arguments(self.handler) == 1
+
+    @functools.cached_property
     def plain_inputs(self) -> tuple[plain.PlainType, ...]:
         """The classes of the topics from which it reads plain records."""
         return tuple(filter(plain.is_plain, self.on))
@@ -431,6 +435,12 @@ class Function(Generic[P, R]):
     def plain_outputs(self) -> tuple[str, ...]:
         """The topics and patterns to which it writes plain records."""
         return tuple(dict.fromkeys(cls.__event__.topic for cls in self.emits if plain.is_plain(cls)))
+
+    @functools.cached_property
+    def default_output(self) -> Any:
+        """The class of the topic that gets a value if the call names none; None unless there is exactly one."""
+        is_only_topic = len(self.plain_outputs) == 1 and not self.output_patterns
+        return plain.get_type(*self.plain_outputs) if is_only_topic else None
 
     @functools.cached_property
     def output_patterns(self) -> tuple[str, ...]:

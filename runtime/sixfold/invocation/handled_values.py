@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -23,10 +24,17 @@ def can_forward(function: AnyFunction) -> bool:
     )
 
 
-def needs_all_records(function: AnyFunction) -> bool:
-    """Whether `remember` must be called also for a record without a long number."""
+def select_remember(function: AnyFunction) -> Callable[[Any, Any], None] | None:
+    """Returns the cheapest form of `remember` for the calls of `function`; None if they need none."""
+    if not can_forward(function):
+        return None
     hints = [hint for cls in function.on for hint in (cls.hints if plain.is_plain(cls) else [cls])]
-    return function.batch is not None or any(map(_has_models, hints))
+    return remember if function.batch is not None or any(map(_has_models, hints)) else _remember_long_numbers
+
+
+def _remember_long_numbers(effects: Effects, event: Any) -> None:
+    if (effects.record.value or b"").translate(originals.NUMBER_MASK).find(originals.LONG_NUMBER) >= 0:
+        remember(effects, event)
 
 
 def _has_models(hint: Any) -> bool:

@@ -26,8 +26,8 @@ def select_type(function: AnyFunction, value: Any, topic: str | None) -> Any:
         raise UndeclaredEmitError(f"{function.name} emitted the class {value.__name__}; {advice}")
     if topic is not None:
         return _check_topic(function, topic if isinstance(topic, str) else repr(topic))
-    if len(function.plain_outputs) == 1 and not function.output_patterns:
-        return plain.get_type(*function.plain_outputs)
+    if function.default_output is not None:
+        return function.default_output
     cls = value.type if isinstance(value, Tombstone) else type(value)
     if function.plain_outputs:
         advice = "name its topic with ctx.emit(value, topic=…)"
@@ -67,6 +67,8 @@ def _format_emits(function: AnyFunction) -> str:
 
 def encode(effects: Effects, cls: Any, value: Any) -> Payload:
     """Returns `value` as a payload of the `PlainType` `cls`. Raises EventDataError."""
-    handled = handled_values.to_plain_event(effects.record, effects.owner and effects.owner.event)
+    event = effects.owner and effects.owner.event
+    is_handled = value is (event.value if isinstance(event, plain.PlainEvent) else event)
+    handled = handled_values.to_plain_event(effects.record, event) if is_handled else None
     data = plain_encoding.encode(None if isinstance(value, Tombstone) else value, handled, effects.originals)
     return Payload(cls, None, None, data, () if type(value) is dict else unset_fields.build_headers(value))

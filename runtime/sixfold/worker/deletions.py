@@ -48,22 +48,19 @@ class DeletionForwarder:
         """Whether deletions can have an output to go to. The copies of `key_by=` have other keys than the deletions."""
         return bool(self._outputs.compacted_outputs) and not self._function.tombstones
 
-    def observe(self, calls: Iterable[Effects]) -> None:
-        """Compares the keys of the compacted outputs of each call with the key of its input."""
-        if not self.is_needed:
+    def observe(self, effects: Effects) -> None:
+        """Compares the keys of the compacted outputs of a call with the key of its input."""
+        if not self.is_needed or effects.record.key is None or is_deletion(effects.record):
             return
-        for effects in calls:
-            if effects.record.key is None or is_deletion(effects.record):
-                continue
-            written: dict[str, set[bytes | None]] = {}
-            for output in effects.list_outputs():
-                if (topic := output.event.__event__.topic) in self._outputs.compacted_outputs:
-                    key = effects.select_key(output)
-                    written.setdefault(topic, set()).add(get_key_text(output.event) if key is msgspec.UNSET else key)
-            for topic, output_keys in written.items():
-                route = (effects.record.topic, topic)
-                is_same = effects.key in output_keys or effects.record.key in output_keys
-                self._has_same_keys[route] = is_same and self._has_same_keys.get(route, True)
+        written: dict[str, set[bytes | None]] = {}
+        for output in effects.list_outputs():
+            if (topic := output.event.__event__.topic) in self._outputs.compacted_outputs:
+                key = effects.select_key(output)
+                written.setdefault(topic, set()).add(get_key_text(output.event) if key is msgspec.UNSET else key)
+        for topic, output_keys in written.items():
+            route = (effects.record.topic, topic)
+            is_same = effects.key in output_keys or effects.record.key in output_keys
+            self._has_same_keys[route] = is_same and self._has_same_keys.get(route, True)
 
     async def forward(self, effects: Effects) -> bool:
         """Adds the tombstones for the deletion `effects.record` to `effects`. Returns whether there are any.

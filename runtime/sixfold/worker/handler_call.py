@@ -16,7 +16,7 @@ import structlog
 from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, Hook, format_callable, is_async
 from sixfold.invocation import unawaited
-from sixfold.invocation.context import BatchContext, Context, emit_value
+from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal, SyncBatchContext, SyncContext
@@ -80,13 +80,13 @@ async def call_handler(event: Any, effects: Effects | BatchEffects, submit: Subm
     portal = Portal(await effects.process.resources.get(FunctionResources))
     plain_hooks = [hook for hook in function.around if not is_async(hook)]
 
-    async def call_plain() -> Any:
+    async def call_in_thread() -> Any:
         try:
-            return await run_in_thread(submit, _call_plain, plain_hooks, event, effects, portal)
+            return await run_in_thread(submit, call_plain, plain_hooks, event, effects, portal)
         finally:
             portal.close()
 
-    return await call_with_hooks(list(filter(is_async, function.around)), call_plain, event, effects)
+    return await call_with_hooks(list(filter(is_async, function.around)), call_in_thread, event, effects)
 
 
 async def call_with_hooks(
@@ -125,13 +125,11 @@ async def await_in_hooks(
     raise failures[0]  # the hook has suppressed it
 
 
-def _call_plain(hooks: Sequence[Hook], event: Any, effects: Effects | BatchEffects, portal: Portal) -> Any:
+def call_plain(hooks: Sequence[Hook], event: Any, effects: Effects | BatchEffects, portal: Portal) -> Any:
     """Does the same as `call_with_hooks` for a plain handler, in its thread."""
     ctx = create_sync_context(effects, portal)
     if hooks:
-        return call_in_hooks(
-            ctx.function, hooks, event, ctx, functools.partial(_call_plain, (), event, effects, portal)
-        )
+        return call_in_hooks(ctx.function, hooks, event, ctx, functools.partial(call_plain, (), event, effects, portal))
     result = ctx.function.call(event, ctx)
     if inspect.isawaitable(result) and not ctx.function.around:
         return result  # for example of a lambda
@@ -214,9 +212,6 @@ def apply_worker_result(effects: Effects | BatchEffects, result: Any) -> None:
     Raises ResultError for a Struct or a model in a function that emits or replies: it was probably meant as an event.
     """
     function = effects.function
-    if isinstance(effects, Effects) and type(result) in _list_output_types(function) and not effects.unawaited_calls:
-        emit_value(effects, result)  # the usual result, without the checks of `apply_result`
-        return
     if apply_result(effects, result):
         return
     for value in result if isinstance(result, list | tuple) else [result]:
@@ -228,8 +223,7 @@ def apply_worker_result(effects: Effects | BatchEffects, result: Any) -> None:
     _log_dropped_value(function, type(result).__name__)
 
 
-@functools.lru_cache(maxsize=1024)
-def _list_output_types(function: AnyFunction) -> set[type]:
+def list_output_types(function: AnyFunction) -> set[type]:
     """Returns types of a handler's result that are always one output."""
     types: set[type] = {*function.emits, dict} if function.plain_outputs else set(function.emits)
     return types.difference(function.replies) if function.batch is None else set()

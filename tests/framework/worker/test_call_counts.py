@@ -42,6 +42,14 @@ async def map_typed(sale: Sale) -> Doubled:
     return Doubled(shop=sale.shop, cents=2 * sale.cents)
 
 
+@function(tables={"totals": int})
+async def total_typed(sale: Sale, ctx: Context) -> Doubled:
+    totals = ctx.table("totals", int)
+    cents = await totals.get(sale.shop, 0) + sale.cents
+    totals.put(sale.shop, cents)
+    return Doubled(shop=sale.shop, cents=cents)
+
+
 async def count_calls(declared: AnyFunction, record_count: int) -> int:
     """Returns the calls of a worker and the embedded log for a backlog, with their start."""
     sales = [Sale(shop=f"shop-{number % 100}", cents=number) for number in range(record_count)]
@@ -53,7 +61,7 @@ async def count_calls(declared: AnyFunction, record_count: int) -> int:
 
     async with Harness(declared, limits=WorkerSettings()) as harness:
         await harness.stop()
-        if declared is map_typed:
+        if not declared.plain_inputs:
             await harness.publish(*sales)
         else:
             values = ((json.dumps({"shop": sale.shop, "cents": sale.cents}), sale.shop) for sale in sales)
@@ -69,8 +77,8 @@ async def count_calls(declared: AnyFunction, record_count: int) -> int:
 
 @pytest.mark.parametrize(
     ("declared", "calls_max"),
-    [(map_plain, 44.6), (total_plain, 70.7), (map_typed, 34.5)],
-    ids=["map-plain", "total-plain", "map"],
+    [(map_plain, 36), (total_plain, 63), (map_typed, 32), (total_typed, 59.5)],
+    ids=["map-plain", "total-plain", "map", "total"],
 )
 def test_a_record_needs_no_more_calls_than_before(declared: AnyFunction, calls_max: float) -> None:
     """Lower a limit when a change saves calls. Never raise one."""

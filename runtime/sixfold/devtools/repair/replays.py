@@ -7,7 +7,7 @@ import dataclasses
 import math
 import random
 import sys
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from sixfold import encryption, errors, origin, tracebacks
@@ -31,8 +31,8 @@ from sixfold.worker.committer import Committer
 from sixfold.worker.executor import HandlerExecutor, WorkerSlot
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue
-from sixfold.worker.record_processor import RecordProcessor
-from sixfold.worker.run import NO_RESULTS, Results
+from sixfold.worker.record_processor import Call, RecordProcessor
+from sixfold.worker.run import NO_RESULTS
 
 _SETTINGS = dataclasses.replace(settings.DEFAULT, time_slice_s=math.inf, time_slice_records=settings.LONG_SLICE_RECORDS)
 
@@ -231,7 +231,7 @@ class PartitionReplay(RecordProcessor):
         self._state.time_ms = time_ms
         self._clock.advance_to(time_ms)
 
-    def _handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects) -> Coroutine[Any, Any, Results | None]:
+    def _handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects) -> Call:
         time_ms = replayer.get_time_ms(item.record)
         self._advance_to(item.record.arrival_ms or time_ms)
         # The outputs of a duplicate's original may be older than the export.
@@ -243,16 +243,14 @@ class PartitionReplay(RecordProcessor):
                 return self._close_and_handle(slot, item, effects, time_ms)
         return super()._handle(slot, item, effects)
 
-    async def _close_and_handle(
-        self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, time_ms: int
-    ) -> Results | None:
+    async def _close_and_handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, time_ms: int) -> Any:
         await self._close_windows(time_ms)
         return await super()._handle(slot, item, effects)
 
     def _call_handler(self, slot: WorkerSlot, event: Any, effects: Effects | BatchEffects) -> Any:
         """The plain executor calls an async handler without the watching hook, unless the function has own hooks."""
         is_watched = self._calls is not None and self._calls.is_due()
-        return (self._executor if is_watched else self._plain_executor).call(slot, event, effects)
+        return (self._executor if is_watched else self._plain_executor).start(slot, event, effects)
 
     async def _call_with_batch(self, slot: WorkerSlot, event: Any, effects: Effects) -> None:
         """Each record is a batch of its own, because it has its own time."""
