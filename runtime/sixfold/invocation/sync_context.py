@@ -1,7 +1,7 @@
 """`SyncContext` and `SyncBatchContext`: the second argument of a plain `def` handler.
 
-Such a handler runs in a thread. Rows are read in the event loop, and the thread waits for them. A thread cannot be
-cancelled, so it may outlive its attempt. Its `Portal` is closed then, and its `Effects` are never committed.
+Such a handler runs in a thread. It reads a local row itself. For other rows, it waits for the event loop. A thread cannot
+be cancelled, so it may outlive its attempt. Its `Portal` is closed then, and its `Effects` are never committed.
 """
 
 from __future__ import annotations
@@ -12,16 +12,20 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, TypeVar, cast, overload
+
+import msgspec
 
 from sixfold import errors
+from sixfold.concurrency.coroutines import run_without_waits
 from sixfold.declaration.functions import AnyFunction, Opener
 from sixfold.errors import AttemptEndedError
 from sixfold.invocation.context import BaseBatchContext, BaseContext
 from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.state import windows
-from sixfold.state.table import Table
+from sixfold.state.row_cache import Tables
+from sixfold.state.table import Table, TableReader
 from sixfold_events.event import KeyValue
 
 T = TypeVar("T")
@@ -75,6 +79,20 @@ class Portal:
                 future.cancel()
 
 
+class _BlockingReader(msgspec.Struct):
+    """Reads rows in the thread of a handler. It has only the part of `TableReader` that `Table.get` then needs."""
+
+    portal: Portal
+    reader: TableReader
+
+    def get_row_nowait(self, table: str, partition: int, key: bytes) -> bytes | None:
+        if isinstance(self.reader, Tables):
+            stored = self.reader.get_local_row(table, partition, key)
+            if stored is not msgspec.UNSET:
+                return stored
+        return self.portal.call(self.reader.get_row, table, partition, key)
+
+
 class SyncTable(Generic[T]):
     """A `Table` for plain handlers. It has the same methods, without `await`."""
 
@@ -94,7 +112,9 @@ class SyncTable(Generic[T]):
 
     def get(self, key: KeyValue, default: Any = None) -> Any:
         """See `Table.get`."""
-        return self._portal.call(self._table.get, key, default)
+        self._portal.check_open()
+        table = self._table.wrap_reader(lambda reader: cast("TableReader", _BlockingReader(self._portal, reader)))
+        return run_without_waits(table.get(key, default))
 
     def scan(
         self, prefix: KeyValue = "", *, after: KeyValue | None = None, limit: int | None = None

@@ -34,6 +34,7 @@ from sixfold.worker.queues import DelayedQueues
 from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.record_processor import RecordProcessor
 from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.thread_processor import ThreadProcessor, takes_runs
 
 PROBATION_S = 10.0
 """After a crash, how long an interrupted record waits for other calls to end, and then how long it runs alone."""
@@ -119,6 +120,8 @@ class Dispatcher:
             create_processor = KeyByProcessor
         elif extension is not None:
             create_processor = functools.partial(ExtensionProcessor, extension=extension)
+        elif function.batch is None and takes_runs(function, process):
+            create_processor = ThreadProcessor
         self.processor = create_processor(
             function,
             process,

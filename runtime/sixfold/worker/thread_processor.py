@@ -1,0 +1,158 @@
+"""Gives the thread of a plain `def` handler a whole run. A hand-over for each record would cost ten times its call.
+
+The thread goes on to the next record while the effects of a call cannot be rejected, and the time slice lasts. So all
+its calls but the last have succeeded. They join the run when the thread returns, or at the end of the time slice. The
+last call is an attempt like any other: it can fail, time out or block, while the earlier ones are committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import itertools
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+from sixfold.concurrency.context_variables import copy_context
+from sixfold.concurrency.tasks import discard_error
+from sixfold.declaration.functions import AnyFunction, is_async
+from sixfold.invocation.effects import Effects
+from sixfold.invocation.resources import FunctionResources
+from sixfold.invocation.sync_context import Portal
+from sixfold.outcomes import DELETION, Skip
+from sixfold.process import Process
+from sixfold.state.row_cache import Tables
+from sixfold.worker import call_limits, django_connections, handler_call
+from sixfold.worker.executor import WorkerSlot
+from sixfold.worker.queues import QueuedRecord, RecordQueue
+from sixfold.worker.record_processor import CreateEffects, RecordProcessor, TimeSlice
+from sixfold.worker.run import RUN_BYTES_MAX
+
+
+def takes_runs(function: AnyFunction, process: Process) -> bool:
+    """Whether nothing must happen in the event loop between two calls. With other orderings, a call would delay other keys."""
+    needs_loop = function.windows or any(map(is_async, function.around)) or call_limits.has_limit(function.handler)
+    return function.has_plain_code and function.ordering == "partition" and not needs_loop and process.tracing is None
+
+
+class _Calls:
+    """What the thread and the event loop share during one run."""
+
+    def __init__(self, slot: WorkerSlot, portal: Portal, rows: Tables, create_effects: CreateEffects) -> None:
+        self.slot = slot
+        self.portal = portal
+        self.rows = rows
+        """Has the writes of the finished calls, on top of the partition's rows."""
+        self.create_effects = create_effects
+        self.lock = threading.Lock()
+        self.is_stopped = False
+        """Whether the last of `items` stays the last. The lock protects it, and the lists."""
+        self.items: list[QueuedRecord] = []
+        self.effects: list[Effects] = []
+        self.starts_s: list[float] = []
+
+
+class ThreadProcessor(RecordProcessor):
+    """Calls a plain handler with the records of a run, in one visit of its thread."""
+
+    async def _attempt_ordinary(
+        self, slot: WorkerSlot, queue: RecordQueue, items: list[QueuedRecord], time_slice: TimeSlice
+    ) -> None:
+        before_deletion = itertools.takewhile(lambda item: item.event is not DELETION, items)
+        called = [item for item in before_deletion if type(item.event) is not Skip]
+        if len(called) > 1:
+            count = await self._attempt_in_thread(slot, queue, called, time_slice)
+        else:
+            count = len(items)
+            await super()._attempt_ordinary(slot, queue, items, time_slice)
+        self._run_records_max = 2 * count
+
+    async def _attempt_in_thread(
+        self, slot: WorkerSlot, queue: RecordQueue, items: list[QueuedRecord], time_slice: TimeSlice
+    ) -> int:
+        """Handles the first of `items`, and as many others as the thread gets to. Returns the length of that run."""
+        partition = items[0].partition
+        slot.partitions = (partition,)
+        portal = Portal(await self._process.resources.get(FunctionResources))
+        rows = Tables(partition.tables)
+        calls = _Calls(slot, portal, rows, self._prepare_effects(slot, partition, rows))
+        self._begin(calls, items[0])
+        # A call that has timed out is always the last.
+        deadline_s = min(time_slice.deadline_s, calls.starts_s[0] + self._function.timeout_s)
+        submit = functools.partial(self._executor.submit, slot)
+        thread = asyncio.create_task(
+            handler_call.run_in_thread(submit, self._call_each, calls, iter(items[1:]), deadline_s)
+        )
+        thread.add_done_callback(discard_error)
+        cancellation: asyncio.CancelledError | None = None
+
+        async def wait_for_last(*_: object) -> Any:
+            slot.started_s = calls.starts_s[-1]
+            try:
+                if cancellation is not None:
+                    if slot.is_closed or slot.interrupt is None or not thread.done():
+                        raise cancellation
+                    slot.take_interrupt()  # the handler has finished despite its cancellation
+                return await thread
+            finally:
+                portal.close()
+                thread.cancel()
+
+        try:
+            await asyncio.wait([thread], timeout=self._settings.time_slice_s)
+        except asyncio.CancelledError as error:
+            cancellation = error
+        count = self._add_finished(queue, calls)
+        time_slice.records_left -= count
+        await self._attempt_each(slot, queue, 1, lambda _: calls.effects[-1], wait_for_last, time_slice)
+        return count + 1
+
+    def _begin(self, calls: _Calls, item: QueuedRecord) -> None:
+        """Makes `item` the last record of the run."""
+        calls.slot.started_s = started_s = self._monotonic()
+        calls.items.append(item)
+        calls.effects.append(calls.create_effects(item))
+        calls.starts_s.append(started_s)
+        if self._journal is not None:
+            self._journal.begin_one(calls.slot.number, item.record, item.partition.journal_number, 1)
+
+    def _call_each(self, calls: _Calls, waiting: Iterator[QueuedRecord], deadline_s: float) -> Any:
+        """Runs in the thread. Returns the result of the last call, or raises its error."""
+        size_bytes = 0
+        while True:
+            item, effects = calls.items[-1], calls.effects[-1]
+            if self._executor.remember is not None:
+                self._executor.remember(effects, item.event)
+            argument = handler_call.to_argument(self._function, item.event)
+            call = functools.partial(handler_call.call_plain, self._function.around, argument, effects, calls.portal)
+            result = copy_context().run(django_connections.call_as_request, call)
+            following = next(waiting, None)
+            if result is not None or following is None:
+                return result
+            with calls.lock:
+                is_leaving = calls.is_stopped or self.stopped() or not item.partition.accepting
+                if is_leaving or size_bytes >= RUN_BYTES_MAX or self._monotonic() >= deadline_s:
+                    return None
+                if not self._end_call(effects, None):
+                    return None
+                size_bytes += effects.size_bytes
+                for table_partition, overlay in effects.writes.items():
+                    calls.rows.stage_rows(table_partition, overlay.rows)
+                self._begin(calls, following)
+
+    def _add_finished(self, queue: RecordQueue, calls: _Calls) -> int:
+        """Lets no further call start, and adds the records before the last one to the run. Returns their number."""
+        with calls.lock:
+            calls.is_stopped = True
+        finished = iter(calls.effects)
+        count = 0
+        while queue.items[0] is not calls.items[-1]:
+            item = queue.items.popleft()
+            if type(item.event) is Skip:
+                self._leave_out(item, item.event)
+            else:
+                self._run.add_draft(item, next(finished))
+            count += 1
+        self._run.durations_s += [end_s - start_s for start_s, end_s in itertools.pairwise(calls.starts_s)]
+        return count

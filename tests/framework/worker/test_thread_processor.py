@@ -1,0 +1,171 @@
+"""A plain handler gets a whole run in its thread, and each of its records is still an attempt of its own."""
+
+import asyncio
+import collections
+import dataclasses
+import json
+import random
+import threading
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+from tests.support.examples import seeds
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually
+
+from sixfold import Context, PermanentError, Retry, SyncContext, function
+from sixfold.bus.base import NewRecord
+from sixfold.invocation.sync_context import Portal
+from sixfold.testing import Harness, ManualClock
+from sixfold.testing.harness import LIMITS
+from sixfold.worker.executor import HandlerExecutor
+
+OPTIONS: dict[str, Any] = {"name": "count", "on": "numbers", "emits": "counts", "tables": "rows"}
+
+
+async def publish_backlog(harness: Harness, values: list[dict[str, Any]], key: str = "") -> None:
+    await harness.stop()
+    records = [NewRecord("numbers", json.dumps(value).encode(), value.get("key", key).encode()) for value in values]
+    await harness.publish_records(*records)
+    harness.start()
+
+
+async def test_a_backlog_needs_few_visits_of_the_thread_and_of_the_event_loop() -> None:
+    @function(**OPTIONS)
+    def count(value: dict[str, Any], ctx: SyncContext) -> dict[str, Any]:
+        rows = ctx.table("rows")
+        rows.put(ctx.key, rows.get(ctx.key, 0) + 1)
+        return {"count": rows.get(ctx.key)}
+
+    with (
+        mock.patch.object(HandlerExecutor, "submit", autospec=True, side_effect=HandlerExecutor.submit) as submit,
+        mock.patch.object(Portal, "call", autospec=True, side_effect=Portal.call) as call,
+    ):
+        # On a busy machine, a short time slice could end before the thread has started.
+        limits = dataclasses.replace(LIMITS, time_slice_s=HANG_TIMEOUT_S)
+        async with Harness(count, clock=ManualClock(), limits=limits) as harness:
+            await publish_backlog(harness, [{}] * 1_000, "ada")
+            await harness.until_idle()
+            assert await harness.emitted("counts") == [{"count": number + 1} for number in range(1_000)]
+    assert submit.call_count < 50
+    assert call.call_count < 5
+
+
+@pytest.fixture
+def may_end() -> Iterator[threading.Event]:
+    may_end = threading.Event()
+    yield may_end
+    may_end.set()
+
+
+async def test_earlier_results_are_committed_while_a_call_blocks_and_only_that_call_times_out(
+    may_end: threading.Event,
+) -> None:
+    calls: list[tuple[int, int]] = []
+    clock = ManualClock()
+
+    @function(**OPTIONS, timeout_s=5, retry=Retry(attempts_max=1))
+    def count(value: dict[str, Any], ctx: SyncContext) -> dict[str, Any]:
+        calls.append((value["number"], ctx.attempt))
+        rows = ctx.table("rows")
+        rows.put(ctx.key, rows.get(ctx.key, 0) + 1)
+        if value["number"] == 25:
+            may_end.wait(HANG_TIMEOUT_S)
+        return {"count": rows.get(ctx.key)}
+
+    async with Harness(count, clock=clock) as harness:
+        await publish_backlog(harness, [{"number": number} for number in range(40)], "ada")
+
+        async def is_committed() -> bool:
+            return 25 in (await harness.bus.committed("count")).values()
+
+        await eventually(is_committed, "the records before the blocked one are committed")
+        assert len(await harness.records("counts")) == 25
+        await eventually(lambda: len(calls) == 26, "the call blocks")
+        clock.advance(6)
+        await eventually(lambda: not harness.worker(count).list_calls(), "the call has timed out")
+        may_end.set()
+        await harness.until_idle()
+        (letter,) = await harness.dead_letters(count)
+        assert (letter.offset, letter.error_type) == (25, "sixfold.worker.retry.AttemptTimeoutError")
+        assert await harness.table(count, "rows") == {"ada": 39}
+    assert calls == [(number, 1) for number in range(40)]
+
+
+async def test_the_time_limit_is_for_each_call() -> None:
+    clock = ManualClock()
+
+    @function(**OPTIONS, timeout_s=0.004)
+    def count(value: dict[str, Any], ctx: SyncContext) -> dict[str, Any]:
+        loop.call_soon_threadsafe(clock.advance, 0.003)
+        ctx.table("rows").scan(ctx.key)  # it waits for the event loop
+        return {"attempt": ctx.attempt}
+
+    loop = asyncio.get_running_loop()
+    async with Harness(count, clock=clock) as harness:
+        await publish_backlog(harness, [{}] * 50, "ada")
+        await harness.until_idle()
+        assert await harness.emitted("counts") == [{"attempt": 1}] * 50
+
+
+def act(command: dict[str, Any], ctx: Context | SyncContext, stored: int, scanned: int) -> None:
+    rows: Any = ctx.table("rows")
+    row = f"{ctx.key}/{command['row']}"
+    if command["action"] == "delete":
+        rows.delete(row)
+    else:
+        rows.put(row, stored + 1, ttl_s=86_400 if command["action"] == "expire" else None)
+    ctx.emit({"number": command["number"], "stored": stored, "scanned": scanned})
+    if command["action"] == "reject":
+        raise PermanentError("rejected")
+    if command["action"] == "fail" and ctx.attempt == 1:
+        raise ValueError("once")
+    if command["action"] == "large":
+        ctx.emit("x" * 2_000_000)
+
+
+@pytest.mark.parametrize("seed", seeds(12))
+async def test_a_plain_handler_has_the_results_of_an_async_one(seed: int) -> None:
+    rng = random.Random(seed)
+    actions = ["add"] * rng.choice([3, 60]) + ["delete", "scan", "expire", "reject", "fail", "filtered", "filtered"]
+    commands = [
+        {"number": number, "key": rng.choice("abc"), "row": rng.randrange(3), "action": rng.choice(actions)}
+        for number in range(300)
+    ]
+    rng.choice(commands)["action"] = "large"
+    options = {**OPTIONS, "ordering": "partition", "filter": {"value": {"action": [{"anything-but": ["filtered"]}]}}}
+    options["concurrency"] = rng.choice([1, 3])
+    calls: list[collections.Counter[int]] = [collections.Counter(), collections.Counter()]
+
+    @function(**options)
+    def plain(command: dict[str, Any], ctx: SyncContext) -> None:
+        calls[0][command["number"]] += 1
+        rows = ctx.table("rows")
+        scanned = rows.scan(ctx.key) if command["action"] == "scan" else []
+        act(command, ctx, rows.get(f"{ctx.key}/{command['row']}", 0), sum(value for _, value in scanned))
+
+    @function(**options)
+    async def reference(command: dict[str, Any], ctx: Context) -> None:
+        calls[1][command["number"]] += 1
+        rows = ctx.table("rows")
+        scanned = await rows.scan(ctx.key) if command["action"] == "scan" else []
+        act(command, ctx, await rows.get(f"{ctx.key}/{command['row']}", 0), sum(value for _, value in scanned))
+
+    results = []
+    for declared in (plain, reference):
+        async with Harness(declared, clock=ManualClock()) as harness:
+            await publish_backlog(harness, commands)
+            await harness.until_idle()
+            counters = harness.worker(declared).counters
+            results.append(
+                (
+                    sorted(await harness.emitted("counts"), key=lambda output: output["number"]),
+                    await harness.table(declared, "rows"),
+                    sorted((letter.partition, letter.offset) for letter in await harness.dead_letters(declared)),
+                    (counters.handled, counters.skipped, counters.attempts, counters.emitted),
+                )
+            )
+    assert results[0] == results[1]
+    assert calls[0] == calls[1]
