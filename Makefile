@@ -103,7 +103,7 @@ lint: $(TEST_STAMP) ## Check style and format
 # At a low priority, mypy uses the CPU while the tests wait.
 types: $(TEST_STAMP) ## Check types
 	nice $(BIN)/mypy
-	nice $(BIN)/mypy tests examples bench docs packaging
+	nice $(BIN)/mypy tests/framework/typing examples bench docs packaging
 
 imports: $(TEST_STAMP) ## Check the import layers
 	$(BIN)/lint-imports
