@@ -376,9 +376,24 @@ async def test_a_compacted_topic_needs_an_explicit_key() -> None:
     declared = declare_identity(dict)
     async with Harness(declared, topics=[COMPACTED]) as harness:
         await harness.publish({}, topic="in", key="k")
+        with pytest.raises(errors.DeclarationError, match=re.escape("key=ctx.key")):
+            await harness.until_idle()
+        assert not await harness.dead_letters(declared)
+
+
+async def test_the_key_function_that_a_refusal_suggests_keeps_the_field_as_the_key() -> None:
+    keys = []
+
+    async def visit(view: dict | None, ctx: Context) -> None:
+        keys.append(ctx.key)
+
+    with pytest.raises(FunctionDefinitionError) as refusal:
+        function(on="in", key_by="user")(visit)
+    (suggestion,) = re.findall(r"pass (lambda .*?)\. Or", str(refusal.value))
+    async with Harness(function(on="in", key_by=eval(suggestion))(visit)) as harness:
+        await harness.publish_records(NewRecord("in", b'{"user": "ada"}'), NewRecord("in", None, b"bob"))
         await harness.until_idle()
-        (letter,) = await harness.dead_letters(declared)
-    assert "key=ctx.key" in letter.error_message
+    assert sorted(keys) == ["ada", "bob"]
 
 
 @pytest.mark.parametrize(

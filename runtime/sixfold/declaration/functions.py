@@ -1228,10 +1228,12 @@ def _check_key_by(function: Function[Any, Any]) -> None:
     for cls, key in function.key_by.items():
         needs_value = function.is_regrouped(cls) and not (isinstance(key, KeyFunction) and key.takes_record)
         if function.tombstones and needs_value and not cls.__event__.rows:
+            field = f"event[{key!r}]" if isinstance(key, str) and plain.is_plain(cls) and dict in cls.hints else "KEY"
             raise FunctionDefinitionError(
-                f"{function.name}: a tombstone of {cls.__name__} has no field {key!r} for key_by=. To keep the key of "
-                "each record, pass lambda event, record: record.key. Or remove Tombstone and None from the annotation, "
-                "or give each class whose events replace each other key= and rows=True"
+                f"{function.name}: a tombstone of {cls.__name__} has no field {key!r} for key_by=. To let a deletion "
+                f"keep the key of its record, pass lambda event, record: {field} if record.value else record.key. Or "
+                "remove Tombstone and None from the annotation, or give each class whose events replace each other "
+                "key= and rows=True"
             )
 
 

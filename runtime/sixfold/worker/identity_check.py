@@ -170,14 +170,16 @@ async def find_rename(process: Process, function: AnyFunction, removed: Collecti
         has_new_start = own.start not in ("", stored and stored.start)
         if has_new_start and not (count and removed is not None):
             continue
-        effect = f"repeat {changes.format_count(count)}" if count else "start without the offsets and the state"
+        effect = f"repeat {changes.format_count(count)}" if count else "lack the offsets and any state from the events"
         if removed is not None:
             cure = f"keep {old_name} in this release, and remove it in the next"
             cure += "" if had_start else '; or set start="latest" to skip existing events'
         elif had_start:
             cure = f"let it begin as its start= says: {changes.format_rewind(process, function)}"
         else:
-            cure = 'set start="earliest" to handle the existing events, or start="latest" to skip them'
+            cure = (
+                'set start="earliest" to handle all existing events, or start="latest" to skip all, also unhandled ones'
+            )
         subject = "a new one with empty tables" if function.tables else "a new one"
         return (
             f"it would {effect} of {', '.join(topics)} that {old_name} has handled, which the application no longer "
