@@ -51,7 +51,7 @@ parse_exactly = msgspec.json.Decoder(float_hook=_parse_number).decode
 _parse_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _find_names = re.compile(rb'("[^"]*")\s*:').findall
 """Returns the names of the members at any depth, in their quotes. It may also return parts of strings."""
-_encode = msgspec.json.Encoder(decimal_format="number").encode
+_encode = msgspec.json.Encoder(decimal_format="number", enc_hook=decimal.Decimal).encode
 
 
 class Reader:
@@ -222,7 +222,10 @@ def adapt(value: Any, kind: Any, *, is_lenient: bool = False, path: str = "") ->
 
 def _adapt_object(data: dict[str, Any], kind: Any, *, is_lenient: bool, path: str) -> dict[str, Any]:
     fields = _index_fields(kind)
-    if fields and (problem := spelling.find_misspelling(kind.cls, data)):
+    problem = fields and spelling.find_misspelling(kind.cls, data)
+    if problem and models.has_own_parser(kind.cls):
+        problem = spelling.find_misspelling(kind.cls, [*data, *_list_parsed_fields(kind.cls, data)])
+    if problem:
         raise EventDataError(problem, field=path.removeprefix("."))
     adapted = {}
     for name, value in data.items():
@@ -235,6 +238,15 @@ def _adapt_object(data: dict[str, Any], kind: Any, *, is_lenient: bool, path: st
         if not is_nil and not is_replaced:
             adapted[field.name] = adapt(value, field.kind, is_lenient=accepts_dialects, path=f"{path}.{name}")
     return adapted
+
+
+def _list_parsed_fields(cls: Any, data: dict[str, Any]) -> list[str]:
+    """Returns the names of the fields that a class of pydantic sets from `data`; all if that is unknown."""
+    fields = models.list_fields(cls)
+    with contextlib.suppress(ValueError, AttributeError):  # the latter for a dataclass
+        parsed = cls.__pydantic_validator__.validate_json(_encode(data)).model_fields_set
+        fields = tuple(field for field in fields if field.name in parsed)
+    return [field.encode_name for field in fields]
 
 
 def _find_value_kind(kind: Any, name: str) -> Any:

@@ -7,13 +7,14 @@ known by their identity. So they keep their own types, they can be moved, and an
 from __future__ import annotations
 
 import contextlib
+import copy
 import datetime
 import decimal
 import enum
 import functools
 import math
 import uuid
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import msgspec
@@ -35,7 +36,9 @@ class Original(NamedTuple):
     value: Any
     """Referring to it keeps its id from being used again."""
     data: Any
-    """Its result of `parse`."""
+    """Its result of `parse`. For a dict, only the members that it lacks."""
+    derived: Mapping[str, Any] = {}
+    """The fields that a validator or a path has taken from members with other names, and their values."""
 
 
 Originals = dict[int, Original]
@@ -70,11 +73,31 @@ def collect(value: Any, source: bytes) -> Originals:
                 originals[id(part)] = Original(part, data)
         else:
             if cls not in (dict, list) and models.has_fields(cls):
-                originals[id(part)] = Original(part, data)
+                may_derive = is_transformed or models.has_own_parser(cls)
+                originals[id(part)] = Original(part, data, _copy_derived_fields(part, data) if may_derive else {})
                 is_transformed = is_transformed or models.may_change_values(cls)
-            pairs = _match_items(part, data) if is_transformed and isinstance(data, list) else _pair_parts(part, data)
+            elif cls is dict and not is_transformed and (members := _find_dropped_members(part, data)):
+                originals[id(part)] = Original(part, members)
+            has_other_order = isinstance(data, list) and (is_transformed or cls in (set, frozenset))
+            pairs = _match_items(part, data) if has_other_order else _pair_parts(part, data)
             pending += [(inner, data[step], is_transformed) for step, inner in pairs]
     return originals
+
+
+def _copy_derived_fields(model: Any, data: Any) -> dict[str, Any]:
+    cls: Any = type(model)
+    if not isinstance(data, dict) or not models.is_pydantic(cls):
+        return {}
+    attributes = {field.attribute for name, field in _index_fields(cls).items() if name in data}
+    derived = set(getattr(model, "__pydantic_fields_set__", model.__pydantic_fields__)) - attributes
+    return {name: copy.deepcopy(getattr(model, name, None)) for name in derived}
+
+
+def _find_dropped_members(items: dict[Any, Any], data: Any) -> dict[str, Any]:
+    """A `TypedDict` within a model is read without its undeclared items."""
+    if not isinstance(data, dict) or len(items) >= len(data) or not items.keys() <= data.keys():
+        return {}
+    return {name: member for name, member in data.items() if name not in items}
 
 
 def has_same_parts(value: Any, originals: Originals) -> bool:
@@ -95,7 +118,8 @@ def restore(data: Any, value: Any, originals: Originals, place: _Place = _Place.
     is_model = models.has_fields(type(value))
     if is_model and place is not _Place.NEW_MODEL:
         place = _Place.NEW_MODEL if original is None else _Place.READ_MODEL
-    for step, part in list(_pair_parts(value, data)):
+    parts = list(value) if isinstance(value, set | frozenset) else value  # in the order in which they were written
+    for step, part in list(_pair_parts(parts, data)):
         if not (isinstance(data, list) and _is_other_item(part, data[step])):
             data[step] = restore(data[step], part, originals, place)
 
@@ -105,9 +129,13 @@ def restore(data: Any, value: Any, originals: Originals, place: _Place = _Place.
         return original.data if data == value else data
     if place is not _Place.READ_MODEL:
         return data
+    if type(value) is dict:
+        return data | {name: member for name, member in original.data.items() if name not in data}
     if not is_model:
         return original.data
-    if isinstance(data, dict) and isinstance(original.data, dict):
+    # Any undeclared member may have the former value of a derived field, which the handler may have masked.
+    has_stale_member = any(getattr(value, name, None) != read for name, read in original.derived.items())
+    if isinstance(data, dict) and isinstance(original.data, dict) and not has_stale_member:
         _add_members(data, original.data, type(value))
     return data
 
@@ -141,8 +169,10 @@ def _pair_parts(value: Any, data: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def _match_items(value: Any, data: Sequence[Any]) -> list[tuple[Any, Any]]:
-    """Does the same as `_pair_parts` for a list that a validator may have sorted or filtered."""
+    """Does the same as `_pair_parts` for a set, or a list that a validator may have sorted or filtered."""
     items = value.root if models.is_root_model(value) else value
+    if isinstance(items, set | frozenset):
+        return list(_match_set(items, data))
     if not isinstance(items, list | tuple) or not all(models.has_fields(type(item)) for item in items):
         return list(_pair_parts(value, data))
     read = functools.cache(lambda cls, index: _read_values(cls, data[index]))
@@ -168,11 +198,25 @@ def _match_items(value: Any, data: Sequence[Any]) -> list[tuple[Any, Any]]:
     return pairs
 
 
+def _match_set(items: Set[Any], data: Sequence[Any]) -> Iterator[tuple[int, Any]]:
+    unmatched = {item: item for item in items if models.has_fields(type(item))}
+    for cls in set(map(type, unmatched)):
+        for index, member in enumerate(data):
+            if (model := _read_model(cls, member)) in unmatched:
+                yield index, unmatched.pop(model)
+
+
+def _read_model(cls: Any, data: Any) -> Any:
+    """Returns None if `data` does not fit `cls`."""
+    try:
+        return plain.build_decoder(cls)(msgspec.json.encode(data))
+    except (msgspec.DecodeError, DecodeError):
+        return None
+
+
 def _read_values(cls: Any, data: Any) -> dict[str, Any] | None:
     """Returns the values that `cls` reads from `data`, without defaults. None if `data` does not fit."""
-    try:
-        model = plain.build_decoder(cls)(msgspec.json.encode(data))
-    except (msgspec.DecodeError, DecodeError):
+    if (model := _read_model(cls, data)) is None:
         return None
     names = [field.attribute for name, field in _index_fields(cls).items() if isinstance(data, dict) and name in data]
     return {name: getattr(model, name, None) for name in names}

@@ -119,7 +119,7 @@ def _to_data(value: Any) -> Any:
         return value
     if isinstance(value, Mapping):
         return {name: item if type(item) in _SCALARS else _to_data(item) for name, item in value.items()}
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | set | frozenset):
         return [item if type(item) in _SCALARS else _to_data(item) for item in value]
     value = numpy_scalars.convert(value)
     json_format.check_parts(value)

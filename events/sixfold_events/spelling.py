@@ -18,11 +18,13 @@ def _normalize(name: str) -> str:
 
 @functools.cache
 def index_optional_fields(cls: Any) -> dict[str, Sequence[str]]:
-    """Returns the names of each field that has a default, by the result of `_normalize` for any of them."""
-    if not models.has_fields(cls) or models.has_own_parser(cls):
+    """Returns the names of each field that has a default, by the result of `_normalize` for those and its attribute."""
+    if not models.has_fields(cls):
         return {}
-    optional = [models.list_names(field) for field in models.list_fields(cls) if field.get_default or field.factory]
-    return {_normalize(name): names for names in optional for name in names}
+    optional = {
+        field.name: models.list_names(field) for field in models.list_fields(cls) if field.get_default or field.factory
+    }
+    return {_normalize(name): names for attribute, names in optional.items() for name in (attribute, *names)}
 
 
 @functools.cache

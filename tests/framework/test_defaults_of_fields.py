@@ -34,6 +34,13 @@ class ModelPrice(pydantic.BaseModel):
 class OpenPrice(ModelPrice, extra="allow"): ...
 
 
+class ParsedPrice(ModelPrice):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def read_former_name(cls, data):
+        return {"amount_cents" if name == "AmountCents" else name: value for name, value in data.items()}
+
+
 class Order(Event, format="json", rename="camel", topic="in"):
     price: StructPrice
     amount_cents: int = 0
@@ -75,7 +82,7 @@ PLACES = {
 @pytest.mark.parametrize(
     ("cls", "place"),
     [
-        *((cls, place) for cls in (DataclassPrice, ModelPrice, OpenPrice) for place in PLACES),
+        *((cls, place) for cls in (DataclassPrice, ModelPrice, OpenPrice, ParsedPrice) for place in PLACES),
         *((StructPrice, place) for place in ("whole", "list", "dict")),
     ],
 )
@@ -86,6 +93,19 @@ async def test_a_misspelled_member_is_a_dead_letter(cls, place):
     values, reasons = await handle_all(to_hint(cls), publish_json(*map(to_value, right + wrong)), on="in")
     assert len(values) == len(right)
     assert ["expected the field amount_cents" in reason for reason in reasons] == [True] * len(wrong)
+
+
+async def test_a_member_that_a_validator_reads_is_not_misspelled():
+    values, reasons = await handle_all(ParsedPrice, publish_json({"AmountCents": 250, "rate": 1.5}), on="in")
+    assert ([value.amount_cents for value in values], reasons) == ([250], [])
+
+
+async def test_the_attribute_of_a_field_with_an_alias_is_a_misspelling():
+    """`model_dump_json` writes it by default."""
+    cls = pydantic.create_model("Price", id=(str, ...), amount=(int, pydantic.Field(0, alias="cents")))
+    values, (reason,) = await handle_all(cls, publish_json({"id": "a", "amount": 250}), on="in")
+    assert not values
+    assert "expected the field cents of Price, found 'amount'" in reason
 
 
 async def test_a_name_is_judged_by_the_class_at_its_place():

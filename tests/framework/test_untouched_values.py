@@ -5,7 +5,7 @@ import dataclasses
 import datetime
 import decimal
 import json
-from typing import Any
+from typing import Annotated, Any, TypedDict
 
 import msgspec
 import pydantic
@@ -105,6 +105,69 @@ async def test_only_the_objects_that_the_handler_got_keep_their_undeclared_field
         event_type(topic="in", format="json")(cls)
     change, expected = CHANGES[name]
     assert await run(declare(cls, change), SOURCE) == [expected]
+
+
+def rename_pan(data):
+    return {"number" if name == "pan" else name: value for name, value in data.items()}
+
+
+class Card(pydantic.BaseModel):
+    name: str = ""
+    number: str = ""
+
+
+class RenamedCard(Card):
+    _rename = pydantic.model_validator(mode="before")(staticmethod(rename_pan))
+
+
+class CardAtPath(Card):
+    number: str = pydantic.Field(validation_alias=pydantic.AliasPath("pans", 0))
+
+
+class Wallet(pydantic.BaseModel):
+    card: Annotated[Card, pydantic.BeforeValidator(rename_pan)]
+
+
+@pytest.mark.parametrize(
+    ("cls", "source"),
+    [
+        (RenamedCard, b'{"pan":"4111","note":"n"}'),
+        (CardAtPath, b'{"pans":["4111"],"note":"n"}'),
+        (Wallet, b'{"card":{"pan":"4111","note":"n"}}'),
+    ],
+)
+@pytest.mark.parametrize("field", ["name", "number"])
+async def test_the_member_that_a_changed_field_was_taken_from_does_not_return(cls, source, field):
+    (output,) = await run(declare(cls, lambda value: setattr(getattr(value, "card", value), field, "*")), source)
+    card = output.get("card", output)
+    assert card[field] == "*"
+    assert ("4111" in str(card), "note" in card) == ((False, False) if field == "number" else (True, True))
+
+
+class Address(TypedDict):
+    city: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Tag:
+    name: str
+
+
+@dataclasses.dataclass
+class Post:
+    name: str
+    address: Address
+    tags: frozenset[Tag]
+
+
+async def test_typed_dicts_and_the_items_of_sets_keep_their_undeclared_fields():
+    tags = [{"name": name, "color": name.upper()} for name in "abcdef"]
+    source = json.dumps({"name": "p", "address": {"city": "c", "zip": 1}, "tags": tags}).encode()
+    (changed,) = await run(declare(Post, lambda post: setattr(post, "name", "*")), source)
+    assert changed["address"] == {"city": "c", "zip": 1}
+    assert sorted(changed["tags"], key=lambda tag: tag["name"]) == tags
+    (new,) = await run(declare(Post, replace), source)
+    assert (new["address"], set(map(len, new["tags"]))) == ({"city": "c"}, {1})
 
 
 async def test_an_event_that_is_emitted_to_the_topic_of_its_class_keeps_its_undeclared_fields():
