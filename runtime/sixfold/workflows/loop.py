@@ -1,9 +1,9 @@
 """`WorkflowLoop`: an asyncio event loop without I/O, whose clock and timers belong to a run's history.
 
 This is the only module that uses private parts of asyncio: `_enter_task`, `_leave_task`, `Handle._run`,
-`_timer_handle_cancelled`, `Future._log_traceback`, `Future._exception`, `Future._asyncio_future_blocking`,
-`Task._log_destroy_pending`, `Task._must_cancel`, `TaskGroup._errors`, `TaskGroup._exiting`, `TaskGroup._parent_task`,
-and the frames of callers in asyncio.
+`_timer_handle_cancelled`, `Future._log_traceback`, `Future._exception`, `Future._callbacks`,
+`Future._asyncio_future_blocking`, `Task._log_destroy_pending`, `Task._must_cancel`, `TaskGroup._errors`,
+`TaskGroup._exiting`, `TaskGroup._parent_task`, and the frames of callers in asyncio.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import itertools
 import math
 import sys
 import types
+import weakref
 import zlib
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
 from typing import Any, NamedTuple, NoReturn, Protocol, cast
@@ -84,12 +85,23 @@ class Task(asyncio.Task[Any]):
         """How often other code has cancelled it, and not a timeout or a task group inside it."""
         self.creator: Task | None = None
         """The task that has created it. None for the body and for the task of a `Handover`."""
-        self.is_watched = False
-        """Whether it was passed to `gather`, `wait` or a similar function of asyncio."""
+        self._is_watched = False
+        self._gather_callback: Any = None
+        """A weak reference, because the callback refers to this task."""
 
     def add_done_callback(self, callback: Any, /, **options: Any) -> None:
-        self.is_watched |= sys._getframe(1).f_globals is vars(asyncio.tasks)
+        if getattr(callback, "__qualname__", "") == _GATHER_CALLBACK and self._gather_callback is None:
+            self._gather_callback = weakref.ref(callback)
+        elif sys._getframe(1).f_globals is vars(asyncio.tasks):
+            self._is_watched = True
         super().add_done_callback(callback, **options)
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether it was passed to `wait` or a similar function of asyncio, or to a `gather` that was awaited."""
+        callback = self._gather_callback and self._gather_callback()
+        gathered = callback and _get_gathering_future(callback)
+        return self._is_watched or bool(gathered and (gathered.done() or gathered._callbacks))
 
     @property
     def has_pending_cancellation(self) -> bool:
@@ -102,6 +114,8 @@ class Task(asyncio.Task[Any]):
         return self.cancellations > 0 and self.cancelling() > 0
 
     def cancel(self, msg: Any = None) -> bool:
+        if self.done():
+            return False  # asyncio would count this call as the retrieval of its error
         handover = None if self._handover is None else next(iter(self._handover.list_open()), None)
         if handover is not None and handover.defer_cancellation(self):
             return False
@@ -310,7 +324,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Handle:
         if getattr(callback, "__qualname__", "") == _GATHER_CALLBACK and args[0]._exception is not None:
             # `gather` retrieves the error, and passes it to a future that this loop has not created.
-            self.failed_futures.append(inspect.getclosurevars(callback).nonlocals["outer"])
+            self.failed_futures.append(_get_gathering_future(callback))
         handle = asyncio.Handle(callback, args, self, context)
         self._ready.append(handle)
         return handle
@@ -514,6 +528,10 @@ def bug_error(error: BaseException) -> StuckError:
     stuck = StuckError(message)
     stuck.__cause__ = error
     return stuck
+
+
+def _get_gathering_future(callback: Any) -> Any:
+    return inspect.getclosurevars(callback).nonlocals["outer"]
 
 
 def _describe_future(future: asyncio.Future[Any]) -> str:

@@ -48,6 +48,12 @@ async def wait_without_result(run: Run) -> None:
     await asyncio.wait([asyncio.create_task(run.step(mail))])
 
 
+async def cancel_too_late(run: Run) -> None:
+    task = asyncio.create_task(run.step(mail))
+    await run.receive(Approved)
+    task.cancel()
+
+
 async def gather_errors(run: Run) -> None:
     await asyncio.gather(run.step(mail), run.receive(Approved), return_exceptions=True)
 
@@ -64,7 +70,7 @@ async def catch_gather(run: Run) -> None:
         await asyncio.gather(asyncio.shield(run.step(mail)), asyncio.sleep(0))
 
 
-FORGETFUL = (forget_task, forget_gather, forget_shield, wait_without_result)
+FORGETFUL = (forget_task, forget_gather, forget_shield, wait_without_result, cancel_too_late)
 
 
 @pytest.mark.parametrize("calls_again", [False, True])
@@ -99,6 +105,13 @@ async def leave(order: Order, run: Run) -> None:
     await run.receive(Approved)
 
 
+@workflow(steps=[mail], signals=[Approved])
+async def leave_gather(order: Order, run: Run) -> None:
+    await forget_gather(run)
+    await run.receive(Approved)
+
+
+@pytest.mark.parametrize("flow", [leave, leave_gather])
 @pytest.mark.parametrize(
     ("then", "commands"),
     [
@@ -108,9 +121,9 @@ async def leave(order: Order, run: Run) -> None:
     ],
 )
 def test_a_run_waits_for_a_step_that_its_body_has_left_to_a_task(
-    then: Callable[[Driver], list[str]], commands: list[str]
+    flow: Any, then: Callable[[Driver], list[str]], commands: list[str]
 ) -> None:
-    driver = Driver(leave)
+    driver = Driver(flow)
     driver.start()
     assert driver.signal(Approved()) == []
     assert then(driver) == commands
