@@ -1,8 +1,9 @@
 """Keeps a redriven record from undoing a later event of its key. Such a record becomes a dead letter again.
 
 An event is later if the function had not finished it when the record failed (`failure_positions.py`), in any partition.
-Each later event that the function consumes counts, also one that is not handled yet. So the result does not depend on
-which topic the worker fetches first. Only an event that has failed, and is not redriven before the record, does not count.
+With time order, so is an event with a later origin. Each later event that the function consumes counts, also one that is
+not handled yet. So the result does not depend on which topic the worker fetches first. Only an event that has failed,
+and is not redriven before the record, does not count.
 The same holds for another delivery of the record's event, because a dead letter waits longer than ids are remembered.
 """
 
@@ -10,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -46,7 +47,15 @@ class _Event(NamedTuple):
     time_us: int
     key: bytes | None
     timestamp_ms: int
-    has_origin: bool
+    origin: bytes
+    """The one that it has inherited, if any."""
+    copy_id: bytes | None
+    """For `NAME.key-by`: the id of its copy, because several events can have one key and time."""
+
+    @property
+    def identity(self) -> tuple[bytes | None, int, bytes | None]:
+        """What an event and its copy have in common."""
+        return self.key, self.time_us, self.copy_id
 
     @property
     def position(self) -> str:
@@ -67,12 +76,12 @@ class _Scan:
     """What was read for one redrive request. Each check adds only the new records."""
 
     failures: dict[_Event, _Failure] = field(default_factory=dict)
-    events: dict[bytes | None, dict[_Event | TopicPartition, _Event]] = field(default_factory=dict)
-    """For each key of a failed event: those events, and the last other event of each partition."""
+    events: dict[bytes | None, dict[Hashable, _Event]] = field(default_factory=dict)
+    """For each key of a failed event: those events, and each partition's last other event by offset and by origin."""
     deliveries: dict[Digests, list[_Event]] = field(default_factory=dict)
     """For the id of each failed event, if the function skips duplicates: the records that have it."""
-    letter_numbers: dict[tuple[bytes | None, int], int] = field(default_factory=dict)
-    """The first dead letter of each event that has ever failed, by key and time, which its copy also has."""
+    letter_numbers: dict[Hashable, int] = field(default_factory=dict)
+    """The first dead letter of each event that has ever failed, by `_Event.identity`."""
     next_offsets: dict[TopicPartition, int] = field(default_factory=dict)
     partition_counts: dict[str, int] = field(default_factory=dict)
     request: bytes | None = None
@@ -87,8 +96,18 @@ class _Scan:
 
     def has_failed_before(self, event: _Event, other: _Event) -> bool:
         """Whether `event` has failed, and has done so before `other`."""
-        number = self.letter_numbers.get((event.key, event.time_us))
-        return number is not None and number < self.letter_numbers.get((other.key, other.time_us), 0)
+        number = self.letter_numbers.get(event.identity)
+        return number is not None and number < self.letter_numbers.get(other.identity, 0)
+
+    def add_event(self, event: _Event) -> None:
+        """Notes an event with the key of a failed one. Pass those of a partition in the order of their offsets."""
+        events = self.events[event.key]
+        if event in self.failures:
+            events[event] = event
+            return
+        events[event.partition] = event
+        if event.origin >= events.get((event.partition, origin.HEADER), event).origin:
+            events[event.partition, origin.HEADER] = event
 
     def list_partitions(self, topic: str) -> list[TopicPartition]:
         return [TopicPartition(topic, number) for number in range(self.partition_counts.get(topic, 0))]
@@ -159,7 +178,7 @@ class RedriveOrder:
             async with dead_letters.DeadLetters(self._bus, self._function) as letters:
                 async for listed in letters.iter_letters(handled=True):
                     event = self._identify_failed(listed.letter.to_record())
-                    scan.letter_numbers.setdefault((event.key, event.time_us), listed.number)
+                    scan.letter_numbers.setdefault(event.identity, listed.number)
                     if not letters.is_handled(listed.mark):
                         self._add_failure(scan, listed.letter.to_record(), None, listed.letter.positions)
         ranges = await self._bus.written_offsets(scan.list_partitions(item.record.topic))
@@ -207,8 +226,13 @@ class RedriveOrder:
 
     def _is_later(self, scan: _Scan, event: _Event, failed: _Event) -> bool:
         """Whether `event` may be later than `failed`, which has the same key."""
+        is_sorted = self._function.ordering == "time" and bool(event.origin)  # not handled by offset
         if event.partition == failed.partition:
-            return event.offset > failed.offset
+            has_later_origin = is_sorted and bool(failed.origin) and event.origin > failed.origin
+            is_earlier_copy = (
+                is_sorted and event.partition.topic == self._function.by_key_topic and event.origin < failed.origin
+            )
+            return has_later_origin or (event.offset > failed.offset and not is_earlier_copy)
         failure = scan.failures[failed]
         has_later_time = event.time_us >= failed.time_us
         if self._target is not self._function:  # `NAME.key-by` has no position in the topics of NAME
@@ -224,7 +248,7 @@ class RedriveOrder:
         if event.partition.topic == failed.partition.topic:  # the key's new partition may have overtaken its old one
             home = select_partition(failed.key or b"", scan.partition_counts[failed.partition.topic])
             return has_later_time and home != failed.partition.partition
-        return has_later_time and event.has_origin and self._function.ordering == "time"  # not handled by offset
+        return has_later_time and is_sorted
 
     def _list_partitions(self, scan: _Scan, failed: _Event) -> list[TopicPartition]:
         """Returns the partitions that can have the key of `failed`."""
@@ -264,7 +288,7 @@ class RedriveOrder:
                 if isinstance(decoded, Skip) and decoded is not DELETION:  # that may have been forwarded
                     continue
             event = self._identify(record, record.key)
-            scan.events[record.key][event if event in scan.failures else event.partition] = event
+            scan.add_event(event)
             scan.deliveries.get(self._compute_digests(record), []).append(event)
 
     async def _read_new(
@@ -290,16 +314,16 @@ class RedriveOrder:
             return self._identify(record, record.key)
         with contextlib.suppress(Exception):  # it cannot be copied
             copies = key_by.copy_record(self._target, record, self._decode_own(record), partitions=1, now_ms=0)
-            return self._identify(record, copies[0].key)
+            return self._identify(record, copies[0].key)._replace(copy_id=dict(copies[0].headers).get("ce_id"))
         return self._identify(record, None)
 
     def _identify(self, record: Record, key: bytes | None) -> _Event:
-        inherited = dict(record.headers).get(origin.HEADER) or b""
-        is_valid = origin.parse_writer(inherited, record.timestamp_ms) is not None
-        original = key_by.restore_original(
-            self._target, msgspec.structs.replace(record, origin=inherited if is_valid else b"")
-        )
+        headers = dict(record.headers)
+        inherited = headers.get(origin.HEADER) or b""
+        if origin.parse_writer(inherited, record.timestamp_ms) is None:
+            inherited = b""
+        original = key_by.restore_original(self._target, msgspec.structs.replace(record, origin=inherited))
         time_us = cloudevents.get_time_us(record.headers, max(0, original.timestamp_ms))
-        return _Event(
-            TopicPartition(record.topic, record.partition), record.offset, time_us, key, record.timestamp_ms, is_valid
-        )
+        copy_id = None if self._target is self._function else headers.get("ce_id")
+        partition = TopicPartition(record.topic, record.partition)
+        return _Event(partition, record.offset, time_us, key, record.timestamp_ms, inherited, copy_id)

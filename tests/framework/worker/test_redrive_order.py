@@ -432,7 +432,23 @@ async def test_a_redrive_does_not_bring_back_a_deleted_key(options: dict[str, An
     assert (addresses.rows, "later event crm:" in letter.skipped) == ({"ada": 0}, True)
 
 
-async def test_letters_of_key_by_with_one_new_key_are_handled_in_their_order() -> None:
+async def test_with_time_order_the_origin_decides_among_the_copies_of_a_key() -> None:
+    """The copies of a backlog are written partition by partition, so a later event can have the lower offset."""
+    registry = Registry(key_by=dict.fromkeys((Moved, Renamed), lambda event: str(event.number // 2)), ordering="time")
+    async with registry.harness as harness:
+        await harness.stop()
+        for number in range(32):
+            await harness.publish(Moved(person=f"person-{number}", number=number))
+        registry.broken = {*range(0, 16, 2), *range(17, 32, 2)}
+        harness.start()
+        await harness.until_idle()
+        registry.broken = set()
+        await registry.redrive()
+        assert sorted(map(get_number, (await registry.list_waiting()).values())) == list(range(0, 16, 2))
+
+
+@pytest.mark.parametrize("has_one_time", [False, True])
+async def test_letters_of_key_by_with_one_new_key_are_handled_in_their_order(*, has_one_time: bool) -> None:
     broken = {0, 1}
 
     def find_street(event: Any) -> str:
@@ -443,7 +459,12 @@ async def test_letters_of_key_by_with_one_new_key_are_handled_in_their_order() -
     registry = Registry(key_by={Moved: find_street, Renamed: find_street}, ordering="partition")
     _, copier = key_by.expand([registry.function])
     async with registry.harness:
-        await registry.publish(Moved(person="a", number=0), Moved(person="a", number=1))
+        now_ms = clocks.now_ms(SystemClock())
+        values = [b'{"person":"a","number":%d}' % number for number in (0, 1)]
+        for index, value in enumerate(values):
+            time_ms = now_ms - 1 if has_one_time else now_ms - 2 + index
+            await registry.harness.publish_records(NewRecord("home.moved", value, b"a", timestamp_ms=time_ms))
+        await registry.harness.until_idle()
         broken.clear()
         for number in await registry.list_waiting(copier):
             await registry.redrive({number}, target=copier)
