@@ -18,7 +18,7 @@ from tests.support.waiting import deliver, eventually
 
 from sixfold import Context, Event, Retry, event_type, function, topics, user_code
 from sixfold.bus import TopicSpec
-from sixfold.bus.base import Cleanup
+from sixfold.bus.base import Cleanup, NewRecord
 from sixfold.bus.partitioner import PARTITIONERS, murmur2, select_partition
 from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
@@ -104,6 +104,24 @@ async def test_a_model_in_the_partition_of_another_key_stops_a_function_with_key
         await harness.publish_records(create_record(model, partition=find_unused_partition(b"1", 7)))
         with pytest.raises(DeclarationError, match="has the key '1', whose partition fits no known partitioner"):
             await harness.until_idle()
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+async def test_an_empty_key_that_its_producer_places_at_random_is_a_dead_letter(*, is_first: bool) -> None:
+    @function(on="views", tables="counts")
+    async def count_views(view: dict, ctx: Context) -> None:
+        counts = ctx.table("counts")
+        counts.put(ctx.key, await counts.get(ctx.key, 0) + 1)
+
+    keys = [b"user-%d" % number for number in range(20)]
+    good = [NewRecord("views", b"{}", key, partition=zlib.crc32(key) % 7) for key in keys]
+    empty = [NewRecord("views", b"{}", b"", partition=number) for number in range(7)]
+    async with Harness(count_views, topics=[TopicSpec(name="views", partitions=7)]) as harness:
+        for records in (empty, good) if is_first else (good, empty):
+            await deliver(harness, *records)
+        letters = await harness.dead_letters(count_views)
+        assert ["found an empty one" in letter.error_message for letter in letters] == [True] * 6
+        assert sum((await harness.table(count_views, "counts")).values()) == len(keys) + 1
 
 
 @pytest.mark.parametrize("name", ["join", "window", "named timer", "deduplication"])

@@ -71,11 +71,11 @@ _DESCRIPTIONS = {MURMUR2: "murmur2 (Java)", "crc32": "CRC32 (librdkafka)", "fnv1
 
 
 def list_fitting(records: Sequence[Record], partitions: int) -> list[str]:
-    """Returns the partitioners that put each of `records` with a key where it is."""
+    """Returns the partitioners that put each of `records` with a key where it is. An empty key shows nothing."""
     return [
         name
         for name, select in PARTITIONERS.items()
-        if all(record.key is None or select(record.key, partitions) == record.partition for record in records)
+        if all(not record.key or select(record.key, partitions) == record.partition for record in records)
     ]
 
 
