@@ -347,9 +347,21 @@ async def test_a_changed_key_function_is_compared_with_all_copies(shop: Shop) ->
     await shop.publish("Ada", *["ada", "bob", "eve", "joe"] * 120)
     await shop.run(TOTAL, calls=482)
     lowered = TOTAL.replace('["email"]', '["email"].lower()')
-    assert "comes from a changed function, but the state is stored by another key" in await shop.stop_reason(lowered)
+    assert "comes from changed code, but the state is stored by another key" in await shop.stop_reason(lowered)
     assert await shop.run(TOTAL.replace('["email"]', '["email"].strip()')) == [122]
     assert 122 in await shop.run(with_option(lowered, 'name="new-TOKEN", start="earliest"'), calls=484)
+
+
+@embedded_only
+async def test_a_model_that_changes_the_value_of_a_key_field_stops_the_function(shop: Shop) -> None:
+    model = "import pydantic\nclass Order(pydantic.BaseModel):\n    email: str\n"
+    source = model + TOTAL.replace('lambda order: order["email"]', '"email"').replace("order: dict", "order: Order")
+    await shop.publish("Ada")
+    await shop.run(source, calls=2)
+    assert await shop.run(source.replace("BaseModel", "BaseModel, str_strip_whitespace=True"))
+    await shop.publish("Ada")
+    reason = await shop.stop_reason(source.replace("BaseModel", "BaseModel, str_to_lower=True"))
+    assert "the state is stored by another key" in reason
 
 
 @embedded_only

@@ -22,7 +22,7 @@ from sixfold import errors, outcomes, row_codec
 from sixfold.bus import binding, has_changelogs, offset_metadata, reader
 from sixfold.bus.base import EARLIEST, Bus, BusRejectedError, Record, Start, TopicPartition
 from sixfold.declaration import identity, key_by, topic_patterns
-from sixfold.declaration.event_options import KeyFunction
+from sixfold.declaration.event_options import Broadcast, KeyFunction
 from sixfold.declaration.functions import INTERNAL_TABLES, TIMERS_TABLE, AnyFunction, is_internal_topic
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
@@ -335,11 +335,13 @@ class _KeyByCheck:
         }
         is_same = has_same_name and stored_code <= {"", declarations.hash_key_code(function, item.topic)}
         key = function.key_by.get(_find_class(function, item))
-        # The same code can use a changed library or mapping. Only the last copies are read for that.
-        may_differ = not is_same or (isinstance(key, KeyFunction) and not key.takes_record)
+        # The same code or field can get its value from a changed model or library. Only the last copies are read for that.
+        may_differ = not is_same or not (
+            isinstance(key, Broadcast) or (isinstance(key, KeyFunction) and key.takes_record)
+        )
         if not may_differ or not await self._depends_on_key():
             return ""
-        change = "comes from a changed function" if has_same_name else f"is now {item.key}"
+        change = "comes from changed code" if has_same_name else f"is now {item.key}"
         is_equal: bool | None
         if is_same:
             is_equal = await _compare_last_keys(self._process, function, item, self._copy_ends) is not False
