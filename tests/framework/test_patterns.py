@@ -92,7 +92,9 @@ def forward(
     def handle(number: int, ctx: Context) -> None:
         calls.append(number)
         assert len(calls) < 1_000
-        if number < rounds:
+        if kind == "timer":
+            ctx.schedule(0.001, number + step)
+        elif number < rounds:
             ctx.emit(number + step)
 
     async def handle_async(number: int, ctx: Context) -> None:
@@ -103,7 +105,8 @@ def forward(
             handle(number, ctx[index])
 
     options = {"batch": Batch(window_s=0), "delivery": "at-least-once"} if kind == "batch" else {}
-    handler = {"async": handle_async, "plain": handle, "batch": handle_batch}[kind]
+    options |= {"timers": True} if kind == "timer" else {}
+    handler = {"plain": handle, "batch": handle_batch}.get(kind, handle_async)
     return function(on=on, emits=f"logs.{name}", name=name, retry=Retry(attempts_max=1), **options)(handler)
 
 
@@ -129,6 +132,18 @@ async def run_cycle(*functions: AnyFunction) -> list[str]:
 async def test_a_cycle_through_patterns_ends_in_a_dead_letter(inputs, options) -> None:
     calls = []
     errors = await run_cycle(*(forward(f"f{index}", on, calls, **options) for index, on in enumerate(inputs)))
+    assert errors
+    assert all("return to it in a cycle" in error for error in errors)
+
+
+async def test_a_cycle_through_patterns_and_timers_ends_too() -> None:
+    functions = [forward(name, "logs.*", [], kind="timer") for name in ("errors", "slow")]
+    async with Harness(*functions, limits=LIMITS) as harness:
+        await harness.publish(0, topic="logs.web")
+        for _ in range(8):
+            await harness.until_idle()
+            await harness.advance(1)
+        errors = [letter.error_message for declared in functions for letter in await harness.dead_letters(declared)]
     assert errors
     assert all("return to it in a cycle" in error for error in errors)
 

@@ -15,6 +15,12 @@ class CallFailedError(errors.TemporaryError):
     """Sixfold's own verdict on a call, such as a timeout. It says nothing about an outage."""
 
 
+def _is_outage_error(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_outage_error, error.exceptions))
+    return isinstance(error, ConnectionError | errors.TemporaryError) and not isinstance(error, CallFailedError)
+
+
 class OutageDetector:
     """Sees the failures of one handler. An outage begins when two different records fail with no success between them.
 
@@ -37,8 +43,7 @@ class OutageDetector:
         `attempt` is the number of the attempt, without the `excused` earlier ones. The first one always counts, because
         only a record with a failed attempt is stored as one. So does the last, which the handler was told.
         """
-        is_outage_error = isinstance(error, ConnectionError | errors.TemporaryError)
-        if self._retry.has_own_limit or not is_outage_error or isinstance(error, CallFailedError):
+        if self._retry.has_own_limit or not _is_outage_error(error):
             return False
         if successes != self._successes or self._first_subject is None:
             self._successes = successes

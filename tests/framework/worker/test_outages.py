@@ -179,3 +179,11 @@ async def test_the_steps_of_workflows_follow_the_same_rule(count, retry, lost):
         await harness.advance(900)
     assert [number for number, calls in sorted(service.calls.items()) if calls[-1][0] < 600] == lost
     service.check_contexts(lost)
+
+
+@pytest.mark.parametrize(("other", "is_outage"), [(TemporaryError, True), (ValueError, False)])
+async def test_the_errors_of_a_task_group_are_an_outage_if_each_is_one(other, is_outage):
+    def group(message):
+        return ExceptionGroup(message, [ConnectionRefusedError(), ExceptionGroup("inner", [other()])])
+
+    assert bool(await run(Service(300, error=group), "keys")) != is_outage
