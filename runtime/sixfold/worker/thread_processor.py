@@ -23,7 +23,7 @@ from sixfold.invocation.sync_context import Portal
 from sixfold.outcomes import DELETION, Skip
 from sixfold.process import Process
 from sixfold.state.row_cache import Tables
-from sixfold.worker import call_limits, django_connections, handler_call
+from sixfold.worker import call_limits, django_connections, handler_call, retry
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.queues import QueuedRecord, RecordQueue
 from sixfold.worker.record_processor import CreateEffects, RecordProcessor, TimeSlice
@@ -126,7 +126,10 @@ class ThreadProcessor(RecordProcessor):
                 self._executor.remember(effects, item.event)
             argument = handler_call.to_argument(self._function, item.event)
             call = functools.partial(handler_call.call_plain, self._function.around, argument, effects, calls.portal)
-            result = copy_context().run(django_connections.call_as_request, call)
+            try:
+                result = copy_context().run(django_connections.call_as_request, call)
+            except SystemExit as error:  # it would leave the task that awaits this thread, and end the event loop
+                raise retry.to_handler_exited_error(error) from None
             following = next(waiting, None)
             if result is not None or following is None:
                 return result

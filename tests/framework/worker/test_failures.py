@@ -303,7 +303,7 @@ async def test_a_delayed_commit_does_not_store_its_note_with_a_later_offset() ->
                 assert [part.partition(":")[0] for part in parts] == ["ids-from", "app-id"]  # those of each commit
 
 
-async def test_an_event_without_a_key_for_a_compacted_topic_fails_only_its_record() -> None:
+async def test_a_class_without_a_key_for_a_compacted_topic_stops_the_function() -> None:
     class Note(Event, topic="notes"):
         number: int
 
@@ -312,9 +312,9 @@ async def test_an_event_without_a_key_for_a_compacted_topic_fails_only_its_recor
         ctx.emit(Note(number=order.number))
 
     async with Harness(note, topics=[TopicSpec(name="notes", cleanup=Cleanup.COMPACT)]) as harness:
-        await deliver(harness, Order(number=1))
-        (letter,) = await harness.dead_letters(note)
-    assert "has no key" in letter.error_message
+        with pytest.raises(DeclarationError, match="give the class key="):
+            await deliver(harness, Order(number=1))
+        assert not await harness.dead_letters(note)
 
 
 def test_an_odd_request_or_error_does_not_prevent_a_dead_letter() -> None:

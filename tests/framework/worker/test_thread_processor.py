@@ -5,6 +5,7 @@ import collections
 import dataclasses
 import json
 import random
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -92,6 +93,18 @@ async def test_earlier_results_are_committed_while_a_call_blocks_and_only_that_c
         assert (letter.offset, letter.error_type) == (25, "sixfold.worker.retry.AttemptTimeoutError")
         assert await harness.table(count, "rows") == {"ada": 39}
     assert calls == [(number, 1) for number in range(40)]
+
+
+async def test_a_handler_that_exits_within_a_run_fails_only_its_record() -> None:
+    @function(**OPTIONS, retry=Retry(attempts_max=1))
+    def count(value: dict) -> dict:
+        return sys.exit(0) if value["n"] == 5 else value
+
+    async with Harness(count) as harness:
+        await publish_backlog(harness, [{"n": number} for number in range(10)], key="a")
+        await harness.until_idle()
+        (letter,) = await harness.dead_letters(count)
+        assert ("sys.exit(0)" in letter.error_message, len(await harness.emitted("counts"))) == (True, 9)
 
 
 async def test_the_time_limit_is_for_each_call() -> None:
