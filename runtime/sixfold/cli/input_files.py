@@ -54,7 +54,8 @@ def read_text(file: str, on_encoding: Callable[[str], None] | None = None) -> It
     name = base.name_input(file)
     with base.open_input(file) as stream:
         lines = text_files.read_lines(stream, name, chars_max=LINE_BYTES_MAX + 1, newline="\n", on_encoding=on_encoding)
-        yield from _number_lines(file, map(str.encode, lines))
+        # Files that `cat` has joined have further byte order marks.
+        yield from _number_lines(file, (line.removeprefix("\ufeff").encode() for line in lines))
 
 
 def read_unchecked_text(file: str) -> Iterator[Entry]:

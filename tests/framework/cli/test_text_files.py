@@ -132,6 +132,7 @@ INDENTED = '{\n  "name": "Zoë",\n\n  "n": 1.10\n}'
         ('{"a": 1,\n "b": 2}', ['{"a": 1,\n "b": 2}']),
         ('{"a": 1}\r{"a": 2}\r', ['{"a": 1}', '{"a": 2}']),
         ("[\n1,\n2\n]\n", ["[\n1,\n2\n]"]),
+        ("first file\n\ufeffsecond file\n", ["first file", "second file"]),
     ],
 )
 def test_a_record_is_a_line_or_a_json_value(sixfold: Sixfold, encoding: str, text: str, values: list[str]) -> None:
