@@ -49,6 +49,8 @@ class _Event(NamedTuple):
     timestamp_ms: int
     origin: bytes
     """The one that it has inherited, if any."""
+    is_broadcast: bool
+    """Whether each partition has a copy of it. These have nothing to do with each other."""
     copy_id: bytes | None
     """For `NAME.key-by`: the id of its copy, because several events can have one key and time."""
 
@@ -87,8 +89,10 @@ class _Scan:
     request: bytes | None = None
     expires_s: float = 0.0
 
-    def may_precede(self, event: _Event, redriven: Record) -> bool:
-        """Whether `event` may be handled before `redriven`, a record of the retry topic."""
+    def may_precede(self, event: _Event, failed: _Event, redriven: Record) -> bool:
+        """Whether `event` may be handled before `redriven`, which is the record of `failed` in the retry topic."""
+        if failed.is_broadcast and event.partition.partition != failed.partition.partition:
+            return False
         if event not in self.failures:
             return True
         redrive = self.failures[event].redrive
@@ -116,7 +120,7 @@ class _Scan:
 def _find_duplicate(scan: _Scan, item: QueuedRecord, failed: _Event, digests: Digests) -> str:
     """Returns why `failed` may have been handled in another delivery; empty if it was not."""
     for event in scan.deliveries.get(digests, ()):
-        if event != failed and scan.may_precede(event, item.record):
+        if event != failed and scan.may_precede(event, failed, item.record):
             return f"{event.position} has the same id, and was handled unless its dead letter was deleted"
     return ""
 
@@ -220,7 +224,7 @@ class RedriveOrder:
     def _find_later_event(self, scan: _Scan, item: QueuedRecord, failed: _Event) -> str:
         """Returns why `failed` may undo an event in `scan`; empty if it cannot."""
         for event in scan.events[failed.key].values():
-            if scan.may_precede(event, item.record) and self._is_later(scan, event, failed):
+            if scan.may_precede(event, failed, item.record) and self._is_later(scan, event, failed):
                 return f"its key has the later event {event.position}"
         return ""
 
@@ -326,4 +330,5 @@ class RedriveOrder:
         time_us = cloudevents.get_time_us(record.headers, max(0, original.timestamp_ms))
         copy_id = None if self._target is self._function else headers.get("ce_id")
         partition = TopicPartition(record.topic, record.partition)
-        return _Event(partition, record.offset, time_us, key, record.timestamp_ms, inherited, copy_id)
+        is_broadcast = key_by.is_broadcast(self._function, record)
+        return _Event(partition, record.offset, time_us, key, record.timestamp_ms, inherited, is_broadcast, copy_id)

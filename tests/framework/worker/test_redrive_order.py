@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from tests.support import naming
 from tests.support.waiting import wait_until_equal
 
-from sixfold import Batch, Context, EffectivelyOnce, Event, PermanentError, Retry, function
+from sixfold import ALL, Batch, Context, EffectivelyOnce, Event, PermanentError, Retry, TableSpec, function
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, Cleanup, NewRecord, Placement, TopicPartition, TopicSpec
 from sixfold.clock import SystemClock
@@ -445,6 +445,30 @@ async def test_with_time_order_the_origin_decides_among_the_copies_of_a_key() ->
         registry.broken = set()
         await registry.redrive()
         assert sorted(map(get_number, (await registry.list_waiting()).values())) == list(range(0, 16, 2))
+
+
+async def test_with_time_order_the_letters_of_a_key_return_in_the_order_of_their_origins() -> None:
+    registry = Registry(key_by=dict.fromkeys((Moved, Renamed), lambda event: "all"), ordering="time")
+    async with registry.harness as harness:
+        await harness.stop()
+        for number in range(8):
+            await harness.publish(Moved(person=f"person-{number}", number=number))
+        registry.broken = set(range(8))
+        harness.start()
+        await harness.until_idle()
+        registry.broken = set()
+        await registry.redrive()
+    assert registry.handled == list(range(8))
+
+
+async def test_an_event_for_all_partitions_is_redriven_in_each() -> None:
+    registry = Registry(key_by={Moved: ALL}, tables=TableSpec("people", shared=True))
+    async with registry.harness:
+        registry.broken = {1}
+        await registry.publish(Moved(person="a", number=1))
+        registry.broken = set()
+        assert len(await registry.redrive()) == 2
+    assert registry.handled == [1, 1]
 
 
 @pytest.mark.parametrize("has_one_time", [False, True])
