@@ -37,6 +37,10 @@ class UnusableSchemaError(RegistryError, errors.DeclarationError, DecodeError):
     """No record with this registered schema can be read. It stops a function; a tool shows the record undecoded."""
 
 
+class OtherFormatError(UnusableSchemaError):
+    """A record has a schema of another format than its class. It may be a stray one, so it is only a dead letter."""
+
+
 class RegistryUnavailableError(errors.TemporaryError):
     """No registry responds. A retry may help."""
 

@@ -30,6 +30,7 @@ from sixfold.gateway_client import OperatorSignature
 from sixfold.schema_registry import (
     IncompatibleError,
     NotRegisteredError,
+    OtherFormatError,
     RegistryError,
     RegistryUnavailableError,
     UnusableSchemaError,
@@ -175,7 +176,7 @@ class RegistryClient:
         schema_type = body.get("schemaType") or "AVRO"
         if schema_type != expected_type:
             advice = _FORMAT_ADVICE.get(schema_type, "annotate the handler's parameter as bytes")
-            raise UnusableSchemaError(
+            raise OtherFormatError(
                 f"{description} has the type {schema_type}; expected {expected_type}. To use it, {advice}"
             )
         if schema_type != "AVRO":

@@ -159,11 +159,30 @@ async def test_a_class_of_its_format_reads_protobuf_and_json(response: Any, cls:
         (PROTOBUF, Order, "schema 7 has the type PROTOBUF; expected AVRO. To use it, write its class by hand"),
         (JSON, Order, 'schema 7 has the type JSON; expected AVRO. To use it, declare its class with format="json-s'),
         (SUBJECTS["order"], ProtobufOrder, "schema 7 has the type AVRO; expected PROTOBUF"),
+    ],
+    ids=["protobuf", "json", "avro"],
+)
+async def test_a_record_with_a_schema_of_another_format_is_a_dead_letter(
+    response: Any, cls: Any, cause: str, batch: Batch | None
+) -> None:
+    consumer = collect([], cls, batch=batch)
+    async with (
+        serve(response) as (settings, _),
+        Harness(consumer, clock=clocks.SystemClock(), schema_registry=settings) as harness,
+    ):
+        await deliver(harness, frame(BODY), frame(BODY))
+        assert [cause in letter.error_message for letter in await harness.dead_letters(consumer)] == [True, True]
+
+
+@pytest.mark.parametrize("batch", [None, Batch(size=10, window_s=0)], ids=["single", "batch"])
+@pytest.mark.parametrize(
+    ("response", "cls", "cause"),
+    [
         (served("Gone", "gone"), Order, ".* invalid schema 7: it refers to version 1 of gone, which is missing"),
         (served("Gone"), Order, ".* invalid schema 7: not a valid Avro schema: Gone"),
         (served("shop.Order", "order", "other-address"), Order, ".* 7: geo.Address has two different definitions"),
     ],
-    ids=["protobuf", "json", "avro", "missing reference", "undefined name", "two definitions"],
+    ids=["missing reference", "undefined name", "two definitions"],
 )
 async def test_an_unusable_schema_stops_the_function_at_its_record(
     response: Any, cls: Any, cause: str, batch: Batch | None
