@@ -19,6 +19,8 @@ class Discriminator(NamedTuple):
     """Its name in records."""
     classes: Mapping[Any, Any]
     """By each value of the field."""
+    others: Sequence[Discriminator] = ()
+    """Further such fields. If one of them names a class, the record is a wrong one of that class."""
 
     def select(self, data: Any) -> Any:
         """Returns the class of the parsed JSON `data`. Raises EventDataError, and OtherTypeError."""
@@ -26,9 +28,10 @@ class Discriminator(NamedTuple):
         if not isinstance(tag, str | int):
             tags = ", ".join(map(repr, self.classes))
             raise EventDataError(f"expected one of {tags}, which selects the class, found none", field=self.field)
-        if tag not in self.classes:
-            raise OtherTypeError(str(tag))
-        return self.classes[tag]
+        for field, classes, _ in (self, *self.others):
+            if isinstance(value := data.get(field), str | int) and value in classes:
+                return classes[value]
+        raise OtherTypeError(str(tag))
 
 
 def find(classes: Sequence[Any]) -> Discriminator | None:
@@ -36,12 +39,13 @@ def find(classes: Sequence[Any]) -> Discriminator | None:
     if len(classes) < 2 or not all(map(models.has_fields, classes)):
         return None
     literals = {cls: _index_literals(cls) for cls in classes}
+    candidates = []
     for field in literals[classes[0]]:
         if all(field in fields for fields in literals.values()):
             pairs = [(tag, cls) for cls, fields in literals.items() for tag in fields[field]]
             if len(dict(pairs)) == len(pairs):
-                return Discriminator(field, dict(pairs))
-    return None
+                candidates.append(Discriminator(field, dict(pairs)))
+    return candidates[0]._replace(others=candidates[1:]) if candidates else None
 
 
 def _index_literals(cls: Any) -> dict[str, list[Any]]:

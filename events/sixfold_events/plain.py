@@ -120,11 +120,11 @@ class Reader:
             self._hint = None
             self._is_union = True
             self._ambiguity = str(error)
-        self._has_models = any(map(models.has_fields, cls.hints))
+        self.has_models = any(map(models.has_fields, cls.hints))
         self._decoders = {hint: build_decoder(hint) for hint in (cls.hints if self._is_union else [self._hint])}
-        self._reads_data = self._has_models or any(hasattr(hint, "__total__") for hint in cls.hints)
+        self._reads_data = self.has_models or any(hasattr(hint, "__total__") for hint in cls.hints)
         """A class describes the `data` of a CloudEvent. A dict has all of it."""
-        self._unwraps_envelopes = self._has_models and not any(map(_has_payload_field, cls.hints))
+        self._unwraps_envelopes = self.has_models and not any(map(_has_payload_field, cls.hints))
 
     def read(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> PlainEvent:
         """Raises DecodeError; OtherTypeError if the discriminator or the Avro record names another class."""
@@ -145,12 +145,12 @@ class Reader:
             if converter is not connect_json.PLAIN:
                 return self._convert(datum, converter)
         event = self._read_json(value)
-        if headers and self._has_models:
+        if headers and self.has_models:
             unset_fields.restore(event.value, headers)
         return event
 
     def read_untyped(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> Any:
-        """Returns the value as a filter sees it: as data, or else as text. Raises UnknownSchemaError."""
+        """Returns the value as a filter sees it: as data, or else as text. Raises DecodeError if neither is expected."""
         if has_schemas(self.cls) and _is_avro(value, headers):
             datum, converter = registry.parse_avro(self.cls, value, headers, self.topic)
             return converter.read(datum, Any)
@@ -164,6 +164,8 @@ class Reader:
             datum, converter = connect_json.parse(text)
             return converter.read(datum, Any)
         except DecodeError:
+            if has_schemas(self.cls):
+                raise
             return value.decode(errors="replace")
 
     def _read_json(self, text: bytes) -> PlainEvent:
@@ -173,7 +175,7 @@ class Reader:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise _explain(json_format.to_decode_error(error, text), hint, text) from None
         event: PlainEvent = self.cls(value, text)
-        if self._is_forwarded and self._has_models and models.may_change_values(type(value)):
+        if self._is_forwarded and self.has_models and models.may_change_values(type(value)):
             event.snapshot = models.snapshot(value)
         return event
 
@@ -191,7 +193,7 @@ class Reader:
         elif self._is_union:
             hint = self._select(converter.read(datum, Any))
         event: PlainEvent = self.cls(converter.read(datum, hint))
-        if self._is_forwarded and self._has_models:
+        if self._is_forwarded and self.has_models:
             event.source = msgspec.json.encode(converter.read(datum, Any))
             event.snapshot = models.snapshot(event.value)
         return event

@@ -1,6 +1,7 @@
 """Each record is handled, is a dead letter, or is left out for a declared reason; and the counts say which."""
 
 import dataclasses
+import decimal
 import json
 from typing import Any, Literal
 
@@ -142,6 +143,58 @@ async def test_an_id_with_other_content_is_a_copy_only_if_it_is_derived(
         assert await harness.table(job, "totals") == {"a": 100 if is_copy else 150}
 
 
+@pytest.mark.parametrize("attribute", ["type", "subject"])
+@pytest.mark.parametrize("is_structured", [False, True], ids=["binary", "structured"])
+async def test_an_id_with_another_type_or_subject_is_no_copy(attribute: str, is_structured: bool) -> None:
+    def encode(text: str) -> NewRecord:
+        attributes = {"specversion": "1.0", "id": "1", "source": "/shop", "type": "paid", attribute: text}
+        if is_structured:
+            return to_record("a", attributes | {"data": {}})
+        return to_record("a", {}, **{f"ce_{name}": value for name, value in attributes.items()})
+
+    job = declare(ignore, tables="totals")
+    async with Harness(job) as harness:
+        await deliver(harness, *map(encode, ["paid", "paid", "refunded"]))
+        assert len(await harness.dead_letters(job)) == 1
+        assert read_counts(harness, job).skipped == {"duplicate": 1}
+
+
+@dataclasses.dataclass
+class Price:
+    amount: decimal.Decimal
+    currency: str = "EUR"
+    coupon: str | None = None
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matching", "other"),
+    [
+        ({"amount": [{"numeric": [">", 100]}]}, {"amount": "250.00"}, {"amount": "2.50"}),
+        ({"currency": ["EUR"]}, {"amount": 1}, {"currency": "NOK"}),
+        ({"coupon": [{"exists": True}]}, {"amount": 1, "coupon": "c"}, {"amount": 1}),
+        ({"coupon": [{"exists": False}]}, {"amount": 1}, {"amount": 1, "coupon": "c"}),
+    ],
+)
+async def test_a_filter_sees_the_fields_of_a_model_and_hides_no_broken_record(
+    pattern: dict[str, Any], matching: dict[str, Any], other: dict[str, Any]
+) -> None:
+    job = declare(ignore, Price, filter={"value": pattern})
+    async with Harness(job) as harness:
+        await deliver(harness, to_record("a", matching), to_record("a", other), NewRecord("in", b'{"amount":', b"a"))
+        assert len(await harness.dead_letters(job)) == 1
+        counts = read_counts(harness, job)
+    assert (counts.handled, counts.skipped) == (1, {"filter": 1})
+
+
+async def test_a_record_has_another_type_only_if_no_literal_names_a_declared_one() -> None:
+    created = dataclasses.make_dataclass("Created", [("version", Literal[1]), ("type", Literal["created"])])
+    deleted = dataclasses.make_dataclass("Deleted", [("version", Literal[2]), ("type", Literal["deleted"])])
+    job = declare(ignore, created | deleted)
+    async with Harness(job) as harness:
+        await deliver(harness, *(to_record("a", {"version": 3, "type": name}) for name in ("created", "moved")))
+        assert len(await harness.dead_letters(job)) == 1
+
+
 @both_loops
 @pytest.mark.parametrize("options", [{}, {"filter": {"value": {"cents": [1]}}}], ids=["all", "filter"])
 async def test_a_deletion_is_a_dead_letter_until_a_handler_with_tables_takes_it(
@@ -190,14 +243,15 @@ class Copy(Event, topic="out", key="id", format="json"):
 @pytest.mark.parametrize("is_typed", [False, True], ids=["plain", "typed"])
 @pytest.mark.parametrize("restarts", [False, True], ids=["seen", "from the log"])
 @pytest.mark.parametrize("field", ["id", "owner"])
+@pytest.mark.parametrize("emits", ["out", "ou*"])
 async def test_a_deletion_reaches_only_a_compacted_output_with_the_same_keys(
-    field: str, restarts: bool, is_typed: bool, is_batch: bool
+    emits: str, field: str, restarts: bool, is_typed: bool, is_batch: bool
 ) -> None:
     async def copy(account: dict[str, str], ctx: Any) -> None:
-        ctx.emit(Copy(id=account[field])) if is_typed else ctx.emit(account, key=account[field])
+        ctx.emit(Copy(id=account[field])) if is_typed else ctx.emit(account, topic="out", key=account[field])
 
-    job = declare(copy, emits=Copy if is_typed else "out", delivery="at-least-once", is_batch=is_batch)
-    records = [to_record(key, {"id": key, "owner": "1"}) for key in "12"]
+    job = declare(copy, emits=Copy if is_typed else emits, delivery="at-least-once", is_batch=is_batch)
+    records = [to_record(key, {"id": key, "owner": "9"}) for key in "12"]
     async with Harness(job, topics=[ONE_PARTITION, COMPACTED]) as harness:
         if restarts:
             await deliver(harness, *records)
@@ -210,7 +264,7 @@ async def test_a_deletion_reaches_only_a_compacted_output_with_the_same_keys(
         assert written == [(b"1", True), (b"2", True), (b"1", False), (b"2", True)]
         assert counts == OutcomeCounts(read=4, handled=4)
     else:
-        assert written == [(b"1", True)] * 3
+        assert written == [(b"9", True)] * 3
         assert counts == OutcomeCounts(read=4, handled=3, skipped={"tombstone": 1})
 
 
@@ -223,6 +277,29 @@ async def test_a_deletion_is_a_dead_letter_while_the_keys_of_a_compacted_output_
         (letter,) = await harness.dead_letters(job)
         assert "| None" in letter.error_message
         assert len(await harness.records("out")) == 1
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["seen", "from the log"])
+@pytest.mark.parametrize(
+    ("options", "second_id"),
+    [({}, "other"), ({"key_by": "id"}, "2"), ({"timers": True}, "2")],
+    ids=["mixed keys", "key_by", "timers"],
+)
+async def test_a_deletion_that_cannot_be_forwarded_safely_is_a_dead_letter(
+    options: dict[str, Any], second_id: str, restarts: bool
+) -> None:
+    async def copy(account: dict[str, str], ctx: Any) -> None:
+        ctx.emit(account, key=account["id"])
+
+    job = declare(copy, emits="out", **options)
+    async with Harness(job, topics=[ONE_PARTITION, COMPACTED]) as harness:
+        await deliver(harness, to_record("1", {"id": "1"}), to_record("2", {"id": second_id}))
+        if restarts:
+            await harness.stop()
+            harness.start()
+        await deliver(harness, to_record("1", None))
+        (letter,) = await harness.dead_letters(job)
+        assert "| None" in letter.error_message
 
 
 BAD_KEYS = {

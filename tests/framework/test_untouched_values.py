@@ -124,6 +124,11 @@ class CardAtPath(Card):
     number: str = pydantic.Field(validation_alias=pydantic.AliasPath("pans", 0))
 
 
+class InitializedCard(Card):
+    def __init__(self, **data):
+        super().__init__(**rename_pan(data))
+
+
 class Wallet(pydantic.BaseModel):
     card: Annotated[Card, pydantic.BeforeValidator(rename_pan)]
 
@@ -132,6 +137,7 @@ class Wallet(pydantic.BaseModel):
     ("cls", "source"),
     [
         (RenamedCard, b'{"pan":"4111","note":"n"}'),
+        (InitializedCard, b'{"pan":"4111","note":"n"}'),
         (CardAtPath, b'{"pans":["4111"],"note":"n"}'),
         (Wallet, b'{"card":{"pan":"4111","note":"n"}}'),
     ],

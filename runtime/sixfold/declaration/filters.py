@@ -483,6 +483,10 @@ class Filter:
         view = _RecordView(record, decode)
         return any(test(view) for test in self._tests)
 
+    def admits_model(self, record: Record, decode: Callable[[], Any]) -> bool:
+        """As `admits`, for the model of a plain record. A field that is None counts as missing, as it usually was."""
+        return self.admits(record, lambda: _omit_nulls(_to_data(decode())))
+
     def admits_deletion(self, record: Record) -> bool:
         """Whether a tombstone passes. The value that it deletes may have matched, so only the other fields are tested."""
         view = _RecordView(record, lambda: None)
@@ -549,10 +553,7 @@ class _RecordView(Mapping[str, Any]):
     def _compute(self, name: str) -> Any:
         record = self._record
         if name == "value":
-            value = self._decode()
-            if models.has_models(type(value)):
-                return models.to_typed_data(value, (Decimal,))
-            return msgspec.to_builtins(value, builtin_types=(Decimal,))
+            return _to_data(self._decode())
         if name == "headers":
             return _group_headers((header, _decode_text(data)) for header, data in record.headers)
         if name == "attributes":
@@ -570,6 +571,18 @@ class _RecordView(Mapping[str, Any]):
             "timestamp": record.timestamp_ms,
         }
         return metadata[name]
+
+
+def _to_data(value: Any) -> Any:
+    if models.has_models(type(value)):
+        return models.to_typed_data(value, (Decimal,))
+    return msgspec.to_builtins(value, builtin_types=(Decimal,))
+
+
+def _omit_nulls(data: Any) -> Any:
+    if isinstance(data, dict):
+        return {name: _omit_nulls(item) for name, item in data.items() if item is not None}
+    return list(map(_omit_nulls, data)) if isinstance(data, list | tuple) else data
 
 
 def _parse_structured_attributes(record: Record) -> dict[str, Any]:
