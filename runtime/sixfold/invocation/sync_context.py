@@ -25,7 +25,7 @@ from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.state import windows
 from sixfold.state.row_cache import Tables
-from sixfold.state.table import Table, TableReader
+from sixfold.state.table import Table, TableReader, wrap_reader
 from sixfold_events.event import KeyValue
 
 T = TypeVar("T")
@@ -113,7 +113,7 @@ class SyncTable(Generic[T]):
     def get(self, key: KeyValue, default: Any = None) -> Any:
         """See `Table.get`."""
         self._portal.check_open()
-        table = self._table.wrap_reader(lambda reader: cast("TableReader", _BlockingReader(self._portal, reader)))
+        table = wrap_reader(self._table, lambda reader: cast("TableReader", _BlockingReader(self._portal, reader)))
         return run_without_waits(table.get(key, default))
 
     def scan(
