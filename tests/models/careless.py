@@ -106,6 +106,8 @@ class Run(NamedTuple):
     """The error that has stopped a function."""
     letters: Mapping[int, str] = {}
     """The errors of the dead letters, by the number of their step."""
+    side_letters: Mapping[int, str] = {}
+    """The same for the function that converts broadcast events. The main function gets them in any case."""
 
 
 def draw(rng: random.Random) -> tuple[Program, list[Step]]:
@@ -374,19 +376,22 @@ async def run(program: Program, steps: list[Step], bus: str, prefix: str, partit
         except errors.SixfoldError as error:
             rejection = str(error)
         records = await harness.records(application.result.__event__.topic)
-        letters = await _read_letters(harness, application, checks_counts=not rejection)
+        side_functions = application.functions[-2:-1] if program.has_broadcast_function else []
+        functions = [declared for declared in application.functions if declared not in side_functions]
+        letters = await _read_letters(harness, functions, checks_counts=not rejection)
+        side_letters = await _read_letters(harness, side_functions, checks_counts=not rejection)
     results = Results()
     for record in records:
         event = msgspec.json.decode(record.value or b"")
         assert program.has_plain_results or record.key == event["customer"].encode()
         results[event["customer"], event["number"], event["value"]] += 1
-    return Run(results, rejection, letters)
+    return Run(results, rejection, letters, side_letters)
 
 
-async def _read_letters(harness: Harness, application: Application, *, checks_counts: bool) -> dict[int, str]:
+async def _read_letters(harness: Harness, functions: list[AnyFunction], *, checks_counts: bool) -> dict[int, str]:
     """Also compares the counts of each function with its topics."""
     errors_by_number = {}
-    for declared in key_by.expand(application.functions):
+    for declared in key_by.expand(functions):
         letters = [letter for letter in await harness.dead_letters(declared) if letter.function == declared.name]
         for letter in letters:
             number = dict(letter.headers).get("step") or msgspec.json.decode(letter.value or b"")["number"]
@@ -428,6 +433,9 @@ def _to_stray(record: NewRecord, step: Step, now_ms: int) -> NewRecord:
 def check_results(program: Program, steps: list[Step], result: Run, context: str) -> None:
     """Each event has its results or is a dead letter, unless a function has stopped before it."""
     expected = compute_results(program, [step for step in steps if step.number not in result.letters])
+    expected -= Counter(
+        (step.customer, step.number, step.value) for step in steps if step.number in result.side_letters
+    )
     assert not result.results - expected, f"wrong results {list(result.results - expected)}: {context}"
     missing = expected - result.results
     assert result.rejection or not missing, f"missing results {list(missing)}: {context}"
@@ -439,7 +447,8 @@ def check_strays(program: Program, steps: list[Step], result: Run, context: str)
     has_tables = program.kind in ("total", "history", "join", "broadcast") and not program.inputs["Order"].has_upstream
     may_fail = {step.number for step in steps if step.stray in ("no key", "conflict")}
     must_fail = {step.number for step in steps if step.stray == "broken" or (step.stray == "deletion" and has_tables)}
-    assert result.letters.keys() - may_fail == must_fail, f"wrong dead letters {result.letters}: {context}"
+    letters = {**result.letters, **result.side_letters}
+    assert letters.keys() - may_fail == must_fail, f"wrong dead letters {letters}: {context}"
 
 
 async def check(seed: int, bus: str) -> list[str]:
@@ -455,7 +464,7 @@ async def check(seed: int, bus: str) -> list[str]:
         for attempt in range(CURES_MAX):
             prefix = f"{name}-{partitions}-{is_live:d}-{attempt}"
             result = await run(program, steps, bus, prefix, partitions, is_live=is_live)
-            rejection = result.rejection or next(iter(result.letters.values()), "")
+            rejection = result.rejection or next(iter({**result.letters, **result.side_letters}.values()), "")
             context = f"{partitions=}, {is_live=}, {program}, {rejection=}"
             check_results(program, steps, result, context)
             if not rejection:

@@ -249,7 +249,8 @@ class Cluster:
     async def _wait_for_results(self, within_s: float) -> None:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_s
-        while difference := self._compare() or await self._describe_lag():
+        # A handler can be called while the lag is read.
+        while difference := self._compare() or await self._describe_lag() or self._compare():
             for run in self._runners:
                 if failure := run.bug or (None if _is_injected(run.crash) else run.crash):
                     raise failure

@@ -10,7 +10,7 @@ RIGHT_AS_WRITTEN = (1, 4, 7)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-@pytest.mark.parametrize("seed", [*range(10), 793, 482431999])
+@pytest.mark.parametrize("seed", [*range(10), 793, 20001, 20134, 482431999])
 def test_a_careless_program_is_right_or_rejected_with_its_cure(seed: int) -> None:
     rejections = runner.simulate("careless", seed)
     assert bool(rejections) == (seed not in RIGHT_AS_WRITTEN)

@@ -6,12 +6,16 @@ key: `KEY`, and the nested rows `KEY/…`. Two cases need more than this rule:
 - A record without a key is in any partition. It may use state only if all events like it are in the same one.
 - The row `a/b` can be the row of the key `a/b`, or a nested row of the key `a`. So a table rejects nested rows
   together with a key that has more slashes. Each partition of a table stores what it has had so far, as a `Usage`.
+  Its first keys are compared exactly, and their majority sets the depth. So one odd key cannot shut out all others.
 """
 
 from __future__ import annotations
 
+import itertools
 import threading
 import urllib.parse
+import zlib
+from collections import Counter
 from typing import Any
 
 import msgspec
@@ -24,6 +28,7 @@ from sixfold.row_codec import RowValueError
 from sixfold_events import cloudevents, is_event, plain
 from sixfold_events.event import NULL_KEY_NAME, find_key_text, get_key
 
+FIRST_CLAIMS = 8
 _SHOWN_MAX = 100
 """Characters of a key in an error message."""
 _NEW_NAME = (
@@ -40,12 +45,60 @@ class RowKeyError(RecordKeyError):
     """A handler used a row, a window or a named timer that does not belong to the key of its event alone."""
 
 
+class Claim(msgspec.Struct, frozen=True, array_like=True):
+    """That one key has used its own row, or nested ones."""
+
+    prefixes: tuple[int, ...]
+    """The checksums of the key up to each slash, and of the whole key. Its text would outlast an erasure."""
+    is_nested: bool
+
+    @property
+    def depth(self) -> int:
+        return len(self.prefixes) - 1
+
+    def covers(self, prefixes: tuple[int, ...]) -> bool:
+        """Whether the row or the key with these `prefixes` is one of those that it claims."""
+        return prefixes[: len(self.prefixes)] == self.prefixes and self.is_nested == (prefixes != self.prefixes)
+
+
+def _hash_prefixes(key: bytes) -> tuple[int, ...]:
+    return tuple(map(zlib.crc32, itertools.accumulate(key.split(b"/"), lambda start, part: start + b"/" + part)))
+
+
 class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The keys that have used one partition of a table. The depth of a key is the number of its slashes."""
 
     depth_max: int = 0
     nesting_depth_min: int | None = None
     """The least depth of a key that has used nested rows."""
+    first_claims: tuple[Claim, ...] = ()
+    """All claims, while they are fewer than `FIRST_CLAIMS`."""
+    odd_claims: tuple[Claim, ...] = ()
+    """Those of the first claims that do not fit the two depths."""
+
+    @property
+    def is_ambiguous(self) -> bool:
+        return self.nesting_depth_min is not None and self.nesting_depth_min < self.depth_max
+
+    def widen(self, depth: int, *, is_nested: bool) -> Usage:
+        """Returns the depths after a further claim."""
+        depth_min = self.nesting_depth_min
+        if is_nested and (depth_min is None or depth < depth_min):
+            depth_min = depth
+        elif depth <= self.depth_max:
+            return self
+        return msgspec.structs.replace(self, depth_max=max(self.depth_max, depth), nesting_depth_min=depth_min)
+
+
+def _summarize(claims: tuple[Claim, ...]) -> Usage:
+    """Returns the usage after these first claims, which cover no key of each other."""
+    [(usual_depth, _)] = Counter(claim.depth for claim in claims).most_common(1)
+    usage = Usage(first_claims=claims if len(claims) < FIRST_CLAIMS else ())
+    for claim in sorted(claims, key=lambda claim: claim.depth != usual_depth):
+        widened = usage.widen(claim.depth, is_nested=claim.is_nested)
+        odd_claims = (*usage.odd_claims, claim)
+        usage = msgspec.structs.replace(usage, odd_claims=odd_claims) if widened.is_ambiguous else widened
+    return usage
 
 
 _UNUSED = Usage()
@@ -74,18 +127,33 @@ class Ownership:
 
     def claim(self, table: str, key: bytes, *, is_nested: bool) -> None:
         """Notes that `key` uses its own row, or a nested one. Raises RowKeyError if another key could mean that row."""
-        depth = key.count(b"/")
+        if not is_nested and b"/" not in key:
+            return
         with self._lock:
             usage = self._usages.get(table, _UNUSED)
-            depth_max = max(usage.depth_max, depth)
-            depth_min = usage.nesting_depth_min
-            if is_nested and (depth_min is None or depth < depth_min):
-                depth_min = depth
-            if depth_min is not None and depth_min < depth_max:
-                raise _ambiguous_owner_error(table, key, depth_min, depth_max)
-            if depth_max != usage.depth_max or depth_min != usage.nesting_depth_min:
-                self._usages[table] = Usage(depth_max=depth_max, nesting_depth_min=depth_min)
+            if (updated := _add_claim(table, usage, key, is_nested=is_nested)) is not usage:
+                self._usages[table] = updated
                 self._changed.add(table)
+
+
+def _add_claim(table: str, usage: Usage, key: bytes, *, is_nested: bool) -> Usage:
+    """Raises RowKeyError."""
+    has_all_claims = bool(usage.first_claims) or usage == _UNUSED
+    if has_all_claims or usage.odd_claims:
+        claim = Claim(_hash_prefixes(key), is_nested)
+        known_claims = usage.first_claims or usage.odd_claims
+        if claim in known_claims:
+            return usage
+        for other in known_claims:
+            outer, inner = (claim, other) if claim.depth < other.depth else (other, claim)
+            if outer.is_nested and outer.covers(inner.prefixes):
+                raise _ambiguous_owner_error(table, key, outer.depth, inner.depth)
+        if has_all_claims:
+            return _summarize((*known_claims, claim))
+    widened = usage.widen(key.count(b"/"), is_nested=is_nested)
+    if widened.is_ambiguous:
+        raise _ambiguous_owner_error(table, key, widened.nesting_depth_min or 0, widened.depth_max)
+    return widened
 
 
 class Owner(msgspec.Struct, frozen=True):
@@ -219,7 +287,9 @@ def list_possible_keys(row_key: bytes, usage: Usage | None = None) -> list[bytes
     keys = [b"/".join(parts[:length]) for length in range(1, len(parts) + 1)]
     decoded = urllib.parse.unquote_to_bytes(parts[0])
     depth = len(parts) - 1
-    if usage is not None and usage.nesting_depth_min is not None:
+    if odd_claims := usage and [claim for claim in usage.odd_claims if claim.covers(_hash_prefixes(row_key))]:
+        depth = odd_claims[0].depth
+    elif usage is not None and usage.nesting_depth_min is not None:
         depth = min(depth, usage.nesting_depth_min)
     elif usage is None or depth > usage.depth_max:  # an import can write rows that no key has used
         return [*keys, decoded]
