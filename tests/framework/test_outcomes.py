@@ -2,8 +2,10 @@
 
 import dataclasses
 import decimal
+import functools
 import json
 from typing import Any, Literal
+from unittest import mock
 
 import msgspec
 import pytest
@@ -15,6 +17,7 @@ from sixfold.bus.base import Cleanup, NewRecord, TopicSpec
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
 from sixfold.gateway.function_status import summarize_reports
+from sixfold.state import deduplication
 from sixfold.telemetry.outcome_counts import OutcomeCounts
 from sixfold.telemetry.skipped_records import TYPES_MAX
 from sixfold.testing import Harness
@@ -156,6 +159,17 @@ async def test_an_id_with_another_type_or_subject_is_no_copy(attribute: str, is_
     async with Harness(job) as harness:
         await deliver(harness, *map(encode, ["paid", "paid", "refunded"]))
         assert len(await harness.dead_letters(job)) == 1
+        assert read_counts(harness, job).skipped == {"duplicate": 1}
+
+
+async def test_a_copy_is_known_by_the_digests_of_the_first_version() -> None:
+    compute_first = functools.partial(deduplication.compute_digests, has_attributes=False)
+    record = pay("a", ce_id="1", ce_source="/shop", ce_type="paid")
+    job = declare(add_up, tables="totals")
+    async with Harness(job) as harness:
+        with mock.patch.object(deduplication, "compute_digests", compute_first):
+            await deliver(harness, record)
+        await deliver(harness, record)
         assert read_counts(harness, job).skipped == {"duplicate": 1}
 
 
