@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
-RIGHT_AS_WRITTEN = (1, 4, 7)
+RIGHT_AS_WRITTEN = (1, 4, 7, 20001)
 """Each of the other programs could give a wrong result. Seed 2, like 793, would miss the duplicate of an event without a key."""
 
 

@@ -262,9 +262,10 @@ async def test_a_function_is_generated_for_each_type_of_schema_but_protobuf(
 
 
 async def test_a_view_stops_at_an_unusable_schema_and_skips_no_record() -> None:
+    collector = collect([], Order)
     async with (
         serve(PROTOBUF) as (settings, _),
-        Harness(collect([], Order), clock=clocks.SystemClock(), schema_registry=settings) as harness,
+        Harness(collector, clock=clocks.SystemClock(), schema_registry=settings) as harness,
     ):
         await harness.process.resources.get(resolver.open_schemas)
         await harness.publish_records(NewRecord("shop", frame(BODY).value, b"o-1", headers=[("ce_type", b"order")]))
@@ -272,5 +273,5 @@ async def test_a_view_stops_at_an_unusable_schema_and_skips_no_record() -> None:
         with pytest.raises(DeclarationError, match="has the type PROTOBUF"):
             await view.catch_up()
         await view.close()
-        with pytest.raises(DeclarationError):
-            await harness.until_idle()
+        await harness.until_idle()
+        assert len(await harness.dead_letters(collector)) == 1
