@@ -33,19 +33,18 @@ TIMES :=
 SIDES :=
 CHECKOUT :=
 IMAGE := yes
-PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 # Each file records that the packages of one lock file are installed.
 DEMO_STAMP := $(VENV)/.installed-demo
 TEST_STAMP := $(VENV)/.installed-test
 STAMP := $(VENV)/.installed
 # For every Python and platform at once.
-LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock' pyproject.toml --extra services --extra kubernetes
+LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.14 --generate-hashes --no-annotate --custom-compile-command 'make lock' pyproject.toml --extra services --extra kubernetes
 TEST_EXTRAS := --extra hsm --extra otel --extra protobuf --extra reload
 UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench screenshots simulate fuzz docs site clean
+.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows lint types imports bench screenshots simulate fuzz docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -80,21 +79,13 @@ test-quick: $(TEST_STAMP) ## Only the quick tests
 test-slow: $(STAMP) ## Run the slow and long tests of one area (AREA=mysql; see CONTRIBUTING.md), or of all
 	$(PYTEST) --numprocesses $(SLOW_PROCESSES) -m "$(SLOW)" $(if $(AREA),--area=$(AREA)) $(if $(FAILURES),--repeat-failed="$(FAILURES)")
 
-test-core: $(TEST_STAMP) ## Only what depends most on Python's version: events, workflows, the bare wheel and the tutorial
+test-core: $(TEST_STAMP) ## Only the core: events, workflows, the bare wheel and the tutorial
 	$(PYTEST) -m "(slow and core) or not (slow or core or kafka)" tests/project/release/test_core.py tests/system/test_tutorial.py \
 	  tests/framework/events tests/framework/workflows tests/framework/test_handler_types.py tests/framework/test_platform.py
 
 test-workflows: $(TEST_STAMP) ## Only the quick tests of workflows, and their generated test (SEEDS=500)
 	$(PYTEST) -m "not slow and not kafka" tests/framework/workflows
 	$(BIN)/python -m tests.models --model workflows $(SEED_OPTIONS)
-
-# The event loop of a workflow uses private parts of asyncio, which differ between versions.
-test-pythons: ## Run `make test-workflows` on each supported Python, from conda-forge (needs micromamba; PYTHONS="3.12 3.13")
-	set -e; for version in $(PYTHONS); do \
-	  home=$(CURDIR)/build/python$$version; \
-	  test -x $$home/base/bin/python || micromamba create --yes --quiet --prefix $$home/base --channel conda-forge python=$$version; \
-	  $(MAKE) test-workflows VENV=$$home/venv PYTHON=$$home/base/bin/python; \
-	done
 
 lint: $(TEST_STAMP) ## Check style and format
 	$(BIN)/ruff check .

@@ -6,7 +6,7 @@
 # Images are named by variables, so that locally built ones serve where nothing is pulled:
 #   SIXFOLD_KAFKA_IMAGE   an image that takes KAFKA_* variables as Apache's own does
 #   SIXFOLD_IMAGE         an image with `sixfold` on its path; built from this directory unless it exists
-#   SIXFOLD_PYTHON_IMAGE  what that is built from: Debian with Python 3.11 or newer and pip
+#   SIXFOLD_PYTHON_IMAGE  what that is built from: Debian with Python 3.14 or newer and pip
 # SIXFOLD_PORT, SIXFOLD_PORT_B and SIXFOLD_PORT_C are the gateways' ports on this host: 6480, 6481 and 6482 unless set.
 # SIXFOLD_MYSQL_PORT, SIXFOLD_MYSQL_PORT_B and SIXFOLD_MYSQL_PORT_C are those of the first database: 6490, 6491 and 6492.
 
@@ -76,7 +76,7 @@ services:
     build:
       context: .
       dockerfile: packaging/Containerfile
-      args: {PYTHON_IMAGE: "${SIXFOLD_PYTHON_IMAGE:-python:3.12-slim}"}
+      args: {PYTHON_IMAGE: "${SIXFOLD_PYTHON_IMAGE:-python:3.15-slim}"}
     # Everything but builds, which are a service of their own below.
     command: [--bus, *brokers, up, --without, pipeline.build, --host, 0.0.0.0]
     environment: {<<: *zones, SIXFOLD_ZONE: a, SIXFOLD_GATEWAY_NAMES: functions-a}

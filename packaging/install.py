@@ -19,10 +19,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 UV_LOCK = ROOT / "packaging" / "requirements-test.lock"
 """The lock file that has the version and the hashes of uv."""
-PYTHON_MIN = (3, 11)
+PYTHON_MIN = (3, 14)
 PROGRESS_INTERVAL_S = 5
 _PIP_INSTALL = ("-m", "pip", "install", "--disable-pip-version-check", "--no-deps")
-"""A lock has all dependencies. The pip of Debian 12 would take one with extras for an unlocked package."""
+"""A lock has all dependencies."""
 
 
 def run(description: str, command: list[str | Path], environment: dict[str, str] | None = None) -> bool:
@@ -89,8 +89,8 @@ def install(installer: list[str | Path], lock: Path, environment: dict[str, str]
 def main() -> None:
     if sys.version_info < PYTHON_MIN:
         sys.exit(
-            f"Sixfold needs Python 3.11 or newer; {sys.executable} is {sys.version.split()[0]}. "
-            "Choose another one, for example: make demo PYTHON=python3.12"
+            f"Sixfold needs Python 3.14 or newer; {sys.executable} is {sys.version.split()[0]}. "
+            "Choose another one, for example: make demo PYTHON=python3.15"
         )
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path, help="the virtual environment; created if it does not exist")

@@ -177,7 +177,7 @@ def java() -> None:
     """What starts Kafka from its jars, for tests that kill brokers."""
     absent = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
     if absent:
-        missing(f"{' and '.join(absent)} is missing; install the packages default-jre-headless and maven")
+        missing(f"{' and '.join(absent)} is missing; install Java 25 and Maven 3.10")
 
 
 @pytest.fixture(scope="session")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import statistics
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -18,7 +17,6 @@ RECOVERY_S = 60.0
 """A kill explains the errors of this time after it."""
 GROWTH_MIN = 1.0
 """Less growth is not listed: one megabyte, file, socket, thread or topic."""
-_Timed = TypeVar("_Timed", Sample, Backlog)
 
 
 class Report(msgspec.Struct):
@@ -77,8 +75,8 @@ def _is_after_kill(error: LoggedError, kills: Sequence[Operation]) -> bool:
     return any(kill.started_s <= error.time_s <= kill.ended_s + RECOVERY_S for kill in kills)
 
 
-def _split_into_quarters(samples: Sequence[_Timed]) -> list[list[_Timed]]:
-    quarters: list[list[_Timed]] = [[], [], [], []]
+def _split_into_quarters[Timed: (Sample, Backlog)](samples: Sequence[Timed]) -> list[list[Timed]]:
+    quarters: list[list[Timed]] = [[], [], [], []]
     duration_s = samples[-1].time_s - samples[0].time_s
     for sample in samples:
         quarter = int(4 * (sample.time_s - samples[0].time_s) / duration_s)

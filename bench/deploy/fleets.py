@@ -74,7 +74,7 @@ class Agent:
         """Returns the response; empty if a download must wait. Repeats a request that found its connection closed."""
         try:
             status, content = await self._connection.request(method, target, body)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             status, content = await self._connection.request(method, target, body)
         if status >= 300 and not (status == 503 and "/artifacts/" in target):
             raise SideError(f"{self.name}: {method} {target}: {status} {content[:300]!r}")

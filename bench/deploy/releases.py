@@ -130,7 +130,7 @@ class Site:
             try:
                 async with asyncio.timeout(60):
                     response = await connection.request("POST" if body else "GET", path, body, headers)
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 response = None
             if response != (200, path.encode()):
                 self.failed.add(request)

@@ -57,7 +57,7 @@ class Client:
                 await self.copy.git("checkout", "--quiet", first)
                 await self._push(await self.copy.commit({f"{index}.txt": "new\n"}), f"feature-{index}")
                 self.accepted[await self._side.merge(self.copy.repository, f"feature-{index}", _MERGED)] = _MERGED
-            except (SideError, httpx.TransportError):
+            except SideError, httpx.TransportError:
                 if is_last:
                     raise
             if is_last:

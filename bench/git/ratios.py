@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from bench.git.sides import Side, Signals, WorkingCopy, create_working_copy, run
 
-Turns = AsyncGenerator[float, None]
+Turns = AsyncGenerator[float]
 COMMIT_BYTES = 10_000
 BRANCHES = 3
 """Pushes to each repository of `many_builds`."""

@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from tests.cloud.kubernetes import images, rules
@@ -36,7 +36,6 @@ from sixfold_functions.serverless import catalog, client
 from sixfold_functions.serverless.kubernetes.objects import DEPLOYMENT_LABEL
 from sixfold_functions.serverless.model import Release
 
-E = TypeVar("E", bound=Event)
 CONTROLLER = f"app.kubernetes.io/name={release_controller.NAME}"
 FUNCTIONS = DEPLOYMENT_LABEL
 """Both are label selectors."""
@@ -44,7 +43,7 @@ TIMEOUT_S = 300.0
 _EVENTS = (ledger.Entry, ledger.Posted, bank.Transfer, alarms.Requested, alarms.Accepted, alarms.Fired)
 
 
-class Received(NamedTuple, Generic[E]):
+class Received[E: Event](NamedTuple):
     """An event, and when a consumer of committed records got it."""
 
     event: E
@@ -111,7 +110,7 @@ class Installation:
         return await asyncio.to_thread(self._cluster.kill_pod, self._namespace, pod)
 
     @contextlib.asynccontextmanager
-    async def receive(self, event_type: type[E]) -> AsyncIterator[list[Received[E]]]:
+    async def receive[E: Event](self, event_type: type[E]) -> AsyncIterator[list[Received[E]]]:
         """Yields a list that grows during the block. Each partition's events are in the order of the log."""
         bus = self.process.require_bus()
         received: list[Received[E]] = []

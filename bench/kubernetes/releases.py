@@ -61,7 +61,7 @@ def plan_steps(share: float, rng: random.Random) -> list[Step]:
     kills += [None] * (len(defects) - len(kills))
     rng.shuffle(defects)
     rng.shuffle(kills)
-    steps = list(itertools.starmap(Step, zip(defects, kills, strict=True)))
+    steps = list(map(Step, defects, kills, strict=True))
     good = [index for index, step in enumerate(steps) if not step.defect]
     count = max(1, round(len(OUTAGES) * share))
     for index, outage in zip(rng.sample(good, count), rng.sample(OUTAGES, count), strict=True):

@@ -145,7 +145,7 @@ class Site:
         try:
             with contextlib.closing(Connection(self.ports[pid])) as connection:
                 status, body = await connection.request("POST", f"/{transfer_id}")
-        except (OSError, EOFError):
+        except OSError, EOFError:
             status = HTTPStatus.BAD_GATEWAY
             body = b""
         self.open_requests[pid] -= 1

@@ -16,8 +16,8 @@ SHARED = tuple(f"{name}=={importlib.metadata.version(name)}" for name in ("fasta
 """The same Avro library and event loop on every side, as ours has them."""
 PINNED: dict[str, tuple[str, ...]] = {
     "bare": ("aiokafka==0.15.0", *SHARED),
-    "faststream": ("faststream[kafka]==0.7.8", "aiokafka==0.14.0", *SHARED),
-    "quix": ("quixstreams==3.28.1", *SHARED),
+    "faststream": ("faststream[kafka]==0.7.9", "aiokafka==0.15.0", *SHARED),
+    "quix": ("quixstreams==3.28.2", *SHARED),
 }
 """What each peer's environment is made of."""
 INSTALL_TIMEOUT_S = 600

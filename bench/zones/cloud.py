@@ -273,7 +273,7 @@ class Developer:
                     self.acknowledged.append(
                         merged["pullRequest"]["pullRequestTargets"][0]["mergeMetadata"]["mergeCommitId"]
                     )
-                except (subprocess.SubprocessError, BotoCoreError, ClientError):
+                except subprocess.SubprocessError, BotoCoreError, ClientError:
                     stopping.wait(1)
 
     def measure_pause_s(self, since_s: float) -> float:

@@ -26,7 +26,7 @@ def parse(text: bytes) -> tuple[Any, Converter]:
         return scalars.decode_json(members["payload"]), _get_converter(bytes(members["schema"]))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, ArithmeticError) as error:
         raise EventDataError(GLUE_REASON if text.startswith(GLUE_PREFIXES) else f"not valid JSON: {error}") from None
-    except (LookupError, TypeError, ValueError, AttributeError):
+    except LookupError, TypeError, ValueError, AttributeError:
         raise EventDataError("expected a schema of Kafka Connect", field="schema") from None
 
 

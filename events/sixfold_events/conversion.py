@@ -547,7 +547,7 @@ def _encode_plain(value: Any, target: Any, schema: Any) -> Any:
     if kind in _NUMBER_FORMATS:
         try:
             struct.pack(_NUMBER_FORMATS[kind], value)
-        except (struct.error, OverflowError):
+        except struct.error, OverflowError:
             raise ValueError(f"the number is too large for the schema's type {kind}") from None
     if kind == "enum" and value not in schema["symbols"]:
         raise ValueError(f"expected one of {', '.join(schema['symbols'])}")

@@ -16,7 +16,7 @@ import urllib.parse
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal, NamedTuple, Never, Protocol, TypeAlias, TypeGuard, dataclass_transform
+from typing import Any, ClassVar, Literal, NamedTuple, Never, Protocol, TypeGuard, dataclass_transform
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -264,7 +264,7 @@ class Event(msgspec.Struct, metaclass=EventMeta):
         """Hides encrypted fields, because this text reaches logs and the reasons of dead letters."""
         try:
             encrypted = get_encrypted_fields(type(self))
-        except (NameError, EventDefinitionError):  # such a class cannot be published or read
+        except NameError, EventDefinitionError:  # such a class cannot be published or read
             encrypted = {}
         if not encrypted:
             return msgspec.Struct.__repr__(self)
@@ -283,7 +283,7 @@ class _PydanticModel(Protocol):
     def model_fields_set(self) -> set[str]: ...
 
 
-AnyEvent: TypeAlias = Event | _Dataclass | _PydanticModel
+AnyEvent = Event | _Dataclass | _PydanticModel
 """An `Event`, or a dataclass or pydantic model that was declared with `event_type`.
 
 A type checker cannot see that declaration. So public functions take `AnyEvent` and check it at run time, and the code
@@ -354,7 +354,7 @@ def format_key(value: Any) -> bytes | None:
     return join_key(value if isinstance(value, tuple) else [value])
 
 
-KeyValue: TypeAlias = str | bytes | int | uuid.UUID | enum.Enum | datetime.date | tuple[Any, ...]
+KeyValue = str | bytes | int | uuid.UUID | enum.Enum | datetime.date | tuple[Any, ...]
 """A key as a handler has it: the value of a key field, or a tuple with those of several."""
 
 

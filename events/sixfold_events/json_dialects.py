@@ -14,15 +14,13 @@ import functools
 import re
 import typing
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import inspect
 
 from sixfold_events import connect, conversion, models, scalars, spelling
 from sixfold_events.errors import EventDataError
-
-T = TypeVar("T")
 
 TIME_KINDS = (inspect.DateTimeType, inspect.TimeType, inspect.TimeDeltaType)
 _COLLECTION_KINDS = (inspect.CollectionType, inspect.DictType, inspect.BytesType)
@@ -71,7 +69,7 @@ class Reader:
         self._harmless_names: set[bytes] = set()
         """Names that are no misspelling at any place."""
 
-    def decode(self, decode: Callable[[bytes], T], text: bytes) -> T:
+    def decode[T](self, decode: Callable[[bytes], T], text: bytes) -> T:
         """Returns the result of the library's function `decode`. Raises its errors, and EventDataError."""
         if self._has_only_defaults and not text.startswith(self._starts) and text.lstrip().startswith(b"{"):
             self._check_names(_parse_members(text))
@@ -119,7 +117,7 @@ class Reader:
     def _may_be_misspelled(self, quoted_name: bytes) -> bool:
         try:
             name = msgspec.json.decode(quoted_name)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return False
         return any(spelling.find_misspelling(cls, [name]) for cls in self._classes_with_defaults)
 

@@ -106,7 +106,7 @@ def _from_json_data(raw: Any, cls: type[Event]) -> Event:
     kind = json_dialects.get_reader(cls).kind
     try:
         return _convert_data(json_dialects.adapt(raw, kind), cls)
-    except (msgspec.ValidationError, EventDataError):
+    except msgspec.ValidationError, EventDataError:
         return _convert_data(json_dialects.adapt(raw, kind, is_lenient=True), cls)
 
 

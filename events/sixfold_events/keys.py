@@ -201,7 +201,7 @@ def _parse_part(part: bytes | None, field: models.FieldInfo) -> Any:
         return part
     try:
         return msgspec.convert(part.decode(), member, strict=False)
-    except (msgspec.ValidationError, UnicodeDecodeError):
+    except msgspec.ValidationError, UnicodeDecodeError:
         name = getattr(member, "__name__", member)
         is_null = part == NULL_KEY_NAME.encode()
         advice = f", found NULL; emit nothing if ctx.key is {NULL_KEY_NAME!r}" if is_null else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 from collections.abc import Callable
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from msgspec import UNSET, UnsetType
 
@@ -13,11 +13,9 @@ from sixfold_events import avro, json_format, models
 from sixfold_events.event import EventDefinitionError, Format, Key, TopicOptions, build_declaration
 from sixfold_events.options import reject_unknown
 
-T = TypeVar("T", bound=type)
-
 
 @reject_unknown(EventDefinitionError)
-def event_type(
+def event_type[T: type](
     *,
     topic: str | None = None,
     key: Key | UnsetType | None = UNSET,

@@ -5,11 +5,9 @@ Codecs call this only after a value was rejected, so other values cost nothing.
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from sixfold_events import models
-
-T = TypeVar("T")
 
 _KINDS = frozenset("biufU")
 """The `dtype.kind` of booleans, integers, floats and text. `item()` of a time can be a number without its unit."""
@@ -20,7 +18,7 @@ def is_scalar(value: Any) -> bool:
     return type(value).__module__ == "numpy" and getattr(value, "shape", None) == () and value.dtype.kind in _KINDS
 
 
-def convert(value: T) -> T:
+def convert[T](value: T) -> T:
     """Returns a copy of `value` with Python's scalars in place of NumPy's; `value` itself if it has none to convert."""
     count = _count_scalars(value)
     if not count:

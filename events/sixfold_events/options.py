@@ -5,9 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, cast
 
 
 def unknown_option_error(owner: str, name: str, target: Callable[..., Any], error: type[Exception]) -> Exception:
@@ -30,7 +28,7 @@ def _suggest(name: str, options: list[str]) -> str:
     return f"did you mean {' or '.join(f'`{option}=`' for option in similar)}?"
 
 
-def reject_unknown(error: type[Exception]) -> Callable[[F], F]:
+def reject_unknown[F: Callable[..., Any]](error: type[Exception]) -> Callable[[F], F]:
     """Makes a function raise `error` for an unknown keyword. Its signature stays, also for type checkers."""
 
     def decorate(target: F) -> F:

@@ -60,7 +60,7 @@ def collect(value: Any, source: bytes) -> Originals:
     originals: Originals = {}
     try:
         pending = [(value, parse(source), False)]
-    except (msgspec.DecodeError, RecursionError):  # only pydantic has accepted it
+    except msgspec.DecodeError, RecursionError:  # only pydantic has accepted it
         return originals
     while pending:
         part, data, is_transformed = pending.pop()
@@ -210,7 +210,7 @@ def _read_model(cls: Any, data: Any) -> Any:
     """Returns None if `data` does not fit `cls`."""
     try:
         return plain.build_decoder(cls)(msgspec.json.encode(data))
-    except (msgspec.DecodeError, DecodeError):
+    except msgspec.DecodeError, DecodeError:
         return None
 
 

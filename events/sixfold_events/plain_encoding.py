@@ -64,7 +64,7 @@ def _is_data_of(value: Any, source: bytes) -> bool:
     """Whether `value` is the parsed JSON `source`. Equal values can have another JSON, such as 1 and True."""
     try:
         return bool(value == (read := msgspec.json.decode(source))) and _encode(value) == _encode(read)
-    except (msgspec.DecodeError, TypeError, ValueError):  # the last two for values of NumPy
+    except msgspec.DecodeError, TypeError, ValueError:  # the last two for values of NumPy
         return False
 
 
@@ -74,7 +74,7 @@ def _is_unchanged(model: Any, handled: plain.PlainEvent, source: bytes) -> bool:
     try:
         read = plain.build_decoder(cls)(source) if handled.snapshot is None else handled.snapshot
         models.check_unchanged(model, read)
-    except (msgspec.DecodeError, DecodeError):
+    except msgspec.DecodeError, DecodeError:
         return False
     encode = _encode
     if models.is_pydantic(cls):

@@ -166,7 +166,7 @@ def index_messages(schema: str) -> dict[bytes, str]:
 
     try:
         file = FileDescriptorProto.FromString(base64.b64decode(schema, validate=True))
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         file = FileDescriptorProto()
         scopes = [file.message_type]
         for match in _DECLARATION.finditer(_COMMENT_OR_STRING.sub(" ", schema)):
@@ -189,7 +189,7 @@ def _iter_messages(messages: Any, path: list[int], scope: str) -> Iterator[tuple
 
 
 def _format_leaf(value: Any) -> Any:
-    if isinstance(value, bytes | bytearray):  # protobuf decodes URL-safe base64; Python 3.15 warns of the other kind
+    if isinstance(value, bytes | bytearray):  # protobuf decodes URL-safe base64; Python warns of the other kind
         return base64.urlsafe_b64encode(value).decode()
     if not isinstance(value, datetime.timedelta):
         return value

@@ -1,6 +1,6 @@
 """Evaluates the annotations of a class so that a field never hides a type of the same name, as in `date: date`.
 
-Python 3.14 evaluates annotations at their first use, and looks into the class first (PEP 649). By then, the name is the
+Python evaluates annotations at their first use, and looks into the class first (PEP 649). By then, the name is the
 field's slot or default. In an annotation that is text, a field hides a built-in type in the same way.
 """
 

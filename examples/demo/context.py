@@ -11,7 +11,7 @@ import shlex
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from examples.demo import programs, system
 from examples.demo.system import CLOCK, Shell, StepError, deadline
@@ -23,7 +23,6 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.pipeline import PipelineProgressed
 from sixfold_functions.git.storage import command as git_command
 
-E = TypeVar("E", bound=Event)
 ROOT = Path(__file__).parents[2]
 APP = ROOT / "examples" / "demo" / "shop.py"
 SILENCE_S_MAX = 4.0
@@ -112,7 +111,7 @@ class Demo:
         await CLOCK.sleep(system.POLL_S)
 
     @contextlib.asynccontextmanager
-    async def subscribe(self, event_class: type[E]) -> AsyncIterator[AsyncIterator[E]]:
+    async def subscribe[E: Event](self, event_class: type[E]) -> AsyncIterator[AsyncIterator[E]]:
         """Yields an endless iterator over the topic of `event_class`, from its first event on."""
         registry = TypeRegistry([event_class])
         topic = event_class.__event__.topic

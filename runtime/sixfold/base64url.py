@@ -7,6 +7,6 @@ import base64
 
 def decode(text: str) -> bytes:
     """Decodes `text`, with or without its padding. Raises ValueError for a character outside the alphabet."""
-    if "+" in text or "/" in text:  # Python accepts these, from 3.15 on with a warning
+    if "+" in text or "/" in text:  # Python accepts these with a warning
         raise ValueError("expected base64url, found + or /")
     return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from sixfold.declaration.functions import AnyFunction
     from sixfold.process import Process
 
-E = TypeVar("E", bound=Event)
 VERSION = 1
 _NONCE_BYTES = 12
 _TAG_BYTES = 16
@@ -93,7 +92,7 @@ class FieldEncryptor:
     def __init__(self, keys: FieldKeys) -> None:
         self._keys = keys
 
-    async def encrypt(self, event: E) -> E:
+    async def encrypt[E: Event](self, event: E) -> E:
         """Returns `event` with its fields encrypted. An `EncryptedValue` is not encrypted again.
 
         Raises EventDataError if such a field has a value of another type than the declared one.
@@ -105,7 +104,7 @@ class FieldEncryptor:
                 changes[name] = await self._encrypt_field(type(event), name, field, value)
         return msgspec.structs.replace(event, **changes) if changes else event
 
-    async def decrypt(self, event: E, *, keep_undecryptable: bool = False) -> E:
+    async def decrypt[E: Event](self, event: E, *, keep_undecryptable: bool = False) -> E:
         """Returns `event` with its fields decrypted.
 
         Raises FieldUnreadableError if a field was tampered with, or if this process may not use a field's key. In the
@@ -127,7 +126,7 @@ class FieldEncryptor:
     async def _encrypt_field(self, cls: type[Event], name: str, field: Field, value: Any) -> EncryptedValue:
         try:
             text = _get_field_codec(cls, name).encode(value)
-        except (msgspec.ValidationError, TypeError, ValueError):
+        except msgspec.ValidationError, TypeError, ValueError:
             # The error may quote the value.
             raise EventDataError("expected a value of its declared type, found another", field=name) from None
         key, blob = await self._keys.get_encryption_key(field.key, field.context(cls), len(text))
@@ -168,7 +167,7 @@ class RedactingEncryptor(FieldEncryptor):
     Ciphertexts differ in each run. With empty fields, the outputs of two runs can be compared.
     """
 
-    async def encrypt(self, event: E) -> E:
+    async def encrypt[E: Event](self, event: E) -> E:
         return redact(event)
 
 
@@ -185,7 +184,7 @@ class NoKeys:
         raise KeyServiceUnavailableError("this process has no keys for encrypted fields")
 
 
-def redact(event: E) -> E:
+def redact[E: Event](event: E) -> E:
     """Returns `event` with an empty value in each encrypted field.
 
     Encrypting the same value twice gives different ciphertexts, so they cannot be compared.
@@ -246,7 +245,7 @@ async def open_keys(process: Process) -> FieldKeys:
     raise errors.UsageError("no installed capability provides keys for encrypted fields; install sixfold's own")
 
 
-async def encrypt(process: Process, event: E) -> E:
+async def encrypt[E: Event](process: Process, event: E) -> E:
     """Returns `event` with its fields encrypted. Raises KeyRejectedError and KeyServiceUnavailableError."""
     if not get_encrypted_fields(type(event)):
         return event

@@ -43,7 +43,7 @@ class Signature(httpx.Auth):
         self._service = service
         self._session_token = session_token
 
-    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
+    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response]:
         """Adds the signature to a request. It covers the headers `host` and `x-amz-*`."""
         if self._session_token:
             request.headers["x-amz-security-token"] = self._session_token

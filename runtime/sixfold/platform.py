@@ -87,7 +87,7 @@ def _load_libc_function(name: str) -> Callable[..., int] | None:
         import ctypes  # slow to import, and missing in a Python that was built without libffi
 
         function = getattr(ctypes.CDLL(None, use_errno=True), name)
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return None
 
     def call(*arguments: object) -> int:
@@ -374,7 +374,7 @@ def has_process_descriptors() -> bool:
     """Whether `open_process` works. An old kernel or a container's seccomp profile may reject it."""
     try:
         os.close(open_process(os.getpid()))
-    except (OSError, UnsupportedPlatformError):
+    except OSError, UnsupportedPlatformError:
         return False
     return True
 
@@ -463,7 +463,7 @@ def read_memory_limit_bytes() -> int | None:
     """Returns the memory limit of this container; None without one, or without control groups v2."""
     try:
         return int(Path("/sys/fs/cgroup/memory.max").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -591,7 +591,7 @@ def read_pid_namespace() -> str:
     try:
         boot_id = read_boot_id().decode().strip()
         namespace = Path("/proc/self/ns/pid").readlink()
-    except (OSError, UnsupportedPlatformError):
+    except OSError, UnsupportedPlatformError:
         return ""
     return f"{boot_id}/{namespace}"
 

@@ -14,7 +14,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
 import structlog
 
@@ -69,10 +69,6 @@ class ViewState(Protocol):
 
     def apply(self, event: Event, /) -> None:
         """Updates the state with the next event. Raises ValueError to have the event logged and skipped."""
-
-
-T = TypeVar("T")
-S = TypeVar("S", bound=ViewState)
 
 
 REPLACED_CODE = 80
@@ -156,7 +152,7 @@ class Process:
         """URL of the bus; empty if the process has none."""
         return self.parent_bus_url if self.bus is None else self.bus.url
 
-    async def view(self, topic: str, state_type: Callable[[], S], *, age_s_max: float = 0.0) -> S:
+    async def view[S: ViewState](self, topic: str, state_type: Callable[[], S], *, age_s_max: float = 0.0) -> S:
         """Returns a `state_type()` to which all events of `topic` were applied, in order for each key.
 
         The process keeps this object. A later call applies the new events to it, unless it was updated less than
@@ -166,7 +162,7 @@ class Process:
         state, _ = await views.update(topic, state_type, age_s_max=age_s_max)
         return state
 
-    async def read_complete_view(self, topic: str, state_type: Callable[[], S]) -> S:
+    async def read_complete_view[S: ViewState](self, topic: str, state_type: Callable[[], S]) -> S:
         """Like `view`, for a caller that acts on what a compacted topic lacks.
 
         Raises IncompleteViewError if the topic is empty or not compacted, or if the newest record of a key is invalid.
@@ -215,7 +211,7 @@ class Process:
         else:
             self.replace(str(error))
 
-    async def unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
+    async def unless_stopped[T](self, work: Coroutine[Any, Any, T]) -> T | None:
         """Returns the result of `work`, or cancels it and returns None if the process is asked to stop first."""
 
         async def wait_for_stop() -> None:
@@ -238,7 +234,7 @@ class _Views:
         self._readers: list[TopicView] = []
         """Also those of replaced states, which other tasks may still be updating."""
 
-    def open(self, topic: str, state_type: Callable[[], S]) -> tuple[S, TopicView]:
+    def open[S: ViewState](self, topic: str, state_type: Callable[[], S]) -> tuple[S, TopicView]:
         key = (topic, state_type)
         if key not in self._views:
             state = state_type()
@@ -258,7 +254,9 @@ class _Views:
             self._readers.append(reader)
         return self._views[key]
 
-    async def update(self, topic: str, state_type: Callable[[], S], *, age_s_max: float = 0.0) -> tuple[S, TopicView]:
+    async def update[S: ViewState](
+        self, topic: str, state_type: Callable[[], S], *, age_s_max: float = 0.0
+    ) -> tuple[S, TopicView]:
         """Brings a state up to date. Builds a new one if the topic has lost events that the old one includes."""
         while True:
             state, reader = self.open(topic, state_type)
@@ -315,10 +313,10 @@ class Resources:
         self._locks: dict[Any, SingleFlightLock] = {}
 
     @overload
-    async def get(self, opener: Callable[[Process], Coroutine[Any, Any, T]]) -> T: ...
+    async def get[T](self, opener: Callable[[Process], Coroutine[Any, Any, T]]) -> T: ...
 
     @overload
-    async def get(self, opener: Callable[[Process], T]) -> T: ...
+    async def get[T](self, opener: Callable[[Process], T]) -> T: ...
 
     async def get(self, opener: Callable[[Process], Any]) -> Any:
         """Returns a shared resource of the process, which the callback `opener` creates.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import pytest
@@ -36,10 +35,9 @@ def define():
     async def handle(event{event}, ctx: {context}){result}: ...
     return handle
 """
-# Without the future import, only Python 3.14 and newer accept a name that is imported for type checkers alone.
 STYLES = {
     "text": ("from __future__ import annotations", "ForTypeCheckers"),
-    "native": ("", "ForTypeCheckers" if sys.version_info >= (3, 14) else "'ForTypeCheckers'"),
+    "native": ("", "ForTypeCheckers"),
 }
 
 

@@ -277,16 +277,15 @@ def test_up_serves_gateway_and_dashboard_on_simulated_macos(sixfold: Sixfold) ->
 
 
 def test_annotations_of_a_handler_are_not_evaluated(tmp_path: Path) -> None:
-    """From Python 3.14, a name that is imported only for type checkers needs no quotes."""
-    annotation = "Context" if sys.version_info >= (3, 14) else "'Context'"
-    source = f"""
+    """A name that is imported only for type checkers needs no quotes."""
+    source = """
 from sixfold import Event, function
 
 class JobStarted(Event):
     number: int
 
 @function(on=JobStarted)
-async def handle(event: JobStarted, ctx: {annotation}) -> None: ...
+async def handle(event: JobStarted, ctx: Context) -> None: ...
 """
     (tmp_path / "app.py").write_text(source)
     runpy.run_path(str(tmp_path / "app.py"))

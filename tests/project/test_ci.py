@@ -49,9 +49,9 @@ def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
     tools = directory / "bin"
     clone = directory / "clone"
     for path in (
-        *(tools / name for name in ("make", "apt-get", "git", "micromamba", "setpriv")),
+        *(tools / name for name in ("make", "apt-get", "git", "setpriv")),
         *(clone / name for name in ("tests/support/kafka/containers", "tests/support/kafka/local")),
-        *(clone / "build/debian/venv/bin" / name for name in ("uv", "python")),
+        *(clone / "build/venv/bin" / name for name in ("uv", "python")),
     ):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(TOOL)
@@ -106,7 +106,6 @@ def test_the_stage_core_has_each_file_that_the_stage_slow_leaves_to_it() -> None
     [
         ("uv audit*", "audit"),
         ("make test *", "test"),
-        ("micromamba*", "test"),
         ("*test-core*", "core"),
         ("make test-slow*/slow", "slow"),
         ("containers image", "slow"),

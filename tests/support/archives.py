@@ -1,4 +1,4 @@
-"""Unpacks archives with tar, because some versions of Python 3.11 lack the filters of tarfile, and keeps what was fetched."""
+"""Unpacks archives, and keeps what was fetched."""
 
 from __future__ import annotations
 

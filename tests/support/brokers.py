@@ -52,7 +52,7 @@ def find_or_start() -> Iterator[str]:
         try:
             check_engine()
         except NoEngineError as error:
-            advice = "install Java 17 and Maven (packages default-jre-headless and maven), or set SIXFOLD_TEST_KAFKA"
+            advice = "install Java 25 and Maven 3.10, or set SIXFOLD_TEST_KAFKA"
             raise NoBrokerError(f"{advice} ({error})") from None
     with local() if has_java else start_in_container() as bootstrap:
         yield bootstrap

@@ -97,7 +97,7 @@ class ForkedProcess(subprocess.Popen[str]):
             self._status.settimeout(timeout and max(0, timeout))
             try:
                 self.returncode = self._receive_number()
-            except (TimeoutError, BlockingIOError):
+            except TimeoutError, BlockingIOError:
                 raise subprocess.TimeoutExpired(self.args, timeout or 0) from None
             self._status.close()
         return self.returncode

@@ -86,7 +86,7 @@ async def travel(trip: TripWanted, run: Run) -> Booking:
     try:
         async with asyncio.timeout(7 * DAY_S):
             approval = await run.receive(TripApproved)
-    except (TimeoutError, asyncio.CancelledError):
+    except TimeoutError, asyncio.CancelledError:
         async with run.compensation():
             await run.step(release, trip)
         raise

@@ -29,7 +29,7 @@ def run_as(user: str, work: Callable[[], str]) -> str:
     """
     receiver, sender = multiprocessing.Pipe()
     child = multiprocessing.get_context("fork").Process(target=_run, args=(user, work, sender))
-    # `work` may be a closure, so it needs a fork. From Python 3.12 on, that warns of the threads of other tests.
+    # `work` may be a closure, so it needs a fork. That warns of the threads of other tests.
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         child.start()
     sender.close()

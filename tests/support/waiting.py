@@ -8,7 +8,7 @@ import dataclasses
 import inspect
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from tests.support.timeouts import TIMEOUT_FACTOR
 
@@ -17,7 +17,6 @@ from sixfold.bus.base import Bus, Consumer, NewRecord, Record, TopicPartition
 from sixfold.testing import Harness, simulation
 from sixfold_events import Event
 
-T = TypeVar("T")
 DEADLINE_S = 30.0
 POLL_S = 0.02
 SYNC_DEADLINE_S = 100.0
@@ -28,11 +27,11 @@ CLOCK = clocks.SystemClock()
 
 
 @overload
-async def eventually(
+async def eventually[T](
     check: Callable[[], Awaitable[T]], description: str, deadline_s: float = ..., *, every_s: float = ...
 ) -> T: ...
 @overload
-async def eventually(
+async def eventually[T](
     check: Callable[[], T], description: str, deadline_s: float = ..., *, every_s: float = ...
 ) -> T: ...
 async def eventually(
@@ -57,7 +56,7 @@ async def eventually(
         await asyncio.sleep(every_s)
 
 
-def eventually_sync(
+def eventually_sync[T](
     check: Callable[[], T], description: str, deadline_s: float = SYNC_DEADLINE_S, *, every_s: float | None = None
 ) -> T:
     """Like `eventually`, but blocks the thread. Without `every_s`, a long wait checks less often, to save CPU time."""

@@ -14,7 +14,6 @@ All of it is in namespaces that end with this process. They need root: see `test
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import shutil
 import subprocess
@@ -100,16 +99,11 @@ class Machine:
     def network(self) -> Iterator[None]:
         """Sockets and threads that this thread creates in the block are on this machine, and stay there."""
         with open("/proc/thread-self/ns/net") as previous, open(f"/proc/{self.pid}/ns/net") as namespace:
-            _enter_namespace(namespace.fileno())
+            os.setns(namespace.fileno())
             try:
                 yield
             finally:
-                _enter_namespace(previous.fileno())
-
-
-def _enter_namespace(descriptor: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:  # os.setns needs Python 3.12
-        raise OSError(ctypes.get_errno(), "setns failed")
+                os.setns(previous.fileno())
 
 
 class Zones:

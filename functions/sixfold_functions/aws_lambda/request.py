@@ -7,7 +7,7 @@ operator. The capability `serverless` adds the functions of its catalog, IAM's p
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from sixfold.aws_lambda.invoke import Outcome
 from sixfold.gateway.aws.errors import AwsError
@@ -16,7 +16,6 @@ from sixfold.process import Process
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.aws_lambda.reference import Reference, parse_reference
 
-T = TypeVar("T")
 Result = Mapping[str, Any]
 """The members of a response, with times in Unix seconds. Members that are None are omitted."""
 
@@ -102,7 +101,7 @@ async def authorize_function(request: Request, reference: Reference, *, action: 
     return function
 
 
-def select_page(request: Request, items: Mapping[str, T], size_max: int = PAGE_SIZE) -> tuple[list[T], str | None]:
+def select_page[T](request: Request, items: Mapping[str, T], size_max: int = PAGE_SIZE) -> tuple[list[T], str | None]:
     """Returns the page that Marker and MaxItems select, and the next marker. `items` has the values by sort key."""
     size = min(request.parameters.get("MaxItems", size_max), size_max)
     keys = sorted(key for key in items if key > request.parameters.get("Marker", ""))

@@ -22,7 +22,7 @@ import hmac
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import cramjam
 import msgspec
@@ -45,7 +45,6 @@ _FORMAT = b"sixfold backup 1"
 _SALT_BYTES = 32
 _NONCE = bytes(12)  # each key encrypts one object
 _POINT = re.compile(r"points/(\d{12})")
-T = TypeVar("T")
 
 
 class Directory(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -159,7 +158,7 @@ class Archive:
         packed = bytes(cramjam.zstd.compress(msgspec.msgpack.encode(content), level=1))
         return _FORMAT + salt + self._derive_cipher(salt).encrypt(_NONCE, packed, _FORMAT + name.encode())
 
-    def _read(self, name: str, kind: type[T]) -> tuple[T, bytes]:
+    def _read[T](self, name: str, kind: type[T]) -> tuple[T, bytes]:
         try:
             data = self.store.read(name)
         except ObjectMissingError:

@@ -73,7 +73,7 @@ class Scanner:
                 stamp = self._build_stamp("", file.stat())
                 is_known = stamp != _RACY and inode in before and before[inode][0] == stamp
                 self._published[inode] = before[inode] if is_known else (stamp, file.read_bytes())
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
 
     def scan(self) -> None:
@@ -141,7 +141,7 @@ class Scanner:
                 self._add_published_file(directory, name)
             elif previous_stamp == _RACY or previous_stamp != self._build_stamp(path, file_stat):
                 self._read_file(directory, name)
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        except FileNotFoundError, NotADirectoryError, IsADirectoryError:
             self._remove(directory, name)
 
     def _read_file(self, directory: str, name: str) -> None:
@@ -198,5 +198,5 @@ def _join(directory: str, name: str) -> str:
 def _list_names(directory: str) -> set[str]:
     try:
         return set(os.listdir(directory))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return set()

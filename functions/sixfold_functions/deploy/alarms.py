@@ -155,7 +155,7 @@ class _Prometheus:
             return True  # an alarm with very many series is on, not unreadable
         try:
             response = msgspec.json.decode(body, type=_QueryResponse)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             raise _QueryError(f"responded with HTTP {status} without the result of a query; check the URL") from None
         if response.status != "success":
             raise _QueryError(f"rejected the query: {response.error[:_REASON_CHARS_MAX]}")

@@ -7,7 +7,6 @@ import heapq
 import os
 from collections.abc import AsyncGenerator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -28,8 +27,6 @@ from sixfold_events.types.deploy import (
 )
 from sixfold_functions.deploy import alarms, catalog, model, topics
 from sixfold_functions.deploy.owners import build_deployment_owner as build_deployment_owner
-
-E = TypeVar("E", bound=Event)
 
 ACCEPT_TIMEOUT_S = 30.0
 """How long `create` waits for the deploy functions."""
@@ -179,7 +176,7 @@ class Target(msgspec.Struct, kw_only=True):
 
 async def read_target_changes(
     process: Process, deployment: DeploymentChanged, *, follow: bool = False
-) -> AsyncGenerator[DeploymentTargetChanged, None]:
+) -> AsyncGenerator[DeploymentTargetChanged]:
     """Yields what has happened to the instances of a deployment, in order. The topic keeps it for 30 days.
 
     With `follow`, waits for more until all instances have ended. Close the iterator if you leave the loop early.
@@ -225,9 +222,9 @@ async def read_last_seen(process: Process) -> dict[str, int]:
     return {event.instance: event.seen_at_ms async for _, event in records(process, AgentSeen)}
 
 
-async def records(
+async def records[E: Event](
     process: Process, cls: type[E], *, start: Start = EARLIEST, follow: bool = False, key: str | None = None
-) -> AsyncGenerator[tuple[Record, E], None]:
+) -> AsyncGenerator[tuple[Record, E]]:
     """Yields (record, event) for each event of type `cls`. If `key` is given, only records with this key are used.
 
     With `follow`, keeps waiting for new events. Close the iterator (contextlib.aclosing) if you leave the loop early.
@@ -253,7 +250,7 @@ async def records(
                         yield record, event
 
 
-def _decode(process: Process, cls: type[E], record: Record) -> E | None:
+def _decode[E: Event](process: Process, cls: type[E], record: Record) -> E | None:
     """Returns the decoded event, or None for other types and invalid records. Raises UnknownFormatError."""
     if record.value is None or cloudevents.parse_attributes(record.headers).type != cls.__event__.type:
         own_events.check_skippable(process.registry, record)

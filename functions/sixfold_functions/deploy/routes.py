@@ -11,7 +11,6 @@ import contextlib
 import re
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import msgspec
 import structlog
@@ -53,7 +52,6 @@ DOWNLOAD_S_MAX = 600.0
 _SOURCE = "/gateway/deploy"
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
@@ -283,7 +281,7 @@ class AgentCommandQueue:
             instance, lambda: self._permits_download(instance, instance_id, digest), CATCH_UP_TIMEOUT_S
         )
 
-    async def _wait_until(self, instance: str, check: Callable[[], T], wait_s: float) -> T:
+    async def _wait_until[T](self, instance: str, check: Callable[[], T], wait_s: float) -> T:
         """Waits up to `wait_s` until `check` returns a true value. Calls it after each new command for the instance."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s

@@ -5,7 +5,7 @@ Entries refer to a repository by its id, which a rename does not change.
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -30,8 +30,6 @@ from sixfold_functions.git.storage.errors import GitError
 from sixfold_functions.git.storage.repositories import GitRepositories
 from sixfold_functions.shared.catalog import Change, Entries, Kind, Store
 from sixfold_functions.shared.policy import condition_keys
-
-_Owned = TypeVar("_Owned", PullRequest, PullRequestEvent, Comment)
 
 
 class Trigger(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -108,7 +106,7 @@ class Catalog(Entries):
     def build_deletions(self, repository_id: str) -> list[Change]:
         """Returns the changes that remove all entries of a deleted repository."""
 
-        def delete_owned(kind: Kind[_Owned]) -> list[Change]:
+        def delete_owned[Owned: (PullRequest, PullRequestEvent, Comment)](kind: Kind[Owned]) -> list[Change]:
             return [kind.delete(key) for key, entry in self[kind].items() if entry.repository_id == repository_id]
 
         return [

@@ -58,7 +58,7 @@ def respond(url: str, access_key: str, secret_file: str, lines: Iterable[str], a
     try:
         with open(secret_file) as file:
             secret, *token = file.read().split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     signature = create_password(secret, host=host.rpartition(":")[0] or host, path=f"/{attributes['path']}", at_s=at_s)
     return f"username={'%'.join((access_key, *token))}\npassword={signature}\n"

@@ -90,7 +90,7 @@ def read_ref(repository: Path, ref: str) -> str:
         return oid
     try:
         return DiskRefsContainer(repository)[Ref(ref.encode(errors="replace"))].decode()
-    except (KeyError, SymrefLoop):
+    except KeyError, SymrefLoop:
         return ""
 
 

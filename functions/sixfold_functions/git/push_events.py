@@ -222,7 +222,7 @@ def _read_log(path: Path, position: reflog.PublishedPosition) -> tuple[int, str 
             log_id = zlib.crc32(file.readline())
             file.seek(start)
             data = file.read()
-    except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
+    except FileNotFoundError, IsADirectoryError, NotADirectoryError:
         return 0, None, []
     if position.log_bytes == 0:
         return log_id, position.commit if position.commit == reflog.NO_COMMIT else None, reflog.parse_log(data)

@@ -233,7 +233,7 @@ def list_condition_values(directory: Directory, caller: Caller, key: str, now_s:
     """
     try:
         identity_policies, boundary, session_policies = collect_policies(directory, caller.session)
-    except (InvalidEntryError, document.MalformedPolicyError):
+    except InvalidEntryError, document.MalformedPolicyError:
         return []
     context = condition_keys.fold_keys(build_principal_context(directory, caller, now_s))
     statements = (

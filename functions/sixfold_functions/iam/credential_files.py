@@ -146,7 +146,7 @@ def read_credentials(path: Path | None = None) -> Credentials:
     try:
         content = (path or Path(os.environ[CREDENTIALS_VARIABLE])).read_bytes()
         document = msgspec.json.decode(content, type=_Document)
-    except (KeyError, OSError, msgspec.DecodeError):
+    except KeyError, OSError, msgspec.DecodeError:
         raise NoCredentialsError(
             f"expected the credentials of a role in {CREDENTIALS_VARIABLE}, found none; release the function with a role"
         ) from None

@@ -11,7 +11,7 @@ import functools
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 from urllib.parse import urlsplit
 
 import structlog
@@ -197,18 +197,14 @@ class _EntityEvent(Protocol):
     def deleted(self) -> bool: ...
 
 
-E = TypeVar("E", bound=_EntityEvent)
-T = TypeVar("T")
-
-
-def _replace(entities: dict[str, T], key: str, event: E, parse: Callable[[E], T]) -> None:
+def _replace[T, E: _EntityEvent](entities: dict[str, T], key: str, event: E, parse: Callable[[E], T]) -> None:
     """Replaces or deletes the entity `key`. The old version is removed even if `parse` raises an error."""
     entities.pop(key, None)
     if not event.deleted:
         entities[key] = parse(event)
 
 
-def _store(events: dict[str, E], key: str, event: E) -> None:
+def _store[E: _EntityEvent](events: dict[str, E], key: str, event: E) -> None:
     """As `_replace`, for an entity that is stored as its event."""
     _replace(events, key, event, lambda event: event)
 

@@ -108,7 +108,7 @@ class RoleKeys:
             if self._client is None or self._process.clock.now() > self._renews_at_s:
                 try:
                     session = await self._create_session()
-                except (encryption.KeyServiceUnavailableError, httpx.TransportError):
+                except encryption.KeyServiceUnavailableError, httpx.TransportError:
                     now_s = self._process.clock.now()
                     if self._client is None or now_s >= self._expires_at_s:
                         raise

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
@@ -11,8 +10,6 @@ from sixfold_functions.kms import key_store
 from sixfold_functions.kms.call import Call
 from sixfold_functions.kms.crypto import ciphertext
 from sixfold_functions.shared.root_key.file_format import DomainKeys
-
-T = TypeVar("T")
 
 
 def unwrap_material(call: Call, key: KeyChanged, version: str = "") -> bytes:
@@ -28,7 +25,7 @@ def get_cipher(call: Call, key: KeyChanged, version: str = "") -> ciphertext.Key
     return _unwrap(key_store.get_cipher, call, key, version)
 
 
-def _unwrap(unwrap: Callable[[DomainKeys, KeyChanged, str], T], call: Call, key: KeyChanged, version: str) -> T:
+def _unwrap[T](unwrap: Callable[[DomainKeys, KeyChanged, str], T], call: Call, key: KeyChanged, version: str) -> T:
     domain = call.service.domain
     if key.root_id != domain.root_id:
         raise AwsError(

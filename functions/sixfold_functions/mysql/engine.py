@@ -766,7 +766,7 @@ class Engine:
         try:
             self._pinged = self._pinged or await self.connect()
             await self._pinged.execute("DO 0")
-        except (SqlError, ProtocolError):  # `wait` reports the end of the server
+        except SqlError, ProtocolError:  # `wait` reports the end of the server
             self._close_pinged()
 
     def _close_pinged(self) -> None:

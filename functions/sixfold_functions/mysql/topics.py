@@ -6,7 +6,6 @@ import contextlib
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TypeVar
 
 from sixfold import errors, publisher
 from sixfold.bus import own_events, reader
@@ -40,7 +39,6 @@ TOPICS = (REJECTED_ROWS, BACKUPS, DATABASES, TopicSpec(name="mysql.servers", par
 SERVERS_MAX = 16
 """Maximum number of servers in one database: a primary and 15 replicas, as in Aurora."""
 RETRY_S = 0.2
-BackupEvent = TypeVar("BackupEvent", DatabaseBackupChecked, DatabaseGapFound, DatabaseSnapshotRequested)
 _NAME = re.compile(r"[a-z][a-z0-9-]{0,31}")
 _RESERVED = ("mysql", "sys", "sixfold", "information-schema", "performance-schema")
 
@@ -200,7 +198,9 @@ async def publish_to_backups(process: Process, event: Event) -> None:
     await bus.publish([publisher.create_record(event, source="/mysql", clock=process.clock)])
 
 
-async def load_backup_events(process: Process, volume: str, event_type: type[BackupEvent]) -> list[BackupEvent]:
+async def load_backup_events[BackupEvent: (DatabaseBackupChecked, DatabaseGapFound, DatabaseSnapshotRequested)](
+    process: Process, volume: str, event_type: type[BackupEvent]
+) -> list[BackupEvent]:
     """Returns the events of a type about the backup of `volume`: the last one for each key. Raises BusError."""
     bus = process.require_bus()
     events = dict[bytes | None, BackupEvent]()

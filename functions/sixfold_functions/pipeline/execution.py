@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -97,7 +96,6 @@ WORK_BYTES_MAX = 16 << 20
 TRACKED_STAGES_MAX = 300
 """Maximum entries in each of `Pipeline.latest`, `entered`, `succeeded` and `deployed`. Each commit can add new names."""
 SUMMARY_CHARS_MAX = 2048
-_T = TypeVar("_T")
 _COMMIT_STATES = {IN_PROGRESS: "pending", "Stopping": "pending", SUCCEEDED: "success", FAILED: "failure"}
 _STAGE_STATUS = {Phase.FAILED: FAILED, Phase.STOPPING: "Stopping", Phase.STOPPED: "Stopped"}
 
@@ -577,7 +575,7 @@ def measure_size(value: object) -> int:
     return len(msgspec.json.encode(msgspec.json.encode(value).decode()))
 
 
-def _remember(cache: dict[str, _T], key: str, value: _T) -> None:
+def _remember[T](cache: dict[str, T], key: str, value: T) -> None:
     cache.pop(key, None)
     cache[key] = value
     if len(cache) > TRACKED_STAGES_MAX:

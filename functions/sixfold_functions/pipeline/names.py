@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from sixfold.process import Process
@@ -11,8 +9,6 @@ from sixfold_events.types.pipeline import Artifact, Origin
 from sixfold_events.unique_ids import NO_PIPELINE, PipelineId
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline.model import Work
-
-T = TypeVar("T", Artifact, Origin)
 
 
 class NameIndex:
@@ -44,7 +40,7 @@ class NameIndex:
         return PipelineId(name) if name in claims else claims[-1]
 
 
-def with_current_name(process: Process, reference: T) -> T:
+def with_current_name[T: (Artifact, Origin)](process: Process, reference: T) -> T:
     """Returns a reference to a commit with the current name of its repository.
 
     If the repository was deleted, the name is one that no repository can have.

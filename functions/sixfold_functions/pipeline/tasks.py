@@ -260,7 +260,7 @@ def find_window_start(expression: str, timezone: str, now: datetime.datetime) ->
                 next_time = next(cronsim.CronSim(f"{minute} {hour} {day} {month} {weekday}", max(after, before)), None)
                 if next_time is not None and next_time.year == year:
                     return next_time.astimezone(datetime.UTC)
-    except (zoneinfo.ZoneInfoNotFoundError, OSError):
+    except zoneinfo.ZoneInfoNotFoundError, OSError:
         raise ConfigurationError(f"TimeZone is {timezone[:100]!r}; expected for example Europe/Berlin") from None
     except (cronsim.CronSimError, ValueError) as error:
         raise ConfigurationError(f"Cron or TimeZone is not valid ({error}); {example}") from None

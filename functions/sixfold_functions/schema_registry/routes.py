@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from starlette.requests import Request
@@ -27,8 +27,6 @@ from sixfold_functions.schema_registry.subjects import GLOBAL, Decision, Registr
 from sixfold_functions.schema_registry.topics import SCHEMA_BYTES_MAX, TOPIC
 
 # Responses, in the format of Confluent's API.
-
-T = TypeVar("T")
 
 
 def list_subjects(state: RegistryState, prefix: str, *, deleted: bool, deleted_only: bool) -> list[str]:
@@ -114,7 +112,7 @@ class ApiRequest:
         except ValueError:
             raise RejectedError(400, f"{name}: expected a number, found {text!r}") from None
 
-    def paginate(self, items: Sequence[T]) -> list[T]:
+    def paginate[T](self, items: Sequence[T]) -> list[T]:
         """Returns the items that the query parameters `offset` and `limit` select. A negative limit means no limit."""
         offset = max(0, self.get_number("offset", 0))
         limit = self.get_number("limit", -1)

@@ -76,7 +76,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     timeout_s: int = 3
     """Only for a handler of Lambda: the time limit of a call."""
     runtime: str = ""
-    """Only for a handler of Lambda, for example `python3.11`."""
+    """Only for a handler of Lambda, for example `python3.15`."""
     region: str = ""
     """Only for a handler of Lambda: the region in which the function was created, and in which it runs."""
     description: str = ""

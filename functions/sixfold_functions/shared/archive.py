@@ -151,7 +151,7 @@ def _write_member(archive: tarfile.TarFile, member: tarfile.TarInfo, content: IO
 
 
 def _drop_headers(archive: tarfile.TarFile) -> None:
-    """Frees the headers that tarfile keeps, about 1 KB each. Python 3.13 has the option `stream` for this."""
+    """Frees the headers that tarfile keeps, about 1 KB each. Its option `stream` does that only for reading."""
     vars(archive)["members"].clear()
 
 

@@ -19,7 +19,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import msgspec
 
@@ -29,8 +29,6 @@ from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event, Tombstone
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Change(NamedTuple):
@@ -43,7 +41,7 @@ class Change(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Kind(Generic[T]):
+class Kind[T: msgspec.Struct]:
     """A kind of entry: its name in the topic's keys, and the struct that it is stored as.
 
     The struct should be frozen, because all readers in a process share one instance.
@@ -71,7 +69,7 @@ class Entries:
         self._structs = {kind.name: kind.struct for kind in self.kinds}
         self._entries: dict[str, dict[str, Any]] = defaultdict(dict)
 
-    def __getitem__(self, kind: Kind[T]) -> Mapping[str, T]:
+    def __getitem__[T: msgspec.Struct](self, kind: Kind[T]) -> Mapping[str, T]:
         return self._entries[kind.name]
 
     def get_previous(self, change: Change) -> msgspec.Struct | None:
@@ -149,10 +147,7 @@ def create_publisher(process: Process, topic: str) -> Publisher:
     return Publisher(process.require_bus(), source="/" + topic.replace(".", "/"), clock=process.clock)
 
 
-D = TypeVar("D", bound=Entries)
-
-
-class Store(Generic[D]):
+class Store[D: Entries]:
     """Reads and writes a catalog: typed entries by kind and key, stored in a compacted topic.
 
     The topic's event class must have the text fields `entry` (the record key), `document` and `previous`.

@@ -328,7 +328,7 @@ def _check_format(digest: str) -> None:
 def _list_names(directory: Path) -> list[str]:
     try:
         return os.listdir(directory)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

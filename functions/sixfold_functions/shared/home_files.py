@@ -112,7 +112,7 @@ def _has_zones(data_dir: Path) -> bool:
 def _read_time(path: Path) -> float:
     try:
         return float(path.read_text())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return float("-inf")
 
 

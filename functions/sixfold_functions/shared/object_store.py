@@ -99,7 +99,7 @@ class ObjectsStore:
         with self._translate_errors("write", name):
             try:
                 self._store.put(name, data, mode="create", use_multipart=False)
-            except (AlreadyExistsError, PreconditionError):
+            except AlreadyExistsError, PreconditionError:
                 return False
             return True
 
@@ -138,7 +138,7 @@ def _iter_entries(directory: Path) -> Iterator[Path]:
     for _ in range(_LISTING_PASSES_MAX):
         try:
             paths = set(directory.iterdir()) - visited
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         if not paths:
             return

@@ -165,7 +165,7 @@ def read(text: bytes, file: str, *, strict: bool = True) -> Value:
         mark = error.problem_mark or error.context_mark
         reason = ", ".join(part for part in (error.context, error.problem) if part)
         raise DocumentError(file, mark.line + 1 if mark else 1, f"not valid YAML: {reason}") from None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise DocumentError(file, 1, "an escape such as \\ud83d is no character; write the character itself") from None
     if not nodes:
         raise DocumentError(file, 1, "the file is empty; expected a YAML document")

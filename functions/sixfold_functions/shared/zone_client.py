@@ -142,7 +142,7 @@ def _reject_other_claim(event: Event | None, previous: HomeClaimed) -> None:
         raise ZoneError(f"zone {event.zone} has taken over first, and is the home zone now; nothing was changed here")
 
 
-async def _follow_events(process: Process, offset: int) -> AsyncGenerator[Event, None]:
+async def _follow_events(process: Process, offset: int) -> AsyncGenerator[Event]:
     async with contextlib.aclosing(follow(process, offset)) as batches:
         async for events in batches:
             for event in events.values():
@@ -156,7 +156,7 @@ async def publish(process: Process, event: HomeClaimed | ZoneReported | ZoneSync
     return position.offset
 
 
-async def follow(process: Process, offset: int = 0, *, wait_s: float = 5.0) -> AsyncGenerator[dict[int, Event], None]:
+async def follow(process: Process, offset: int = 0, *, wait_s: float = 5.0) -> AsyncGenerator[dict[int, Event]]:
     """Yields batches of events by offset, from `offset` on; an empty one after `wait_s` or while the bus is away."""
     async with process.require_bus().assign([_PARTITION]) as consumer:
         if offset:
@@ -171,7 +171,7 @@ async def follow(process: Process, offset: int = 0, *, wait_s: float = 5.0) -> A
             yield {offset: event for offset, event in events.items() if event is not None}
 
 
-async def follow_reports(process: Process) -> AsyncGenerator[dict[str, ZoneReported], None]:
+async def follow_reports(process: Process) -> AsyncGenerator[dict[str, ZoneReported]]:
     """Yields the last report of each zone, and again whenever one may have changed. Raises BusError."""
     reports = await load_reports(process.require_bus())
     async with contextlib.aclosing(follow(process)) as batches:

@@ -8,7 +8,7 @@ import contextlib
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable
 from types import TracebackType
-from typing import Any, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher
@@ -39,7 +39,6 @@ STATUS_TIMEOUT_S = 2.0
 """How long a backup waits for the status of a node."""
 _FIRST_TIMEOUT_S = 1.0
 _LOCATIONS_TIMEOUT_S = 3.0
-State = TypeVar("State")
 READ_TIMEOUTS = Backoff(2.0, 8.0)
 """Timeouts of reads that are repeated until they succeed. With a fixed one, slow nodes would never be in time."""
 
@@ -64,7 +63,7 @@ class CompactedError(CorruptLogError):
 READ_ERRORS = (NodeUnavailableError, CorruptLogError, DecodeError)
 
 
-async def poll(
+async def poll[State](
     request: Callable[..., Awaitable[State]],
     is_sufficient: Callable[[State], bool] = bool,
     *,
@@ -219,7 +218,7 @@ class NodeClient:
         async def request_status(node: str) -> VolumeReadReplied | None:
             try:
                 return await self.request(node, timeout_s=timeout_s)
-            except (NodeUnavailableError, CorruptLogError, BusError):
+            except NodeUnavailableError, CorruptLogError, BusError:
                 return None
 
         names = list(self.membership.members if nodes is None else nodes)
@@ -275,7 +274,7 @@ class NodeClient:
                         return payloads[0]
                 except CompactedError:
                     return None
-                except (NodeUnavailableError, CorruptLogError, BusError):
+                except NodeUnavailableError, CorruptLogError, BusError:
                     continue
         finally:
             await cancel_and_wait(*tasks)

@@ -13,7 +13,6 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from sixfold import zones
 from sixfold.files import private_files
@@ -27,7 +26,6 @@ _ID_OBJECT = "_store-id"
 _TIMEOUT_S = 20.0
 _EXECUTOR = ThreadPoolExecutor(1)
 """A mount that hangs blocks only this thread, and not the zone's supervisor."""
-T = TypeVar("T")
 
 
 async def sync(process: Process) -> None:
@@ -52,7 +50,7 @@ async def sync(process: Process) -> None:
     await _call_store(open_store, process.data_dir)
 
 
-async def _call_store(function: Callable[[Path], T], data_dir: Path) -> T:
+async def _call_store[T](function: Callable[[Path], T], data_dir: Path) -> T:
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             return await asyncio.get_running_loop().run_in_executor(_EXECUTOR, function, data_dir)

@@ -176,7 +176,7 @@ def _digest(text: str) -> str:
 def _read(path: Path) -> _Record | None:
     try:
         return RECORD.read(path)
-    except (IsADirectoryError, PermissionError):
+    except IsADirectoryError, PermissionError:
         return None  # other errors may pass, such as a lack of file descriptors
 
 

@@ -334,7 +334,7 @@ def end_with_parent() -> None:
         import ctypes
 
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, _SIGKILL)
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         threading.Thread(target=watch, name="watch-parent", daemon=True).start()
 
 

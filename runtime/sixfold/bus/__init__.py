@@ -187,7 +187,7 @@ def inspect_log(data_dir: Path) -> changes.StoredLog | None:
     return storage.inspect(data_dir / "bus")
 
 
-def read_stored_records(data_dir: Path, topic: str) -> Generator[Record, None, None]:
+def read_stored_records(data_dir: Path, topic: str) -> Generator[Record]:
     """Reads a topic from the file of the embedded log, and changes nothing. Raises BusError."""
     from sixfold.bus.embedded import storage
 

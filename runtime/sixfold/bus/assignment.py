@@ -12,11 +12,9 @@ numbers move until no candidate has two fewer than the owner.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from sixfold.bus.base import ANY_PARTITION, Placement
-
-M = TypeVar("M", bound=Hashable)
 
 
 class Subscription(NamedTuple):
@@ -31,7 +29,7 @@ def select_inputs(group: str, topics: Iterable[str]) -> set[str]:
     return set(topics) - {f"{group}.retry", f"{group}.by-key"}
 
 
-def assign_numbers(
+def assign_numbers[M: Hashable](
     members: Mapping[M, Subscription], partition_counts: Mapping[str, int], owners: Mapping[int, M]
 ) -> dict[int, M]:
     """Returns the member for each partition number. Omits numbers without a candidate.
@@ -55,7 +53,9 @@ def assign_numbers(
     return {number: member for member, owned in numbers.items() for number in owned}
 
 
-def _list_candidates(members: Mapping[M, Subscription], partition_counts: Mapping[str, int], number: int) -> list[M]:
+def _list_candidates[M: Hashable](
+    members: Mapping[M, Subscription], partition_counts: Mapping[str, int], number: int
+) -> list[M]:
     topics = {topic for topic, count in partition_counts.items() if number < count}
     ranks = {
         member: (subscription.placement.priority, len(subscription.topics & topics))
@@ -66,7 +66,7 @@ def _list_candidates(members: Mapping[M, Subscription], partition_counts: Mappin
     return [member for member, rank in ranks.items() if rank == best]
 
 
-def _move_one(numbers: Mapping[M, set[int]], candidates: Mapping[int, Sequence[M]]) -> bool:
+def _move_one[M: Hashable](numbers: Mapping[M, set[int]], candidates: Mapping[int, Sequence[M]]) -> bool:
     """Moves one number to a candidate that has at least two fewer than its owner. Returns whether there was one."""
     by_load = sorted(numbers, key=lambda member: len(numbers[member]))
     for source in reversed(by_load):

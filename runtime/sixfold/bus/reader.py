@@ -11,7 +11,6 @@ import contextlib
 import heapq
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 import structlog
 
@@ -34,7 +33,6 @@ from sixfold.concurrency.waits import Wait
 from sixfold_events import DecodeError, Event, cloudevents
 from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 
-T = TypeVar("T")
 SchemaLookup = Callable[[str, UnknownSchemaError], Awaitable[None]]
 """Adds the schema of a topic's record to the registry. Raises DecodeError to skip the record, or TemporaryError."""
 
@@ -57,7 +55,7 @@ _REPAIR_HEADER = ("sixfold_repair", b"1")
 """Marks a tombstone that deletes only the value in its own partition. The key may have a new value in another one."""
 
 
-async def retry_during_outage(clock: clocks.Clock, read: Callable[[], Awaitable[T]]) -> T:
+async def retry_during_outage[T](clock: clocks.Clock, read: Callable[[], Awaitable[T]]) -> T:
     """Returns the result of `read`. Raises its BusUnavailableError only after retries for `OUTAGE_TIMEOUT_S`.
 
     It is for a command that follows long work. The work continues after the loss of a broker, so the command must too.
@@ -98,7 +96,7 @@ async def read_to_end(
     *,
     records_max: int = 500,
     stalled_s: float = STALL_TIMEOUT_S,
-) -> AsyncGenerator[list[Record], None]:
+) -> AsyncGenerator[list[Record]]:
     """Yields the records of `consumer` until each partition has reached its end offset in `ends`.
 
     Each yielded list has records of one partition. Records after the end offsets, or of other partitions that the
@@ -129,7 +127,7 @@ async def read_to_end(
             yield records
 
 
-async def read_range(bus: Bus, partition: TopicPartition, start: int, end: int) -> AsyncGenerator[Record, None]:
+async def read_range(bus: Bus, partition: TopicPartition, start: int, end: int) -> AsyncGenerator[Record]:
     """Yields the records of `partition` from the offset `start` to `end`. As in `read_to_end`, later ones may follow."""
     if start >= end:
         return
@@ -172,7 +170,7 @@ async def record_at(bus: Bus, partition: TopicPartition, offset: int) -> Record 
     return record if record is not None and record.offset == offset else None
 
 
-async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
+async def follow(consumer: Consumer) -> AsyncGenerator[list[Record]]:
     """Yields the records of `consumer` in batches until cancelled. Errors of `consumer.fetch` are passed on."""
     loop = asyncio.get_running_loop()
     while True:
@@ -180,7 +178,7 @@ async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
             yield records
 
 
-async def follow_changes(bus: Bus, topic: str, key: bytes | None = None) -> AsyncGenerator[None, None]:
+async def follow_changes(bus: Bus, topic: str, key: bytes | None = None) -> AsyncGenerator[None]:
     """Yields now, and again whenever the only partition of `topic` gets a record or loses some. Raises BusError.
 
     With `key`, new records of other keys do not count.

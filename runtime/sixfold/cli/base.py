@@ -13,7 +13,7 @@ import sys
 from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, BinaryIO
 
 import structlog
 import typer
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     import httpx
 
 
-T = TypeVar("T")
 DATA_DIR = system_file.DATA_DIR
 BUS_URL = system_file.BUS_URL
 CONFIRMATION = "sixfold.confirmation"
@@ -155,7 +154,7 @@ def load_catalog(options: Settings) -> Catalog:
     return catalogs.load_catalog(functions, events=events, only=options.only)
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs `coroutine` on uvloop. If it raises a SixfoldError, prints the error and exits.
 
     The exit code is 1, or 2 for a UsageError. While the command is silent, standard error shows what it waits for.
@@ -164,7 +163,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
         return serve(coroutine)
 
 
-def serve(coroutine: Coroutine[Any, Any, T]) -> T:
+def serve[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Like `run`, but shows no waits. For processes that run until they are stopped, and have a log."""
     try:
         import uvloop
@@ -184,7 +183,7 @@ def serve(coroutine: Coroutine[Any, Any, T]) -> T:
         coroutine.close()  # prevents a warning if an interrupt came before its start
 
 
-def _run_to_completion(runner: asyncio.Runner, coroutine: Coroutine[Any, Any, T]) -> T:
+def _run_to_completion[T](runner: asyncio.Runner, coroutine: Coroutine[Any, Any, T]) -> T:
     """asyncio stops its loop at `sys.exit` in any task. This resumes it, so that the task's caller gets the SystemExit."""
     main_task: asyncio.Task[T] | None = None
 

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from inspect import Parameter
-from typing import Any, TypeVar
+from typing import Any
 
 import typer
 from rich.console import RenderableType
@@ -25,8 +25,6 @@ from rich.table import Table
 from sixfold.cli import base, output
 from sixfold.errors import SixfoldError
 from sixfold_events import Event
-
-Row = TypeVar("Row")
 
 
 class Markup(str):
@@ -50,7 +48,7 @@ def _to_markup(value: object) -> str:
     return "\n".join(map(output.escape_markup, str(value).split("\n")))
 
 
-def table(rows: Iterable[Row], columns: Mapping[str, str | Callable[[Row], object]] | Sequence[str]) -> Table:
+def table[Row](rows: Iterable[Row], columns: Mapping[str, str | Callable[[Row], object]] | Sequence[str]) -> Table:
     """Builds a table with escaped cells.
 
     `columns` maps each header to the name of a row's key or attribute, or to a function of the row. In a sequence, each

@@ -39,7 +39,7 @@ def _check_state_file(kind: state_file.StateFile[Any], path: Path) -> Iterator[P
         return
     try:
         kind.verify(path)
-    except (FileNotFoundError, IsADirectoryError):
+    except FileNotFoundError, IsADirectoryError:
         return
     except OSError as error:
         yield Problem(f"cannot read {path}: {error.strerror}", "check the disk and the file's permissions")

@@ -368,7 +368,7 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
     try:
         connection.request("GET", "/functions", headers=headers)
         response = msgspec.json.decode(connection.getresponse().read(), type=_FunctionsResponse)
-    except (OSError, http.client.HTTPException, msgspec.DecodeError):
+    except OSError, http.client.HTTPException, msgspec.DecodeError:
         return {}
     finally:
         connection.close()

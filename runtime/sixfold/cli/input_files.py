@@ -106,7 +106,7 @@ def split_array(entry: Entry) -> Iterator[Entry]:
     """Yields the items of `entry` if it is a JSON array, and otherwise `entry`."""
     try:
         items = msgspec.json.decode(entry.value, type=list[msgspec.Raw])
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         yield entry
         return
     line, counted, end = entry.line, 0, entry.value.index(b"[") + 1

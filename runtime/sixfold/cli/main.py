@@ -525,6 +525,6 @@ def flush_streams() -> None:
     for stream in filter(None, (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)):
         try:
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             with contextlib.suppress(OSError, ValueError):
                 os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())

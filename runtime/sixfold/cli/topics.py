@@ -449,7 +449,7 @@ async def _tail(
 
 async def _follow(
     process: Process, topic: str, start: bus.Start, query: Query, count: int | None
-) -> AsyncGenerator[bus.Record, None]:
+) -> AsyncGenerator[bus.Record]:
     """Yields the matches of `query` as they arrive. Reports the first value of each kind that it cannot test."""
     from sixfold.search.topic import Matcher
 
@@ -474,7 +474,7 @@ async def _follow(
 
 async def _search(
     process: Process, spec: bus.TopicSpec, query: Query, count: int | None, timeout_s: float | None
-) -> AsyncGenerator[bus.Record, None]:
+) -> AsyncGenerator[bus.Record]:
     """Yields the existing matches of `query`. Then reports what it did not cover, unless it only listed the topic."""
     from sixfold.search.scan import Budget
     from sixfold.search.topic import Query, TopicSearch

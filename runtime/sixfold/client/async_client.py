@@ -8,7 +8,7 @@ import datetime
 import random
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 import msgspec
 import structlog
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
     from sixfold.state.windows import Spec
     from sixfold.workflows.store import RunInfo, Status
 
-T = TypeVar("T")
-E = TypeVar("E")
 
 _REPLIES_DENIED = (
     f"not authorized to read {topics.REPLIES.name}, so the request gets no reply, although it may be handled. On Kafka, "
@@ -198,7 +196,7 @@ class Client:
         return reply if self._encryptor is None else await self._encryptor.decrypt(reply)
 
     @overload
-    def table(
+    def table[T](
         self, function: AnyFunction, name: str, value_type: type[T], *, partition: int | None = None
     ) -> ReadOnlyTable[T]: ...
 
@@ -221,7 +219,7 @@ class Client:
         """Opens the windows `spec` of `function` for reading the open ones, as `table` does for rows."""
         return queries.open_windows(self._bus, self._clock, function, spec, partition)
 
-    async def start(self, workflow: Workflow[E, T], event: E) -> RunHandle[T]:
+    async def start[E, T](self, workflow: Workflow[E, T], event: E) -> RunHandle[T]:
         """Starts a run with `event`, which goes to the workflow alone, not to its topic. Returns once that is stored.
 
         If the id is in use, nothing is started; `handle.is_duplicate()` says so. So a failed call can be repeated.
@@ -229,7 +227,7 @@ class Client:
         """
         return await RunHandle.start(self._open_workflow(workflow), workflow, event)
 
-    def get_run(self, workflow: Workflow[Any, T], run_id: str) -> RunHandle[T]:
+    def get_run[T](self, workflow: Workflow[Any, T], run_id: str) -> RunHandle[T]:
         """Returns the handle of a run. It does not check that the run exists."""
         return RunHandle(self._open_workflow(workflow), workflow, run_id)
 

@@ -15,7 +15,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 import msgspec
 
@@ -34,9 +34,6 @@ if TYPE_CHECKING:
     from sixfold.workflows.declaration import Workflow
     from sixfold.workflows.store import RunInfo, Status
 
-T = TypeVar("T")
-D = TypeVar("D")
-E = TypeVar("E")
 ClientOpener = Callable[[], contextlib.AbstractAsyncContextManager[Client]]
 
 
@@ -63,7 +60,7 @@ class LoopThread:
         self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
         self._thread.start()
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
         """Starts `coroutine` in the thread. Coroutines start in the order of the calls."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
@@ -81,7 +78,7 @@ class LoopThread:
         await self._loop.shutdown_asyncgens()
 
 
-def wait_for_result(future: Future[T]) -> T:
+def wait_for_result[T](future: Future[T]) -> T:
     """Returns the result of `future`. Cancels it if the wait is interrupted, for example by Ctrl-C."""
     try:
         return future.result()
@@ -101,7 +98,7 @@ class _Connection:
         self._stack = contextlib.AsyncExitStack()
         self._calls: set[asyncio.Task[Any]] = set()
 
-    async def call(self, operation: Callable[[Client], Awaitable[T]], timeout_s: float, has_own_timeout: bool) -> T:
+    async def call[T](self, operation: Callable[[Client], Awaitable[T]], timeout_s: float, has_own_timeout: bool) -> T:
         task = asyncio.current_task()
         assert task is not None
         self._calls.add(task)
@@ -222,7 +219,7 @@ class SyncClient:
         return self._call(lambda client: client.request(event, timeout_s=reply_s), has_own_timeout=True)
 
     @overload
-    def table(
+    def table[T](
         self, function: AnyFunction, name: str, value_type: type[T], *, partition: int | None = None
     ) -> SyncReadOnlyTable[T]: ...
 
@@ -245,12 +242,12 @@ class SyncClient:
             lambda read: self._call(lambda client: read(client.window(function, spec, partition=partition)))
         )
 
-    def start(self, workflow: Workflow[E, T], event: E) -> SyncRunHandle[T]:
+    def start[E, T](self, workflow: Workflow[E, T], event: E) -> SyncRunHandle[T]:
         """Like `Client.start`."""
         handle = self._call(lambda client: client.start(workflow, event))
         return SyncRunHandle(self._call, self._select_timeout, workflow, handle.id, handle.sent)
 
-    def get_run(self, workflow: Workflow[Any, T], run_id: str) -> SyncRunHandle[T]:
+    def get_run[T](self, workflow: Workflow[Any, T], run_id: str) -> SyncRunHandle[T]:
         """Like `Client.get_run`. It does not connect."""
         return SyncRunHandle(self._call, self._select_timeout, workflow, run_id)
 
@@ -277,7 +274,7 @@ class SyncClient:
     def _select_timeout(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else _validate_timeout(timeout_s)
 
-    def _call(self, operation: Callable[[Client], Awaitable[T]], *, has_own_timeout: bool = False) -> T:
+    def _call[T](self, operation: Callable[[Client], Awaitable[T]], *, has_own_timeout: bool = False) -> T:
         require_no_event_loop("the synchronous client", "use `async with app.client()`, or asyncio.to_thread")
         with _lock:
             connection = self._get_connection()
@@ -302,7 +299,7 @@ def _validate_timeout(timeout_s: float) -> float:
     return timeout_s
 
 
-class SyncReadOnlyTable(Generic[T]):
+class SyncReadOnlyTable[T]:
     """The committed rows of a function's table. `SyncClient.table` returns it."""
 
     def __init__(self, call: Callable[[Callable[[ReadOnlyTable[T]], Awaitable[Any]]], Any]) -> None:
@@ -312,7 +309,7 @@ class SyncReadOnlyTable(Generic[T]):
     def get(self, key: str) -> T | None: ...
 
     @overload
-    def get(self, key: str, default: D) -> T | D: ...
+    def get[D](self, key: str, default: D) -> T | D: ...
 
     def get(self, key: str, default: Any = None) -> Any:
         """Like `ReadOnlyTable.get`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from sixfold.workflows.client import RunHandle, SentMessages
 
@@ -14,11 +14,8 @@ if TYPE_CHECKING:
     from sixfold.workflows.store import RunInfo
     from sixfold_events import AnyEvent
 
-R = TypeVar("R")
-T = TypeVar("T")
 
-
-class SyncRunHandle(Generic[R]):
+class SyncRunHandle[R]:
     """The methods of `RunHandle` without `await`. `SyncClient.start` and `SyncClient.get_run` return it."""
 
     def __init__(
@@ -88,7 +85,7 @@ class SyncRunHandle(Generic[R]):
         """Like `RunHandle.resume`."""
         return self._call(lambda handle: handle.resume(version=version))
 
-    def _call(self, operation: Callable[[RunHandle[R]], Awaitable[T]], *, has_own_timeout: bool = False) -> T:
+    def _call[T](self, operation: Callable[[RunHandle[R]], Awaitable[T]], *, has_own_timeout: bool = False) -> T:
         def call(client: Client) -> Awaitable[T]:
             handle = client.get_run(self._workflow, self.id)  # the client is a new one after a fork
             handle.sent = self._sent

@@ -5,10 +5,6 @@ from __future__ import annotations
 import contextvars
 import decimal
 from collections.abc import Callable
-from typing import TypeVar
-
-A = TypeVar("A")
-R = TypeVar("R")
 
 
 def _find_decimal_variable() -> contextvars.ContextVar[decimal.Context]:
@@ -29,6 +25,6 @@ def copy_context() -> contextvars.Context:
     return context
 
 
-def isolate(function: Callable[[A], R]) -> Callable[[A], R]:
+def isolate[A, R](function: Callable[[A], R]) -> Callable[[A], R]:
     """Wraps `function` so that each call has its own `copy_context`."""
     return lambda argument: copy_context().run(function, argument)

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import types
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 RunStep = Callable[[Callable[[Any], Any], Any], Any]
 """Calls a function with one argument and returns its result, as `contextvars.Context.run` does."""
 
 
 @types.coroutine
-def await_in_steps(coroutine: Coroutine[Any, Any, T], run_step: RunStep) -> Generator[Any, Any, T]:
+def await_in_steps[T](coroutine: Coroutine[Any, Any, T], run_step: RunStep) -> Generator[Any, Any, T]:
     """Does the same as `await coroutine`. `run_step` runs each part of it from one wait to the next."""
     try:
         awaited = run_step(coroutine.send, None)
@@ -24,7 +22,7 @@ def await_in_steps(coroutine: Coroutine[Any, Any, T], run_step: RunStep) -> Gene
 
 
 @types.coroutine
-def resume_in_steps(coroutine: Coroutine[Any, Any, T], run_step: RunStep, awaited: Any) -> Generator[Any, Any, T]:
+def resume_in_steps[T](coroutine: Coroutine[Any, Any, T], run_step: RunStep, awaited: Any) -> Generator[Any, Any, T]:
     """Does the same as `await_in_steps` after the first step, which has returned `awaited`."""
     while True:
         try:
@@ -40,7 +38,7 @@ def resume_in_steps(coroutine: Coroutine[Any, Any, T], run_step: RunStep, awaite
             return result
 
 
-def run_without_waits(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_without_waits[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Returns the result of a coroutine that never waits, so it needs no event loop."""
     try:
         coroutine.send(None)

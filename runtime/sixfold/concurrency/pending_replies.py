@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class PendingReplies(Generic[T]):
+class PendingReplies[T]:
     """The requests that wait for a reply, by id. The first outcome of a request counts; other ids are ignored."""
 
     def __init__(self) -> None:

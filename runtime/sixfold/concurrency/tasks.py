@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
+async def race[T](*coroutines: Coroutine[Any, Any, T]) -> T:
     """Runs coroutines until the first one ends, and cancels the others. Returns its result or raises its error.
 
     If several end at the same time, the earliest argument wins.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Sequence
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -90,7 +90,7 @@ class Action(_Tagged):
     text: str = ""
 
 
-Cell: TypeAlias = "str | int | float | Link | Status | Time | Age | Copy | Code | Action | list[Cell] | None"
+type Cell = "str | int | float | Link | Status | Time | Age | Copy | Code | Action | list[Cell] | None"
 
 
 def link(text: str, panel: str, /, **query: str) -> Link:
@@ -387,7 +387,7 @@ class Toolbar(_Tagged):
     addresses: dict[str, Copy] = {}
 
 
-Block: TypeAlias = (Tiles | DescriptionList | Table | Text | Note | Search | Stages | Quorum | Graph | Chart) | (
+type Block = (Tiles | DescriptionList | Table | Text | Note | Search | Stages | Quorum | Graph | Chart) | (
     Source | Document | Directory | Toolbar | Tree | Timeline | Grid
 )
 

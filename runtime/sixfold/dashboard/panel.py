@@ -10,7 +10,7 @@ import hashlib
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.datastructures import Headers
 from starlette.requests import Request
@@ -26,7 +26,6 @@ from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Authorizer, Tags, is_tls
 
-T = TypeVar("T")
 _CONTINUATION_FIELDS = ("nextToken", "NextToken", "NextMarker", "Marker")
 """The fields with which AWS APIs say that a list has another page."""
 
@@ -115,7 +114,7 @@ class View:
             self.omissions.add(f"Only one page of the results of {operation} is shown. The AWS CLI lists all.")
         return response
 
-    def limit(self, items: Sequence[T], count_max: int, description: str) -> Sequence[T]:
+    def limit[T](self, items: Sequence[T], count_max: int, description: str) -> Sequence[T]:
         """Returns the first `count_max` items. If there are more, the page says so, with `description` as their name."""
         if len(items) > count_max:
             self.omissions.add(f"Only {count_max:,} {description} are shown.")

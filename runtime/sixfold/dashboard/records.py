@@ -50,7 +50,7 @@ async def read_sizes(process: Process, topics: Mapping[str, TopicSpec]) -> dict[
     topic_sizes = dict.fromkeys(topics, 0)
     try:
         partition_sizes = await bus.lag(_PROBE_GROUP, list(topics))
-    except (BusRejectedError, UnknownTopicError):  # Kafka's ACLs do not know this group, or a topic was just deleted
+    except BusRejectedError, UnknownTopicError:  # Kafka's ACLs do not know this group, or a topic was just deleted
         partitions = [TopicPartition(name, index) for name, spec in topics.items() for index in range(spec.partitions)]
         offsets = await asyncio.gather(*map(bus.offsets, partitions), return_exceptions=True)
         partition_sizes = {

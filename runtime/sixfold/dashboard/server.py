@@ -261,7 +261,7 @@ class Dashboard:
                 return
             try:
                 _, page = await self._build(request, name)
-            except (AwsError, errors.SixfoldError, TimeoutError):
+            except AwsError, errors.SixfoldError, TimeoutError:
                 return
 
     async def _act(self, request: Request, name: str) -> Response:

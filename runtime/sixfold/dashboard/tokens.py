@@ -48,7 +48,7 @@ def parse(token: str) -> Claims | None:
     """Returns what a token claims, without verifying it; None if it is malformed."""
     try:
         return msgspec.json.decode(base64url.decode(token.partition(".")[0]), type=Claims)
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         return None
 
 

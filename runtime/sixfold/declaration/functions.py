@@ -17,7 +17,7 @@ import re
 import types
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, Protocol, TypeVar, cast, get_args, overload
+from typing import Any, Final, Literal, NamedTuple, Protocol, cast, get_args, overload
 
 from sixfold import errors, row_codec
 from sixfold.bus import own_events
@@ -249,10 +249,6 @@ PROGRESS_TABLE = "sixfold-progress"
 GROUPS_TABLE = "sixfold-groups"
 """Table in which `NAME.key-by` stores the key under which it has last copied each row. Functions cannot declare it."""
 INTERNAL_TABLES = (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE, PROGRESS_TABLE, GROUPS_TABLE)
-P = ParamSpec("P")
-Options = ParamSpec("Options")
-R = TypeVar("R")
-T = TypeVar("T")
 
 Ordering = Literal["partition", "key", "none", "time"]
 DecryptErrorPolicy = Literal["error", "keep"]
@@ -285,7 +281,7 @@ class FunctionDefinitionError(errors.SixfoldError, TypeError):
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)  # compared by identity: fields may hold unhashable values
-class Function(Generic[P, R]):
+class Function[**P, R]:
     """A handler with its declaration. Calling it calls the handler."""
 
     name: str
@@ -673,17 +669,19 @@ def is_reserved_topic(name: str) -> bool:
     return name.endswith(INTERNAL_TOPIC_SUFFIXES) or name.startswith(("__", "system."))
 
 
-class _FunctionDecorator(Protocol[Options]):
+class _FunctionDecorator[**Options](Protocol):
     """The type of `function`: it takes a handler, or options."""
 
     @overload
-    def __call__(self, handler: Callable[P, R], /) -> Function[P, R]: ...  # type: ignore[overload-overlap]
+    def __call__[**P, R](self, handler: Callable[P, R], /) -> Function[P, R]: ...  # type: ignore[overload-overlap]
 
     @overload
-    def __call__(self, *args: Options.args, **kwargs: Options.kwargs) -> Callable[[Callable[P, R]], Function[P, R]]: ...
+    def __call__[**P, R](
+        self, *args: Options.args, **kwargs: Options.kwargs
+    ) -> Callable[[Callable[P, R]], Function[P, R]]: ...
 
 
-def _allow_no_parentheses(with_options: Callable[Options, Any]) -> _FunctionDecorator[Options]:
+def _allow_no_parentheses[**Options](with_options: Callable[Options, Any]) -> _FunctionDecorator[Options]:
     @functools.wraps(with_options)
     def call(*arguments: Any, **options: Any) -> Any:
         if not arguments:
@@ -700,7 +698,7 @@ def _allow_no_parentheses(with_options: Callable[Options, Any]) -> _FunctionDeco
 
 @_allow_no_parentheses
 @reject_unknown(FunctionDefinitionError)
-def function(
+def function[**P, R](
     *,
     on: Topics = (),
     emits: Topics = (),
@@ -885,7 +883,7 @@ def extend(function: AnyFunction, resources: tuple[Opener, ...], around: tuple[H
     return extended
 
 
-def to_tuple(value: T | Sequence[T]) -> tuple[T, ...]:
+def to_tuple[T](value: T | Sequence[T]) -> tuple[T, ...]:
     """Returns the items of an option that takes one item, or a list or tuple of them."""
     return tuple(value) if isinstance(value, list | tuple) else (cast("T", value),)
 

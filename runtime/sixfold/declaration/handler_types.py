@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import annotationlib
 import collections.abc
 import contextlib
 import inspect
 import re
-import sys
 import types
 import typing
 from collections.abc import Callable, Sequence
@@ -68,11 +68,7 @@ class Annotation(NamedTuple):
 
 def get_signature(handler: Callable[..., Any]) -> inspect.Signature:
     """Returns the signature of `handler`, even if its annotations use names that are not defined yet."""
-    if sys.version_info >= (3, 14):  # which evaluates annotations when they are read
-        import annotationlib
-
-        return inspect.signature(handler, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(handler)
+    return inspect.signature(handler, annotation_format=annotationlib.Format.FORWARDREF)
 
 
 def accepts_arguments(target: Callable[..., Any], count: int) -> bool:
@@ -117,7 +113,7 @@ def _find_parameter(target: Callable[..., Any], index: int) -> inspect.Parameter
     try:
         signature = get_signature(target)
         *_, name = signature.bind_partial(*[None] * (index + 1)).arguments
-    except (TypeError, ValueError):  # it has fewer parameters, or is written in C
+    except TypeError, ValueError:  # it has fewer parameters, or is written in C
         return None
     return signature.parameters[name]
 
@@ -137,7 +133,7 @@ def read_annotations(handler: Callable[..., Any]) -> tuple[Annotation, Annotatio
     """Returns the annotations of the event and of the result. Other parameters may use names that do not exist."""
     try:
         signature = get_signature(handler)
-    except (TypeError, ValueError):  # not callable, or written in C
+    except TypeError, ValueError:  # not callable, or written in C
         return Annotation(), Annotation()
     parameters = [parameter.annotation for parameter in signature.parameters.values()]
     event = _evaluate(parameters[0], handler) if parameters else Annotation()
@@ -146,7 +142,7 @@ def read_annotations(handler: Callable[..., Any]) -> tuple[Annotation, Annotatio
 
 def list_members(hint: Any) -> tuple[Any, ...]:
     """Returns the alternatives of a union, without None. Any other `hint` is its only alternative."""
-    if type(hint).__name__ == "TypeAliasType":  # `type Name = …` of Python 3.12, or of typing_extensions
+    if type(hint).__name__ == "TypeAliasType":  # `type Name = …`, or the class of typing_extensions
         return list_members(hint.__value__)
     if typing.get_origin(hint) in _UNIONS:
         return tuple(member for argument in typing.get_args(hint) for member in list_members(argument))

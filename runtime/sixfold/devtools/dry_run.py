@@ -383,7 +383,7 @@ def to_json(value: Any) -> Any:
         return plain.to_json_data(value.value)
     try:
         return models.to_json_data(value, str_keys=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return repr(value)
 
 

@@ -80,7 +80,7 @@ build-backend = "hatchling.build"
 [project]
 name = "$name"
 version = "0.1.0"
-requires-python = ">=3.11"
+requires-python = ">=3.14"
 dependencies = [
     # Sixfold is not on PyPI, so do not install it by its name alone. Commit this wheel with the project.
     "sixfold @ {root:uri}/vendor/$wheel",

@@ -15,7 +15,7 @@ import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -157,7 +157,6 @@ class EndLine(msgspec.Struct, frozen=True, tag_field="kind", tag="end"):
     lines: int
 
 
-LineT = TypeVar("LineT", RecordLine, OutputLine)
 Line = HeadLine | SchemaLine | RecordLine | OutputLine | DeadLetterLine | RowLine | EndLine
 
 
@@ -406,7 +405,7 @@ async def _read_dead_letters(
 
 async def read_records(
     bus: Bus, starts: Mapping[TopicPartition, int], end_offsets: Mapping[TopicPartition, int]
-) -> AsyncGenerator[base.Record, None]:
+) -> AsyncGenerator[base.Record]:
     """Yields the records from `starts` to `end_offsets`, and possibly later ones."""
     async with contextlib.aclosing(read_pages(bus, starts, end_offsets)) as pages:
         async for records in pages:
@@ -416,7 +415,7 @@ async def read_records(
 
 async def read_pages(
     bus: Bus, starts: Mapping[TopicPartition, int], end_offsets: Mapping[TopicPartition, int]
-) -> AsyncGenerator[list[base.Record], None]:
+) -> AsyncGenerator[list[base.Record]]:
     """Does the same as `read_records`, in lists that have one partition each."""
     if not starts:
         return
@@ -478,7 +477,7 @@ async def _collect_schemas(process: Process, records: Iterable[base.Record]) -> 
     return lines
 
 
-def _to_line(kind: type[LineT], record: base.Record) -> LineT:
+def _to_line[LineT: (RecordLine, OutputLine)](kind: type[LineT], record: base.Record) -> LineT:
     return kind(
         topic=record.topic,
         partition=record.partition,

@@ -13,14 +13,12 @@ from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
 from sixfold import errors
 from sixfold.files import json_checksum, private_files
-
-T = TypeVar("T")
 
 RUNTIME: tuple[str, ...] = (
     "sixfold.bus.kafka.state.store:FILE_STATE",
@@ -50,7 +48,7 @@ class DamagedFileError(errors.SixfoldError):
 
 
 @dataclass(frozen=True)
-class StateFile(Generic[T]):
+class StateFile[T]:
     """A kind of state file: where such files are, what they contain, and what happens if one is damaged."""
 
     pattern: str
@@ -70,7 +68,7 @@ class StateFile(Generic[T]):
         """
         try:
             return self.verify(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except DamagedFileError as error:
             if self.on_damage == "refuse":

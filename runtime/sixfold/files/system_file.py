@@ -75,7 +75,7 @@ def read(data_dir: Path) -> System | None:
     """Reads `system.json`; None if it is missing or unreadable. The system that wrote it may have ended since."""
     try:
         return msgspec.json.decode((data_dir / FILE).read_bytes(), type=System)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 
@@ -113,7 +113,7 @@ def read_gateway_url(data_dir: Path) -> str | None:
     """URL of the gateway at its last start; None if none was started."""
     try:
         return str(msgspec.json.decode((data_dir / GATEWAY_FILE).read_bytes())["url"])
-    except (OSError, msgspec.DecodeError, KeyError, TypeError):
+    except OSError, msgspec.DecodeError, KeyError, TypeError:
         return None
 
 

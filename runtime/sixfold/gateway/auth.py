@@ -146,7 +146,7 @@ def parse_basic_auth(header: str) -> tuple[str, str]:
     if scheme.lower() == "basic":
         try:
             user, _, password = base64.b64decode(value, validate=True).decode().partition(":")
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             return "", ""
         return user, password
     return "", ""

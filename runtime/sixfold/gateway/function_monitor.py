@@ -128,7 +128,7 @@ class FunctionMonitor:
                 async with asyncio.timeout(BUS_WAIT_S):
                     lags[name] = await event_bus.lag(name, sources)
                     committed[name] = await event_bus.committed(name)
-            except (errors.SixfoldError, TimeoutError):
+            except errors.SixfoldError, TimeoutError:
                 lags.pop(name, None)  # the topic does not exist yet, or the bus became unavailable; report the others
 
         for batch_start in range(0, len(functions), CONCURRENT_LAG_READS_MAX):
@@ -232,5 +232,5 @@ async def _list_topics(event_bus: Bus) -> set[str]:
     try:
         async with asyncio.timeout(BUS_WAIT_S):
             return set(await event_bus.count_partitions())
-    except (errors.SixfoldError, TimeoutError):
+    except errors.SixfoldError, TimeoutError:
         return set()

@@ -122,7 +122,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._waits_since_s = self.clock.monotonic()
         super().on_response_complete()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if self._is_full:
             return
         self._head_bytes += len(data)

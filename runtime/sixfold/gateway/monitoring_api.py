@@ -173,7 +173,7 @@ class MonitoringApi:
         try:
             async with asyncio.timeout(_BUS_WAIT_S):
                 await self._process.require_bus().count_partitions([REPORTS.name])
-        except (errors.SixfoldError, OSError, TimeoutError):
+        except errors.SixfoldError, OSError, TimeoutError:
             return False
         return True
 

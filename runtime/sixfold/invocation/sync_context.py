@@ -12,7 +12,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Generic, TypeVar, cast, overload
+from typing import Any, cast, overload
 
 import msgspec
 
@@ -28,9 +28,6 @@ from sixfold.state.row_cache import Tables
 from sixfold.state.table import Table, TableReader, wrap_reader
 from sixfold_events.event import KeyValue
 
-T = TypeVar("T")
-D = TypeVar("D")
-
 
 class Portal:
     """Gives the thread of one attempt access to the event loop and to resources. Create and close it in the loop."""
@@ -43,7 +40,7 @@ class Portal:
         self._pending: set[futures.Future[Any]] = set()
         self._is_closed = False
 
-    def call(self, target: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
+    def call[T](self, target: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
         """Runs `target` in the event loop, and waits for its result. Raises AttemptEndedError."""
         if threading.get_ident() == self._loop_thread:
             raise errors.DeclarationError(
@@ -93,7 +90,7 @@ class _BlockingReader(msgspec.Struct):
         return self.portal.call(self.reader.get_row, table, partition, key)
 
 
-class SyncTable(Generic[T]):
+class SyncTable[T]:
     """A `Table` for plain handlers. It has the same methods, without `await`."""
 
     def __init__(self, table: Table[T], portal: Portal) -> None:
@@ -108,7 +105,7 @@ class SyncTable(Generic[T]):
     def get(self, key: KeyValue, default: T) -> T: ...
 
     @overload
-    def get(self, key: KeyValue, default: D) -> T | D: ...
+    def get[D](self, key: KeyValue, default: D) -> T | D: ...
 
     def get(self, key: KeyValue, default: Any = None) -> Any:
         """See `Table.get`."""
@@ -155,16 +152,16 @@ class SyncResources:
     __slots__ = ()
 
     @overload
-    def resource(self, opener: Callable[..., AbstractAsyncContextManager[T]]) -> T: ...
+    def resource[T](self, opener: Callable[..., AbstractAsyncContextManager[T]]) -> T: ...
 
     @overload
-    def resource(self, opener: Callable[..., AbstractContextManager[T]]) -> T: ...
+    def resource[T](self, opener: Callable[..., AbstractContextManager[T]]) -> T: ...
 
     @overload
-    def resource(self, opener: Callable[..., AsyncIterator[T] | Iterator[T] | Coroutine[Any, Any, T]]) -> T: ...
+    def resource[T](self, opener: Callable[..., AsyncIterator[T] | Iterator[T] | Coroutine[Any, Any, T]]) -> T: ...
 
     @overload
-    def resource(self, opener: Callable[..., T]) -> T: ...
+    def resource[T](self, opener: Callable[..., T]) -> T: ...
 
     def resource(self: Any, opener: Opener) -> Any:
         """Returns the resource of `opener`. Raises UndeclaredResourceError unless `resources=` lists it."""
@@ -181,7 +178,7 @@ class SyncContext(BaseContext, SyncResources):
     """None in the child process of a CPU-bound handler."""
 
     @overload
-    def table(self, name: str, value_type: type[T]) -> SyncTable[T]: ...
+    def table[T](self, name: str, value_type: type[T]) -> SyncTable[T]: ...
 
     @overload
     def table(self, name: str, value_type: object = ...) -> SyncTable[Any]: ...

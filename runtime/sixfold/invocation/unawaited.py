@@ -123,7 +123,7 @@ def _list_kept_calls(module: str) -> set[str]:
     """Returns the names of the functions whose result `module` assigns to a variable that it at most tests or formats."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
-    except (KeyError, OSError, TypeError, SyntaxError):
+    except KeyError, OSError, TypeError, SyntaxError:
         return set()
     names = set()
     for scope in (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)):

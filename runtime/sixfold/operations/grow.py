@@ -233,7 +233,7 @@ class _Steps:
             if partition.topic == self._topic and entry.offset < (await self._bus.offsets(partition)).start:
                 raise errors.UsageError(f"{self._topic} has deleted unhandled events; first start {function.name}")
 
-    async def _read_unhandled(self, partition: TopicPartition, end: int) -> AsyncGenerator[list[Record], None]:
+    async def _read_unhandled(self, partition: TopicPartition, end: int) -> AsyncGenerator[list[Record]]:
         entry = self._live.offsets.get(partition, OffsetAndMetadata(0))
         handled = Handled(partition, entry, self._live.rows)
         start = max(entry.offset, (await self._bus.offsets(partition)).start)

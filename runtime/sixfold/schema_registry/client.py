@@ -341,7 +341,7 @@ def _parse_error_body(response: httpx.Response) -> tuple[int, str]:
     try:
         body = response.json()
         return int(body.get("error_code") or 0), str(body.get("message") or body.get("detail") or "")
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return 0, response.text[:200].strip()
 
 

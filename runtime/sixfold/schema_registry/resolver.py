@@ -10,7 +10,7 @@ import contextlib
 import json
 import os
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
 
@@ -37,7 +37,6 @@ from sixfold_events.type_registry import (
 if TYPE_CHECKING:
     from sixfold.schema_registry.client import RegisteredSchema, RegistryClient
 
-T = TypeVar("T")
 
 UNKNOWN_TIMEOUT_S = 3600.0
 """How long after its timestamp a record waits for an unknown schema. Long enough to configure a forgotten registry."""
@@ -227,7 +226,7 @@ class SchemaResolver:
         except SchemaConflictError as error:
             raise schema_registry.UnusableSchemaError(str(error)) from error
 
-    async def decode_with_lookup(self, decode: Callable[[], T], time_ms: int | None = None) -> T:
+    async def decode_with_lookup[T](self, decode: Callable[[], T], time_ms: int | None = None) -> T:
         """Calls `decode` and returns its result. Raises the errors of `decode` and of fetching a schema.
 
         If `decode` raises UnknownSchemaError, fetches the missing schema and calls `decode` again.
@@ -435,7 +434,7 @@ def _filter_checked_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
     return [cls for cls in dict.fromkeys(classes) if cls.__event__.format != "avro" or filter_user_types([cls])]
 
 
-async def decode_with_lookup(process: Process, decode: Callable[[], T], time_ms: int | None = None) -> T:
+async def decode_with_lookup[T](process: Process, decode: Callable[[], T], time_ms: int | None = None) -> T:
     """Calls `decode` and returns its result. If it raises UnknownSchemaError, fetches the schema and calls it again.
 
     `time_ms` is the timestamp of the record, from which the wait for a missing schema counts.

@@ -7,13 +7,11 @@ import urllib.parse
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from sixfold import addresses, errors, kubernetes
 from sixfold.files import text_files
 from sixfold_events import canonical
-
-E = TypeVar("E", bound=enum.Enum)
 
 EMBEDDED = "embedded:"
 """The registry of the running gateway, used with the bootstrap credential."""
@@ -182,7 +180,7 @@ def _parse_flag(text: str, name: str) -> bool:
     return text.lower() not in _FALSE
 
 
-def _parse_choice(kind: type[E], text: str, default: E, name: str) -> E:
+def _parse_choice[E: enum.Enum](kind: type[E], text: str, default: E, name: str) -> E:
     if not text:
         return default
     try:

@@ -25,7 +25,7 @@ async def check(bus: Bus, cls: type[Event]) -> None:
     try:
         async with asyncio.timeout(READ_TIMEOUT_S):
             records = await _read_sample(bus, topic)
-    except (BusError, TimeoutError):  # a producer need not have the permission to read
+    except BusError, TimeoutError:  # a producer need not have the permission to read
         return
     if records and all(map(_is_json, records)):
         raise errors.DeclarationError(

@@ -86,7 +86,7 @@ class Scan:
         """Returns the number of offsets that are not read yet."""
         return sum(self._ends[number] - start for number, start in self.remaining.items())
 
-    async def read(self, budget: Budget, numbers: Collection[int] | None = None) -> AsyncGenerator[list[Record], None]:
+    async def read(self, budget: Budget, numbers: Collection[int] | None = None) -> AsyncGenerator[list[Record]]:
         """Yields lists of records, each of one partition, until the partitions `numbers` end or `budget` is spent.
 
         A list counts as read when the next one is requested. Raises BusError.

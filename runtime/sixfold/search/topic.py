@@ -148,7 +148,7 @@ class TopicSearch:
             offsets = {self._key_partition: (offsets or {}).get(self._key_partition, 0)}
         await self.scan.plan(start_ms=self._query.start_ms, offsets=offsets)
 
-    async def _read_matches(self) -> AsyncGenerator[list[Record], None]:
+    async def _read_matches(self) -> AsyncGenerator[list[Record]]:
         # The key's usual partition comes first, so that a limit rarely hides a match.
         for numbers in [None] if self._key_partition is None else [[self._key_partition], None]:
             async with contextlib.aclosing(self.scan.read(self._budget, numbers)) as batches:
@@ -156,7 +156,7 @@ class TopicSearch:
                     if matches := await self._matcher.select(records):
                         yield matches
 
-    async def stream(self, count: int | None = None) -> AsyncGenerator[Record, None]:
+    async def stream(self, count: int | None = None) -> AsyncGenerator[Record]:
         """Yields up to `count` matches as they are found, in order within each partition."""
         yielded_count = 0
         async with contextlib.aclosing(self._read_matches()) as batches:

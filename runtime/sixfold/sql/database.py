@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from sixfold import errors
 from sixfold.concurrency.daemon_thread import DaemonThread
-
-T = TypeVar("T")
 
 OUTBOX_TABLE = "sixfold_outbox"
 BINDING_TABLE = "sixfold_outbox_binding"
@@ -42,7 +40,7 @@ class Cursor(Protocol):
 class Transaction(Protocol):
     """An open transaction, for use in an event loop."""
 
-    def __call__(self, work: Callable[[Cursor], T], /, *, is_last: bool = False) -> Awaitable[T]:
+    def __call__[T](self, work: Callable[[Cursor], T], /, *, is_last: bool = False) -> Awaitable[T]:
         """Calls `work` where it may block.
 
         With `is_last`, the transaction may end directly after it. Its locks then do not wait for the event loop, which
@@ -82,7 +80,7 @@ async def open_thread(
     """Yields a `Begin` for a library that blocks. One thread runs all its transactions, and `close` at the end."""
     thread = DaemonThread("database")
 
-    def call(target: Callable[..., T], *arguments: Any) -> Awaitable[T]:
+    def call[T](target: Callable[..., T], *arguments: Any) -> Awaitable[T]:
         # Shielded: a cancellation must not drop the end of a transaction from the thread's queue.
         return asyncio.shield(thread.call(target, *arguments))
 
@@ -91,7 +89,7 @@ async def open_thread(
         stack = contextlib.ExitStack()
         cursor: Cursor | None = None
 
-        def run(work: Callable[[Cursor], T], is_last: bool) -> T:
+        def run[T](work: Callable[[Cursor], T], is_last: bool) -> T:
             nonlocal cursor
             if cursor is None:
                 cursor = stack.enter_context(begin())

@@ -9,7 +9,7 @@ import contextlib
 import datetime
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from django import db
 from django.db import models, transaction
@@ -23,9 +23,6 @@ from sixfold_events import AnyEvent, Tombstone
 
 __all__ = ["Inbox", "InboxEntry", "Outbox", "OutboxEvent"]
 
-A = TypeVar("A")
-C = TypeVar("C")
-R = TypeVar("R")
 
 _PARAMETER = re.compile(r":(\w+)")
 _WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
@@ -132,7 +129,7 @@ class Inbox:
         self._expiry = inbox.Expiry(retention)
         self._logged_aliases: set[str] = set()
 
-    def transactional(self, handler: Callable[[A, C], R]) -> Callable[[A, C], R]:
+    def transactional[R, A, C](self, handler: Callable[[A, C], R]) -> Callable[[A, C], R]:
         """Runs a plain `def` handler or step in `transaction.atomic()`.
 
         A repeat is skipped, and has the first call's events, timers and result. Put it below `@function` or `@step`.

@@ -18,7 +18,7 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import structlog
 
@@ -35,8 +35,6 @@ from sixfold.sql.outbox_table import Backlog, Predecessor, Row
 from sixfold.sql.poller import Poller
 from sixfold.sql.row_publisher import RowPublisher
 from sixfold.telemetry.metrics import NO_PROGRESS, Counters
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
 MEASURE_INTERVAL_S = 1.0
@@ -345,7 +343,7 @@ class Relay:
         return bool(delivery.published) or is_ready_batch
 
 
-async def _run(begin: Begin, work: Callable[[Cursor], T]) -> T:
+async def _run[T](begin: Begin, work: Callable[[Cursor], T]) -> T:
     """Does `work` in a transaction of its own."""
 
     def work_isolated(cursor: Cursor) -> T:

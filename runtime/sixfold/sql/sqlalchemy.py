@@ -11,7 +11,7 @@ import datetime
 import functools
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
@@ -32,9 +32,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Inbox", "Outbox"]
 
-A = TypeVar("A")
-C = TypeVar("C")
-R = TypeVar("R")
 
 _LONG_TEXT = sa.Text().with_variant(mysql.LONGTEXT(), "mysql", "mariadb")
 
@@ -132,7 +129,7 @@ class Inbox:
             sa.Column("outcome", _LONG_TEXT),
         )
 
-    def transactional(self, handler: Callable[[A, C, Any], R]) -> Callable[[A, C], R]:
+    def transactional[R, A, C](self, handler: Callable[[A, C, Any], R]) -> Callable[[A, C], R]:
         """Gives a handler or a step a connection or session with an open transaction, as its third argument.
 
         The transaction commits if it returns. A repeat is skipped, and has the first call's events, timers and result.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
+from typing import Any, Literal, NamedTuple, overload
 
 import msgspec
 
@@ -24,9 +24,6 @@ from sixfold.state.table import Table
 from sixfold_events import Event, models
 from sixfold_events.event import KeyValue
 from sixfold_events.types.system import FunctionReport
-
-T = TypeVar("T")
-D = TypeVar("D")
 
 
 class AmbiguousRowError(errors.UsageError):
@@ -95,7 +92,7 @@ def to_json_value(value: Any) -> Any:
     """Converts the value of a row to types that JSON has. If JSON has no such keys, returns Python's text for it."""
     try:
         return msgspec.to_builtins(models.dump(value), str_keys=True, enc_hook=_to_json_or_repr)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return repr(value)
 
 
@@ -164,7 +161,7 @@ class _Query:
             return [self._partition]
         return range(count)
 
-    async def _find(self, key: str, read: Callable[[int], Awaitable[list[D]]]) -> list[D]:
+    async def _find[D](self, key: str, read: Callable[[int], Awaitable[list[D]]]) -> list[D]:
         """Returns what `read` finds in the partition that has `key`. Raises AmbiguousRowError.
 
         One partitioner fits all state of a function, so the first that finds the key is right.
@@ -214,7 +211,7 @@ class _Query:
         return f"table {self._info.name!r} of {self._info.function}"
 
 
-class ReadOnlyTable(_Query, Generic[T]):
+class ReadOnlyTable[T](_Query):
     """The committed rows of a function's table. `Client.table` returns it.
 
     A row is invisible once it has expired by the reader's clock.
@@ -227,7 +224,7 @@ class ReadOnlyTable(_Query, Generic[T]):
     async def get(self, key: KeyValue, default: T) -> T: ...
 
     @overload
-    async def get(self, key: KeyValue, default: D) -> T | D: ...
+    async def get[D](self, key: KeyValue, default: D) -> T | D: ...
 
     async def get(self, key: KeyValue, default: Any = None) -> Any:
         """Returns the value of `key`, or `default` if there is none. Raises AmbiguousRowError and RowTypeError."""

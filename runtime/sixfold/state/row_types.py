@@ -228,7 +228,7 @@ def _compute_checksum(default: Any) -> str:
         return ""
     try:
         data = _ENCODER.encode(default)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     return hashlib.blake2s(data.removesuffix(b".0"), digest_size=8).hexdigest()  # an int can become a float
 

@@ -152,9 +152,10 @@ class _Ends(msgspec.Struct, array_like=True, gc=False):
 
     def close_first(self) -> int:
         """Marks the first open window as closed, and returns its end."""
-        (self.closed_end_ms,) = _END.unpack_from(self.open_ends)
+        end_ms: int = _END.unpack_from(self.open_ends)[0]
+        self.closed_end_ms = end_ms
         self.open_ends = self.open_ends[_END.size :]
-        return self.closed_end_ms
+        return end_ms
 
 
 class _TimedValue(NamedTuple):
@@ -356,7 +357,7 @@ class Window:
     def _encode_key(self, key: Any) -> bytes:
         try:
             encoded_key: bytes = key.encode()
-        except (AttributeError, UnicodeEncodeError):
+        except AttributeError, UnicodeEncodeError:
             key = to_key_text(key, f"window {self._spec.name!r}")
             encoded_key = key.encode()
         owner = self._owner

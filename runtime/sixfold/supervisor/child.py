@@ -464,7 +464,7 @@ def find_error(line: str) -> str:
     """Returns a line of plain text as it is. Of an entry of a JSON log, returns the error if it has one."""
     try:
         entry = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return line
     if not isinstance(entry, dict):
         return line

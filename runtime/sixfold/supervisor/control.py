@@ -12,10 +12,9 @@ import asyncio
 import contextlib
 import fcntl
 import os
-import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any, Literal, Protocol, Self
+from typing import Literal, Protocol, Self
 
 import msgspec
 import structlog
@@ -330,10 +329,11 @@ class ControlServer:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._socket.unlink(missing_ok=True)  # left by a killed supervisor; this one holds the lock
         directory.chmod(0o700)
-        # From 3.13, asyncio deletes the socket by its address, which is no longer valid by then.
-        options: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+        # asyncio would delete the socket by its address, which is no longer valid by then.
         with platform.open_socket_address(self._socket) as path:
-            self._server = await asyncio.start_unix_server(self._accept, path, limit=_REQUEST_BYTES_MAX, **options)
+            self._server = await asyncio.start_unix_server(
+                self._accept, path, limit=_REQUEST_BYTES_MAX, cleanup_socket=False
+            )
         self._socket.chmod(0o600)
         return self
 

@@ -105,10 +105,7 @@ def freeze() -> None:
     cache of attribute lookups is cleared, because replacing its entries would write to the old ones. Gaps between
     existing objects are filled, so that new objects are written to new pages.
     """
-    if sys.version_info >= (3, 13):
-        sys._clear_internal_caches()
-    else:
-        sys._clear_type_cache()
+    sys._clear_internal_caches()
     gc.collect()
     _FILLERS.extend(_iter_fillers())
     gc.freeze()

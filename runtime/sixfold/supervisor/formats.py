@@ -140,7 +140,7 @@ def require_known_formats(data_dir: Path) -> None:
     """
     try:
         stamp = read(data_dir)
-    except (FormatError, OSError):  # a start and `sixfold doctor` report that
+    except FormatError, OSError:  # a start and `sixfold doctor` report that
         return
     if stamp is not None and stamp.release != _get_release():
         findings = [_check_format(data_dir, data_format, stamp, probe=False) for data_format in list_installed()]

@@ -57,7 +57,7 @@ def _is_sixfold(host: str, port: int) -> bool:
     try:
         connection.request("GET", "/health")
         health = json.loads(connection.getresponse().read(_HEALTH_BYTES_MAX))
-    except (OSError, http.client.HTTPException, ValueError, RecursionError):
+    except OSError, http.client.HTTPException, ValueError, RecursionError:
         return False
     finally:
         connection.close()

@@ -375,7 +375,7 @@ def supports_fork_server() -> bool:
     try:
         with _adopt_orphans():
             pass
-    except (OSError, platform.UnsupportedPlatformError):
+    except OSError, platform.UnsupportedPlatformError:
         return False
     return True
 

@@ -67,9 +67,7 @@ def find_unreadable(data_dir: Path, existing: Collection[str], newer_schemas: Co
     return ""
 
 
-def _read_topics(
-    data_dir: Path, existing: Collection[str], classes: Iterable[type[Event]]
-) -> Generator[bus.Record, None, None]:
+def _read_topics(data_dir: Path, existing: Collection[str], classes: Iterable[type[Event]]) -> Generator[bus.Record]:
     """Yields the records in the topics of `classes`. A user's event may have the same type in another topic."""
     own_topics = own_events.list_topics(classes) - {topics.REPORTS.name}  # reports are replaced within seconds
     for topic in sorted(existing):

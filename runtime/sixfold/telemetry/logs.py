@@ -344,7 +344,7 @@ class _StructlogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             message = record.getMessage()
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             message = str(record.msg)
         error = record.exc_info[1] if record.exc_info else None
         if type(error).__module__ == _BROKERS_ERRORS:

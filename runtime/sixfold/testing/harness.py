@@ -31,7 +31,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar, cast, overload
+from typing import Any, Self, cast, overload
 
 import msgspec
 
@@ -70,9 +70,6 @@ from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events import AnyEvent, Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed
-
-E = TypeVar("E", bound=AnyEvent)
-
 
 LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, round_s=0.002, drain_s=2.0)
 """Worker settings as in production, but offsets are committed almost at once."""
@@ -623,7 +620,7 @@ class Harness:
                 raise NotIdleError(f"not idle within {within_s:g} s: {await self._describe()}") from None
 
     @overload
-    async def emitted(self, source: type[E]) -> list[E]: ...
+    async def emitted[E: AnyEvent](self, source: type[E]) -> list[E]: ...
 
     @overload
     async def emitted(self, source: str, value_type: object = ...) -> list[Any]: ...

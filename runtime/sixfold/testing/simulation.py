@@ -23,15 +23,13 @@ import random
 import selectors
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus
 from sixfold.bus.embedded import Settings
 from sixfold.bus.embedded.bus import EmbeddedBus
-
-T = TypeVar("T")
 
 START_S = 1415811600.0
 """Unix time at which the clocks of tests start: 12 November 2014."""
@@ -110,7 +108,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
         """Returns the next event id of this simulation."""
         return self._ids.randbytes(16).hex()
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self, executor: concurrent.futures.Executor | None, function: Callable[..., T], *arguments: Any
     ) -> asyncio.Future[T]:
         """Calls `function` immediately, in the thread of the loop."""
@@ -165,7 +163,7 @@ def open_bus(data_dir: Path, clock: clocks.Clock) -> Bus:
     return EmbeddedBus(data_dir / "bus", clock=clock, settings=settings)
 
 
-def run(
+def run[T](
     coroutine: Coroutine[Any, Any, T],
     *,
     seed: int = 0,

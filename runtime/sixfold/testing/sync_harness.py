@@ -6,7 +6,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from sixfold import errors
 from sixfold.client import hosting, sync_client
@@ -14,11 +14,8 @@ from sixfold.client.async_client import Client
 from sixfold.telemetry import logs
 from sixfold.testing.harness import Harness
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _make_sync(
+def _make_sync[**P, T](
     method: Callable[Concatenate[Harness, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[SyncHarness, P], T]:
     @functools.wraps(method)
@@ -66,7 +63,7 @@ class SyncHarness:
         finally:
             self._close_thread()
 
-    def run(self, operation: Callable[[Harness], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, operation: Callable[[Harness], Coroutine[Any, Any, T]]) -> T:
         """Runs `operation(harness)` in the event loop of the functions, and returns its result."""
         return sync_client.wait_for_result(self._require_thread().submit(operation(self._harness)))
 

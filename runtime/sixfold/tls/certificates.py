@@ -262,7 +262,7 @@ def _load(content: tuple[bytes, bytes], tls_settings: TlsSettings) -> _Loaded:
 def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, exceptions.InvalidSignature, exceptions.UnsupportedAlgorithm):
+    except ValueError, TypeError, exceptions.InvalidSignature, exceptions.UnsupportedAlgorithm:
         return False
     return True
 

@@ -216,7 +216,7 @@ async def check_backlog(process: Process, function: AnyFunction, copartitioning:
             except outcomes.RecordKeyError as error:
                 if has_no_keys:
                     raise CopartitioningError(f"{function.name}: {error}") from None
-            except (DecodeError, errors.TemporaryError):
+            except DecodeError, errors.TemporaryError:
                 pass  # its attempt reports these
 
 

@@ -9,9 +9,7 @@ import contextlib
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 PERSISTENT_THREADS_MAX = 10
 """So many threads of a process may keep connections for `CONN_MAX_AGE`. One workflow alone has up to 100 threads."""
@@ -20,7 +18,7 @@ _permits = threading.Semaphore(PERSISTENT_THREADS_MAX)
 _thread = threading.local()
 
 
-def call_as_request(target: Callable[..., T], *arguments: Any) -> T:
+def call_as_request[T](target: Callable[..., T], *arguments: Any) -> T:
     """Calls `target`. Before and after, closes the connections of this thread that are broken or too old."""
     _close_old_connections()
     try:

@@ -48,7 +48,7 @@ def decode(text: str | bytes | None) -> Positions | None:
     """Reads the result of `PositionTracker.encode`; None if it is missing or damaged."""
     try:
         return msgspec.json.decode(text or "", type=Positions)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return None
 
 

@@ -40,7 +40,7 @@ async def _is_foreign(bus: Bus, topic: str) -> bool | None:
             return None
         if topic.endswith(changelog_topics.SUFFIX):
             return await _is_foreign_changelog(bus, topic)
-    except (BusRejectedError, UnknownTopicError):
+    except BusRejectedError, UnknownTopicError:
         return None
     return not any(name.startswith(_OWN_HEADER_PREFIXES) for record in records for name, _ in record.headers)
 

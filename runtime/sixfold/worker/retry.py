@@ -114,7 +114,7 @@ def parse_retry_record(record: Record) -> RetriedRecord:
             int(details["attempt"]),
             int(details.get("redrives", "0")),
         )
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return RetriedRecord(record, 1)
 
 

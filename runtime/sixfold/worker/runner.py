@@ -679,7 +679,7 @@ class FunctionRunner:
             await (work if self.background is None else race(work, self.background.run()))
         except PausedError:
             pass
-        except (PositionError, CopartitioningError):  # during a rewind or a growth, offsets and tables do not match
+        except PositionError, CopartitioningError:  # during a rewind or a growth, offsets and tables do not match
             if not await pauses.is_paused(name) and pauses.get_version(name) == self.pause_version:
                 raise
 

@@ -9,7 +9,7 @@ import dataclasses
 import datetime
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast, get_args, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, get_args, overload
 
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from sixfold.process import Process
     from sixfold.workflows.declaration import Workflow
 
-R = TypeVar("R")
-T = TypeVar("T")
 
 TIMEOUT_S = 30.0
 _POLL_S_MIN = 0.005
@@ -440,7 +438,7 @@ class RunControl:
         )
 
 
-class RunHandle(RunControl, Generic[R]):
+class RunHandle[R](RunControl):
     """A run of a workflow whose result has the type `R`. `Client.start` and `Client.get_run` return it."""
 
     def __init__(self, client: WorkflowClient, workflow: Workflow[Any, R], run_id: str) -> None:
@@ -490,7 +488,7 @@ class RunHandle(RunControl, Generic[R]):
         await self._send("signal", **fields)
 
     @overload
-    async def request(self, event: AnyEvent, reply_type: type[T], *, timeout_s: float | None = ...) -> T: ...
+    async def request[T](self, event: AnyEvent, reply_type: type[T], *, timeout_s: float | None = ...) -> T: ...
 
     @overload
     async def request(self, event: AnyEvent, reply_type: Any = ..., *, timeout_s: float | None = ...) -> Any: ...
@@ -610,7 +608,7 @@ class RunHandle(RunControl, Generic[R]):
                         if info.status != "running":
                             break
                     await subscription.wait(_RECHECK_S)
-                except (BusUnavailableError, UnknownTopicError):  # the first worker may still create the topic
+                except BusUnavailableError, UnknownTopicError:  # the first worker may still create the topic
                     await asyncio.sleep(_POLL_S_MAX)
         if info.status != "completed":
             raise self._to_error(info)

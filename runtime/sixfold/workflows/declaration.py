@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 from sixfold import errors, row_codec
 from sixfold.bus.base import Start
@@ -24,15 +24,11 @@ from sixfold.workflows.stored_values import Codec
 from sixfold_events import Event, instances
 from sixfold_events.event import get_key
 
-P = ParamSpec("P")
-R = TypeVar("R")
-E = TypeVar("E")
-
 RUN_ID_BYTES_MAX = 500
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Step(Generic[P, R]):
+class Step[**P, R]:
     """A step's handler with its options. Outside a workflow's body, calling it calls the handler."""
 
     name: str
@@ -73,7 +69,7 @@ AnyStep = Step[..., Any]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Workflow(functions.FunctionGroup, Generic[E, R]):
+class Workflow[E, R](functions.FunctionGroup):
     """A workflow's body with its declaration. `E` is the event that starts a run, and `R` is the result."""
 
     name: str

@@ -8,7 +8,7 @@ import re
 import typing
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Never, ParamSpec, TypeVar
+from typing import Any, Never
 
 import msgspec.inspect
 
@@ -31,14 +31,10 @@ from sixfold_events import AnyEvent, Event, EventDefinitionError, is_event_class
 from sixfold_events.event import EVENT_CLASS_HINT
 from sixfold_events.options import reject_unknown
 
-P = ParamSpec("P")
-R = TypeVar("R")
-E = TypeVar("E")
-
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,160}")
 
 
-class DeclaredWorkflow(Workflow[E, R]):
+class DeclaredWorkflow[E, R](Workflow[E, R]):
     """The result of `@workflow`. It adds the functions that run the workflow, whose code imports `Workflow`."""
 
     def list_functions(self) -> list[functions.AnyFunction]:
@@ -47,7 +43,7 @@ class DeclaredWorkflow(Workflow[E, R]):
 
 
 @reject_unknown(FunctionDefinitionError)
-def step(
+def step[**P, R](
     *positional: Never,
     retry: Retry | None = None,
     timeout_s: float = 60.0,
@@ -103,7 +99,7 @@ def step(
 
 
 @reject_unknown(FunctionDefinitionError)
-def workflow(
+def workflow[E, R](
     *positional: Never,
     on: type[AnyEvent] | None = None,
     by: str | Mapping[type[Any], str] | None = None,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
-import sys
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -36,9 +35,6 @@ _DEFAULT_ADVICE = (
     "if its default has changed, pass the old one. If it has a default factory, pass a value from run.uuid(), run.now() "
     "or a step"
 )
-HAS_TIMEOUT_BUG = sys.version_info < (3, 11, 3)
-"""Whether `asyncio.timeout` raises CancelledError in a task that was cancelled before (CPython's gh-102780).
-Debian 12 has such a Python."""
 
 
 class Execution:
@@ -454,8 +450,4 @@ def _describe_command(command: Command | None) -> str:
 
 def _unexpected_cancellation_error() -> StuckError:
     cure = "catch it where the body awaits a task that it has cancelled"
-    if HAS_TIMEOUT_BUG:
-        cure += (
-            ", or upgrade to Python 3.11.3, if it comes from an `asyncio.timeout` that follows a caught cancellation"
-        )
     return StuckError(f"CancelledError left the body, but the run was not cancelled; {cure}")

@@ -19,7 +19,7 @@ import sys
 import types
 import weakref
 import zlib
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from typing import Any, NamedTuple, NoReturn, Protocol, cast
 
 from sixfold import errors, tracebacks
@@ -27,8 +27,6 @@ from sixfold.workflows.failures import MESSAGE_CHARS_MAX, StuckError
 
 CALLBACKS_MAX = 1_000_000
 """Callbacks that may run after one entry. More mean that the body polls with `asyncio.sleep(0)`."""
-LOSES_CANCELLATIONS = sys.version_info < (3, 13)
-"""Whether a task group that raises the errors of its tasks drops a cancellation from outside (CPython's gh-116720)."""
 _CLOSE_ROUNDS_MAX = 100
 _NEVER_S = 253_402_300_800
 """The year 10000, which `datetime` cannot represent. A later timer never fires."""
@@ -119,31 +117,12 @@ class Task(asyncio.Task[Any]):
         handover = None if self._handover is None else next(iter(self._handover.list_open()), None)
         if handover is not None and handover.defer_cancellation(self):
             return False
-        caller = sys._getframe(1)
-        is_by_group = caller.f_code.co_qualname == "TaskGroup._on_task_done"
-        if not is_by_group and caller.f_code.co_qualname != "Timeout._on_timeout":
+        if sys._getframe(1).f_code.co_qualname not in ("TaskGroup._on_task_done", "Timeout._on_timeout"):
             self.cancellations += 1
-        is_requested = super().cancel(msg)
-        if LOSES_CANCELLATIONS and is_by_group and caller.f_locals["self"]._exiting:
-            self.uncancel()  # the group omits this, and a timeout around it would then raise CancelledError
-        return is_requested
+        return super().cancel(msg)
 
     def __hash__(self) -> int:
         return self._hash
-
-
-class _GroupErrors(list[BaseException]):
-    """The errors of a task group, which reads them once, when it raises them. That cancels its task again if needed."""
-
-    def __init__(self, task: Task) -> None:
-        self._task = task
-        self._cancellations = task.cancellations
-
-    def __iter__(self) -> Iterator[BaseException]:
-        if self._task.cancellations > self._cancellations and self._task.cancelling():
-            self._task.uncancel()
-            self._task.cancel()
-        return super().__iter__()
 
 
 class _Uncancellable(Future):
@@ -181,7 +160,7 @@ class Handover(Coroutine[Any, Any, None]):
         return True
 
     @types.coroutine
-    def begin(self) -> Generator[Any, None, None]:
+    def begin(self) -> Generator[Any]:
         if self._loop.is_closing:
             return
         _HANDOVER.set(self)
@@ -192,7 +171,7 @@ class Handover(Coroutine[Any, Any, None]):
         yield self._returned  # to the owner; the borrower continues from here
 
     @types.coroutine
-    def end(self) -> Generator[Any, None, None]:
+    def end(self) -> Generator[Any]:
         if self._borrower is None:
             return
         if asyncio.current_task() is not self._borrower:
@@ -298,7 +277,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> Future:
         return Future(self)
 
-    def create_task(  # type: ignore[override]  # the options differ between Python versions
+    def create_task(
         self,
         coro: Coroutine[Any, Any, Any],
         *,
@@ -311,10 +290,6 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
             self.fail("a task has eager_start=True, which a workflow does not support; remove it")
         task = Task(self._restore_order(coro), self, name, context)
         task.creator = cast("Task | None", asyncio.current_task(self))
-        if LOSES_CANCELLATIONS and (caller := sys._getframe(1)).f_code is asyncio.TaskGroup.create_task.__code__:
-            group = caller.f_locals["self"]
-            if type(group._errors) is list and not group._errors:
-                group._errors = _GroupErrors(group._parent_task)
         self.tasks[task] = None
         task.add_done_callback(self._on_task_done)
         return task
@@ -468,7 +443,8 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         tasks, self.tasks = self.tasks, {}
         for task in tasks:
             with contextlib.suppress(Exception, asyncio.CancelledError):
-                task.get_coro().close()
+                if coroutine := task.get_coro():
+                    coroutine.close()
 
     def _on_task_done(self, task: Task) -> None:
         self.tasks.pop(task, None)

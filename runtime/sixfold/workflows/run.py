@@ -7,7 +7,7 @@ import random
 import uuid
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, NoReturn, cast, overload
 
 import msgspec
 import structlog
@@ -26,9 +26,6 @@ from sixfold_events import AnyEvent, Event, models
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
 
-T = TypeVar("T")
-E = TypeVar("E")
-E2 = TypeVar("E2")
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _NO_ARGUMENT = object()
@@ -59,10 +56,10 @@ class Run:
         """The received signals that wait for a reply and their event ids, by `id`."""
 
     @overload
-    async def step(self, step: Callable[..., Coroutine[Any, Any, T]], argument: object = ..., /) -> T: ...
+    async def step[T](self, step: Callable[..., Coroutine[Any, Any, T]], argument: object = ..., /) -> T: ...
 
     @overload
-    async def step(self, step: Callable[..., T], argument: object = ..., /) -> T: ...
+    async def step[T](self, step: Callable[..., T], argument: object = ..., /) -> T: ...
 
     async def step(self, step: Callable[..., Any], argument: object = _NO_ARGUMENT, /) -> Any:
         """Runs a step of `steps=` with retries, and returns its stored result.
@@ -115,7 +112,7 @@ class Run:
         self._check_caller()
         return compensation.Compensation(self._operations)
 
-    async def child(self, workflow: Workflow[E, T], event: E, /) -> T:
+    async def child[E, T](self, workflow: Workflow[E, T], event: E, /) -> T:
         """Starts a run of a workflow in `children=`, and returns its result. The child's id comes from `event`.
 
         Raises the child's error if its class is in `raises=` of both workflows. Raises ChildError for other errors, if
@@ -138,10 +135,10 @@ class Run:
         )
 
     @overload
-    async def receive(self, cls: type[E], /) -> E: ...
+    async def receive[E](self, cls: type[E], /) -> E: ...
 
     @overload
-    async def receive(self, cls: type[E], other: type[E2], /) -> E | E2: ...
+    async def receive[E, E2](self, cls: type[E], other: type[E2], /) -> E | E2: ...
 
     @overload
     async def receive(self, *classes: type[AnyEvent]) -> Any: ...
@@ -277,7 +274,7 @@ class Run:
             f"the body uses the {kind} {name}, but {option}= has {', '.join(names) or 'none'}; add it there"
         )
 
-    def _call_or_fail(self, convert: Callable[..., T], *arguments: object) -> T:
+    def _call_or_fail[T](self, convert: Callable[..., T], *arguments: object) -> T:
         try:
             return convert(*arguments)
         except (errors.PermanentError, row_codec.RowTypeError) as error:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from typing import Any, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -35,8 +35,6 @@ from sixfold.workflows import history
 from sixfold.workflows.history import Entry, Failure, Waiting
 from sixfold.workflows.inbox import INBOX_SUFFIX, STATUS_SUFFIX, Parent
 from sixfold_events import cloudevents
-
-T = TypeVar("T")
 
 TABLE = "sixfold-runs"
 RUN = "run/"
@@ -265,7 +263,7 @@ class QueueEntry(NamedTuple):
         return f"{QUEUE}{self.due_ms:020d}/{self.path}"
 
 
-def _build_decoder(row_type: type[T]) -> Callable[[bytes | msgspec.Raw], T]:
+def _build_decoder[T](row_type: type[T]) -> Callable[[bytes | msgspec.Raw], T]:
     """Returns a decoder whose error stops the worker, so that it changes no run of a later version."""
     decoder = msgspec.msgpack.Decoder(row_type)
 
@@ -363,7 +361,7 @@ class Rows(Protocol):
     ) -> list[tuple[str, bytes]]: ...
 
 
-async def scan_pages(rows: Rows, prefix: str) -> AsyncGenerator[list[tuple[str, bytes]], None]:
+async def scan_pages(rows: Rows, prefix: str) -> AsyncGenerator[list[tuple[str, bytes]]]:
     """Yields the rows whose keys begin with `prefix`, a few at a time."""
     after = None
     while page := await rows.scan(prefix, after=after, limit=_SCAN_ROWS):

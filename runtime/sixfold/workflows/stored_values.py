@@ -15,7 +15,7 @@ import uuid
 import zlib
 import zoneinfo
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 from msgspec import msgpack
@@ -25,8 +25,6 @@ from sixfold.row_codec import RowTypeError, RowValueError
 from sixfold.workflows import value_types
 from sixfold.workflows.value_types import Types
 from sixfold_events import instances, models
-
-T = TypeVar("T")
 
 _EXTENSION_CODE = 6
 _SCALARS = frozenset({type(None), bool, float, str, bytes})
@@ -102,7 +100,7 @@ class _UnknownClassError(RowValueError):
     pass
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """Converts between the values of one annotation and bytes."""
 
     def __init__(self, value_type: Any) -> None:
@@ -192,7 +190,7 @@ def _dump_attributes(cls: type, values: dict[str, Any], attributes: dict[str, An
         try:
             node = _dump(attribute, types)
             _load(node, types)
-        except (_UnknownClassError, RowTypeError):
+        except _UnknownClassError, RowTypeError:
             if instances.derive_attributes(cls, values).get(name, ...) != attribute:
                 raise RowValueError(
                     f"cannot store the {type(attribute).__name__} in {cls.__name__}.{name}, which is not among the "

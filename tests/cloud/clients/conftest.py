@@ -9,7 +9,7 @@ import os
 import subprocess
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from xml.etree import ElementTree
 
 import pytest
@@ -24,7 +24,6 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold_functions.iam.client import format_role_arn
 
-T = TypeVar("T")
 REGION = "eu-north-1"
 ROLE = "clients"
 ALLOWED = [{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}]
@@ -40,7 +39,7 @@ class Cloud:
     loop: BlockingPortal
     token_file: Path
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         outcome: T = self.loop.call(lambda: work)
         return outcome
 

@@ -241,7 +241,7 @@ def is_accepted(group: Mapping[str, Any], text: str) -> bool:
     try:
         pinned = oidc.parse_jwks(json.dumps({"keys": [group.get("public") or group["private"]]}))
         oidc.verify_signature(oidc.parse_jws(text), pinned)
-    except (oidc.MalformedKeySetError, AwsError):
+    except oidc.MalformedKeySetError, AwsError:
         return False
     return True
 

@@ -48,7 +48,7 @@ def wait_for_batch(system: Sixfold, text: str) -> None:
 def test_the_commands_of_the_guide_work(system: Sixfold, tmp_path: Path) -> None:
     (tmp_path / "orders.zip").write_bytes(pack())
     session = aws_cli.extract_session(GUIDE)
-    output = aws_cli.run(session.replace("python3.11", RUNTIME), get_url(system), system.data_dir, tmp_path)
+    output = aws_cli.run(session.replace("python3.15", RUNTIME), get_url(system), system.data_dir, tmp_path)
     assert '"ExecutedVersion": "1"' in output
     assert json.loads((tmp_path / "result.json").read_text())["color"] == "blue"
     wait_for_batch(system, "batch one [0]")

@@ -13,7 +13,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from tests.support.http_clients import NO_CERTIFICATES
@@ -36,7 +36,6 @@ from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.iam.capability import capability as identity
 from sixfold_functions.shared import content_store
 
-E = TypeVar("E", bound=Event)
 READY = re.compile(r"^ready$|action=ready\b", re.MULTILINE)
 
 
@@ -136,7 +135,9 @@ class System:
         """The first command of a deployment."""
         return (await self.wait_for_events(AgentCommandIssued, lambda event: event.deployment_id == name))[0]
 
-    async def wait_for_events(self, cls: type[E], predicate: Callable[[E], bool], deadline_s: float = 60.0) -> list[E]:
+    async def wait_for_events[E: Event](
+        self, cls: type[E], predicate: Callable[[E], bool], deadline_s: float = 60.0
+    ) -> list[E]:
         """The events of a type that are wanted, once there is one."""
 
         async def poll() -> list[E]:
@@ -149,7 +150,7 @@ class System:
         await self.request(name, files, **options)
         return await self.wait_for_finish(name)
 
-    async def events(self, cls: type[E]) -> list[E]:
+    async def events[E: Event](self, cls: type[E]) -> list[E]:
         return [event async for _, event in client.records(self.process, cls)]
 
 

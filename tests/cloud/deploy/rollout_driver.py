@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -12,7 +12,6 @@ from sixfold_functions.deploy import catalog, model, plan, rollout
 from sixfold_functions.deploy.entries import Config, Group, Reference, Selection
 from sixfold_functions.deploy.model import AgentCommand
 
-T = TypeVar("T")
 LIMITS = model.Limits(agent_timeout_ms=60_000, grace_ms=1_000)
 FOUR = ("i-1", "i-2", "i-3", "i-4")
 GREEN = ("g-1", "g-2")
@@ -189,7 +188,7 @@ class World:
             self.send(events.DeploymentTimerFired(group_id="g", due_at_ms=due_ms))
         self.now_ms = end_ms
 
-    def effects_of_type(self, cls: type[T]) -> list[T]:
+    def effects_of_type[T](self, cls: type[T]) -> list[T]:
         return [effect for effect in self.effects if isinstance(effect, cls)]
 
     def state(self, name: str) -> DeploymentChanged:

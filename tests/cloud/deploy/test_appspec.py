@@ -329,7 +329,7 @@ def test_a_bomb_is_rejected_before_it_fills_memory_or_disk(tmp_path: Path) -> No
     for info in (claims, extension):
         path = tmp_path / "bomb.tar.gz"
         with gzip.open(path, "wb") as file:
-            file.write(info.tobuf(tarfile.GNU_FORMAT) + b"\0" * 10_000_000)  # Python 3.15 reads in parts
+            file.write(info.tobuf(tarfile.GNU_FORMAT) + b"\0" * 10_000_000)  # tarfile reads in parts
         with pytest.raises(ArchiveError, match=r"more than|larger than"):
             bundle.inspect(path, "appspec.yml")
 

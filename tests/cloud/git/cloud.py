@@ -7,7 +7,7 @@ import functools
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from anyio.from_thread import start_blocking_portal
 from tests.cloud.clients.cases import REGION, Account
@@ -26,8 +26,6 @@ from sixfold_functions.aws_lambda.capability import capability as lambda_capabil
 from sixfold_functions.git.capability import capability
 from sixfold_functions.iam.capability import capability as identity
 
-C = TypeVar("C", bound=deployments.Cloud)
-E = TypeVar("E", bound=Event)
 handler = lambda_function(lambda_handlers.report_arguments, name="handler")
 HANDLERS = Capability(name="handlers", summary="A Lambda handler for triggers", handlers=__name__)
 
@@ -82,7 +80,7 @@ class Cloud(deployments.Cloud):
             self.api.create_commit(**branch_parameters, parentCommitId=parent, **_to_file_changes(files))["commitId"]
         )
 
-    def events(self, kind: type[E]) -> list[E]:
+    def events[E: Event](self, kind: type[E]) -> list[E]:
         events: list[E] = self.loop.call(self.system.events, kind)
         return events
 
@@ -95,7 +93,7 @@ def _to_file_changes(files: Mapping[str, str | None]) -> Json:
 
 
 @contextlib.contextmanager
-def running_cloud(kind: type[C], data_dir: Path, *others: Capability) -> Iterator[C]:
+def running_cloud[C: deployments.Cloud](kind: type[C], data_dir: Path, *others: Capability) -> Iterator[C]:
     """Runs Git, IAM, Lambda and the capabilities `others`."""
     running = run_deploy(data_dir, identity, capability, lambda_capability, *others)
     with start_blocking_portal() as loop, loop.wrap_async_context_manager(running) as system:

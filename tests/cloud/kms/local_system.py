@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from tests.support import buses, naming
@@ -45,7 +45,6 @@ from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.capability import capability as kms_capability
 from sixfold_functions.kms.client import KmsClient
 
-E = TypeVar("E", bound=Event)
 ISSUER = "local"
 AUDIENCE = "sixfold"
 CAPABILITIES = (identity_capability, kms_capability)
@@ -142,7 +141,7 @@ class System:
     async def records(self, topic: str) -> list[Record]:
         return await read_all(self.bus, topic)
 
-    async def events(self, cls: type[E]) -> list[E]:
+    async def events[E: Event](self, cls: type[E]) -> list[E]:
         events = []
         for record in await self.records(cls.__event__.topic):
             if record.value is not None:

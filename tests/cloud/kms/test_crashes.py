@@ -141,7 +141,7 @@ async def encrypt_until(client: Any, key: str, request_ids: set[str], stop: asyn
     while not stop.is_set():
         try:
             response = await asyncio.to_thread(client.generate_data_key, KeyId=key, KeySpec="AES_256")
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             continue
         request_ids.add(response["ResponseMetadata"]["RequestId"])
 
@@ -191,7 +191,7 @@ async def try_create_key(kms: Any) -> str:
     """A key's id, once the gateway and the worker are there."""
     try:
         response: Mapping[str, Any] = await asyncio.to_thread(kms.create_key)
-    except (BotoCoreError, ClientError):
+    except BotoCoreError, ClientError:
         return ""
     return str(response["KeyMetadata"]["KeyId"])
 

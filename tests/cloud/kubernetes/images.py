@@ -24,14 +24,14 @@ import httpx
 ROOT = Path(__file__).parents[3]
 CONTAINERS = ROOT / "tests" / "support" / "kafka" / "containers"
 CONTAINERFILE = Path(__file__).with_name("Containerfile")
-PYTHON_IMAGE = "localhost/sixfold-debian:1"
+PYTHON_IMAGE = "localhost/sixfold-debian:2"
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
 REQUEST_TIMEOUT_S = 60
 BUILD_TIMEOUT_S = 1800
 """The first build may have to create the image of Debian."""
 
-SIXFOLD_SCRIPT = """#!/usr/bin/python3
+SIXFOLD_SCRIPT = """#!/usr/local/bin/python3
 import sys
 from sixfold.cli.main import main
 sys.exit(main())
@@ -228,7 +228,7 @@ def _compile_wheel(wheel: Path, image: str) -> dict[str, bytes]:
     with _podman() as env:
         target = run("podman", "run", *options, f"--volume={code}:/code", image, "-c", COMPILE_SCRIPT, env=env).strip()
     files = {f"{target}/{path.relative_to(code)}": path.read_bytes() for path in code.rglob("*") if path.is_file()}
-    files["/usr/local/bin/sixfold"] = SIXFOLD_SCRIPT.encode()
+    files["/opt/python/bin/sixfold"] = SIXFOLD_SCRIPT.encode()  # /usr/local/bin is a link to its directory
     return files
 
 

@@ -52,7 +52,7 @@ def run_process(disk: LossyDisk, rng: random.Random, records: list[bytes], in_do
             records.append(in_doubt.pop())
         disk.sync_errors = []
         log.close()
-    except (Crash, LogFailedError):
+    except Crash, LogFailedError:
         return False
     finally:
         disk.before = lambda: None

@@ -251,7 +251,7 @@ NO_JSON = [case for case in CASES if case.get("event") == "{"]
 
 
 def expected(case: dict[str, Any]) -> dict[str, Any]:
-    if sys.version_info >= (3, 14) and "get_event_loop()" in case["code"]:  # it no longer creates a loop
+    if "get_event_loop()" in case["code"]:  # it created a loop in the Python of the recording
         return {"error": ("RuntimeError", "There is no current event loop in thread 'MainThread'.")}
     expectation: dict[str, Any] = {name: case[name] for name in ("answer", "log") if name in case}
     if "error" in case:

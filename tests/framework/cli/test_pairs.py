@@ -10,7 +10,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -24,8 +24,6 @@ from tests.support.tree import run_detached, start_detached
 from tests.support.waiting import eventually_sync
 
 from sixfold_functions.shared import debian
-
-T = TypeVar("T", bound=Callable[..., None])
 
 SERVICES = {"audit", "deploy", "git", "iam", "kms", "mysql", "pipeline", "pr", "volume"}
 """Their commands do not act on a user's functions."""
@@ -50,7 +48,7 @@ PROMISES: dict[str, str] = {}
 UP = ("--only", "kms", "--shared-process")
 
 
-def checks(promises: dict[str, str]) -> Callable[[T], T]:
+def checks[T: Callable[..., None]](promises: dict[str, str]) -> Callable[[T], T]:
     """Declares the commands that a test runs, each with the words of its help that it checks."""
     PROMISES.update(promises)
     return lambda test: pytest.mark.slow(pytest.mark.integrity(test))

@@ -527,7 +527,7 @@ def test_a_model_that_was_changed_after_its_validation_is_rejected_or_read_back_
     for name in ("avro", "json", "row"):
         try:
             encoded = CODECS[name].write(version, value)
-        except (DecodeError, row_codec.RowValueError, ValueError, TypeError):
+        except DecodeError, row_codec.RowValueError, ValueError, TypeError:
             continue
         assert to_comparable(CODECS[name].read(version, encoded)) == expected, name
 

@@ -10,7 +10,7 @@ import types
 from collections.abc import Callable
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
 
 import msgspec
 import pydantic
@@ -26,8 +26,6 @@ from sixfold.process import Process
 from sixfold.worker.decoder import create_decoder
 from sixfold_events import DecodeError, cloudevents, json_format, originals, plain, plain_encoding, protobuf_format
 from sixfold_events.type_registry import TypeRegistry
-
-T = TypeVar("T")
 
 END_OF_MARCH = datetime.datetime(2026, 3, 31, 23, 59, 59, 999999, datetime.UTC)
 NANOSECONDS = '"2026-03-31T23:59:59.999999999Z"'
@@ -184,7 +182,7 @@ class Noted(msgspec.Struct, tag=True):
 
 
 @dataclasses.dataclass
-class Page(Generic[T]):
+class Page[T]:
     items: list[T]
 
 

@@ -168,7 +168,7 @@ class Puppy(Dog):
     age: int = 0
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 
@@ -316,7 +316,7 @@ def test_a_generic_model_is_declared_with_its_arguments(event_format: Any) -> No
 
 @event_type()
 class Early(BaseModel):
-    later: "Later"
+    later: Later
 
 
 @dataclasses.dataclass

@@ -1,7 +1,6 @@
 """A field can have the name of its type. This module must not import `annotations` from `__future__`."""
 
 import dataclasses
-import sys
 from datetime import date, time
 from typing import Any
 
@@ -28,7 +27,7 @@ def declare_sale() -> Any:
     class Sale(Dated):
         deliveries: list[Delivery]
         pickup: Pickup
-        bytes: "bytes" = b""
+        bytes: bytes = b""
 
     return Sale(date=DAY, deliveries=[Delivery(DAY)], pickup=Pickup(time(3)))
 
@@ -42,8 +41,6 @@ def test_a_field_does_not_hide_its_type(get_codec: Any) -> None:
 
 
 def test_a_default_does_not_hide_the_type_of_its_field() -> None:
-    # Before 3.14, Python evaluates an annotation after it has assigned the default, unless it is text.
-    hint = "date | None" if sys.version_info >= (3, 14) else "'date | None'"
     scope = dict(globals())
-    exec(f"class Sale(Event):\n    date: {hint} = None", scope)
+    exec("class Sale(Event):\n    date: date | None = None", scope)
     assert json_format.decode(scope["Sale"], b'{"date": "2030-01-02"}') == scope["Sale"](date=DAY)

@@ -21,7 +21,7 @@ def publish(number: int) -> None:
 
 
 def main() -> None:
-    warnings.filterwarnings("ignore", ".*multi-threaded")  # Python 3.12 warns about the script's own threads
+    warnings.filterwarnings("ignore", ".*multi-threaded")  # Python warns about the script's own threads
     numbers = itertools.count()
     stopping = threading.Event()
 

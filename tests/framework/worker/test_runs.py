@@ -234,7 +234,6 @@ async def test_a_context_variable_does_not_reach_the_next_event_in_a_child_proce
 
 
 def test_a_task_group_that_has_failed_does_not_turn_a_timeout_into_a_stop() -> None:
-    """Before Python 3.13, the handler's task then counts as cancelled."""
     attempts = []
 
     async def fail() -> None:

@@ -97,10 +97,8 @@ def test_each_cancellation_waits_for_the_end_of_the_block(body: Any, cause: str,
 def test_a_task_group_that_fails_does_not_drop_the_cancellation(goes_on_with: str) -> None:
     @drive
     async def driver(order: Order, run: Run) -> None:
-        try:
+        with contextlib.suppress(DeclinedError):
             await undo_beside_failure(run)
-        except* DeclinedError:
-            pass
         await (run.step(charge) if goes_on_with == "step" else run.again(order))
 
     driver.start()

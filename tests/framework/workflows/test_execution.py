@@ -21,7 +21,6 @@ from tests.support.workflow_driver import START_MS, Approved, Driver, Order
 from sixfold import ChildError, PermanentError, Run, StepError, workflow
 from sixfold.errors import UsageError
 from sixfold.workflows import determinism, history, loop, stored_values
-from sixfold.workflows.execution import HAS_TIMEOUT_BUG
 from sixfold.workflows.failures import StuckError
 from sixfold.workflows.history import Entry, Failure
 
@@ -350,7 +349,7 @@ def test_a_timeout_around_a_failed_task_group_raises_timeout_error() -> None:
     assert driver.fail("charge", DECLINED) == ["end failed"]
 
 
-def test_a_timeout_after_a_caught_cancellation_fails_the_run_or_names_the_bug_of_python() -> None:
+def test_a_timeout_after_a_caught_cancellation_fails_the_run() -> None:
     @drive
     async def driver(order: Order, run: Run) -> None:
         task = asyncio.current_task()
@@ -361,11 +360,7 @@ def test_a_timeout_after_a_caught_cancellation_fails_the_run_or_names_the_bug_of
         async with asyncio.timeout(0):
             await asyncio.Event().wait()
 
-    if HAS_TIMEOUT_BUG:
-        with pytest.raises(StuckError, match=r"upgrade to Python 3\.11\.3"):
-            driver.start()
-    else:
-        assert driver.start() == ["end failed"]
+    assert driver.start() == ["end failed"]
 
 
 async def divide() -> float:

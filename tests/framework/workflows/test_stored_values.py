@@ -13,7 +13,7 @@ import pathlib
 import uuid
 import zoneinfo
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
 
 import msgspec
 import pydantic
@@ -31,7 +31,6 @@ from sixfold.workflows.declaration import encode_value
 from sixfold.workflows.failures import ChangedCodeError, StuckError
 
 pytestmark = pytest.mark.integrity
-T = TypeVar("T")
 Id = NewType("Id", int)
 REJECTS: list[bool] = []
 """While it has an item, each validator fails, as one does that compares with the current time."""
@@ -89,7 +88,7 @@ class Struct(msgspec.Struct, frozen=True, rename="camel", tag=True):
 
 
 @dataclasses.dataclass(frozen=True)
-class Box(Generic[T]):
+class Box[T]:
     name: str
     items: list[T]
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 _CURRENT: contextvars.ContextVar[TaskGroup | None] = contextvars.ContextVar("task group", default=None)
 
 
@@ -20,7 +19,7 @@ class TaskGroup:
         """Callbacks that became ready while the process was paused."""
         self.pauses = 0
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         context = contextvars.copy_context()
         context.run(_CURRENT.set, self)
         return asyncio.create_task(coroutine, context=context)

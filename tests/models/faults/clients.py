@@ -48,7 +48,7 @@ class Session:
             result = await self.client.append([record.encode() for record in records], timeout_s=APPEND_TIMEOUT_S)
         except RequestRejectedError:
             self.recorder.complete(invoked, "fail")
-        except (QuorumLostError, BusError):
+        except QuorumLostError, BusError:
             self.recorder.complete(invoked, "info")
         else:
             self.recorder.complete(invoked, "ok", result.first_lsn)
@@ -58,7 +58,7 @@ class Session:
         node = self.rng.choice(placement.NODES)
         try:
             reply = await self.client.read(self.read_lsn + 1, 50, node=node, timeout_s=2.0)
-        except (NodeUnavailableError, CorruptLogError, BusError):
+        except NodeUnavailableError, CorruptLogError, BusError:
             self.recorder.complete(invoked, "fail")
             return
         self.recorder.complete(invoked, "ok", self.read_lsn + 1, [payload.decode() for payload in reply.payloads])

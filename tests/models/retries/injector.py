@@ -25,7 +25,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, Self, TypeVar, cast
+from typing import Any, Literal, NamedTuple, Self, cast
 
 import pytest
 from starlette.responses import Response
@@ -37,7 +37,6 @@ from sixfold.bus import changes
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
 from sixfold_functions.shared import object_store
 
-T = TypeVar("T")
 Moment = Literal["before", "after"]
 
 MESSAGE = "the test made this call fail"
@@ -225,7 +224,7 @@ class Injector:
 
         return sync
 
-    def _wrap_store_read(self, method: Callable[..., T]) -> Callable[..., T]:
+    def _wrap_store_read[T](self, method: Callable[..., T]) -> Callable[..., T]:
         def read(*arguments: Any, **options: Any) -> T:
             if self._register_system_call("file", f"store.{method.__name__}", has_effect=False):
                 raise object_store.StoreError(MESSAGE)
@@ -318,7 +317,7 @@ class _Proxy:
 
         return call
 
-    def _call(
+    def _call[T](
         self,
         operation: str,
         target: str,

@@ -11,7 +11,7 @@ import urllib.parse
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import botocore.parsers
 import botocore.serialize
@@ -31,9 +31,6 @@ from sixfold.testing import simulation
 from sixfold.worker.dead_letters import parse_dead_letter
 from sixfold_events import Event, cloudevents
 from sixfold_functions.shared.aws import models
-
-T = TypeVar("T")
-E = TypeVar("E", bound=Event)
 
 PREPARED_AT_S = simulation.START_S + 600
 RUN_AT_S = PREPARED_AT_S + 300
@@ -125,12 +122,12 @@ class System:
             await asyncio.sleep(RETRY_DELAY_S)
             await push()
 
-    async def wait_until(self, check: Callable[[], Awaitable[T]], description: str) -> T:
+    async def wait_until[T](self, check: Callable[[], Awaitable[T]], description: str) -> T:
         """Returns the first true result of `check`, whose calls do not fail."""
         with self.injector.exempt():
             return await eventually(check, description, WAIT_S_MAX, every_s=POLL_S)
 
-    async def read_events(self, cls: type[E]) -> list[E]:
+    async def read_events[E: Event](self, cls: type[E]) -> list[E]:
         """Returns the events of a type as functions get them: a repeated id counts once."""
         events: dict[str, E] = {}
         for record in await read_all(self.process.require_bus(), cls.__event__.topic):

@@ -95,7 +95,7 @@ class Backups:
                 backup.compact(retention_ms=RETENTION_MS)
             self._restorable.setdefault(backup.latest_ms, backup.chain.last_lsn)
             self.last_lsn = max(self.last_lsn, backup.chain.last_lsn)
-        except (object_store.StoreError, archive.BackupError, Killed):
+        except object_store.StoreError, archive.BackupError, Killed:
             self._processes[number] = None  # the next one lists what there is
 
     def _open_archive(self) -> archive.Archive:

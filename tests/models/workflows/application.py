@@ -173,8 +173,6 @@ def to_event(cls: Any, start: Start) -> Any:
 
 
 class _Host:
-    task_group = asyncio.TaskGroup
-
     def __init__(self, application: Application, run: Run) -> None:
         self.tick_s = application.tick_s
         self._application = application

@@ -14,14 +14,12 @@ import random
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, NoReturn, Self, TypeVar, cast
+from typing import Any, Literal, NamedTuple, NoReturn
 
 from tests.models.workflows import programs
 from tests.models.workflows.programs import Call, DeclinedError, Note, Start
 
 from sixfold import StepError
-
-T = TypeVar("T")
 
 
 class Arrival(NamedTuple):
@@ -71,29 +69,6 @@ class _Task(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self._hash
-
-
-class _TaskGroup(asyncio.TaskGroup):
-    """When it raises errors, it undoes its own cancellation and keeps one from outside, as from Python 3.13."""
-
-    _parent_cancel_requested: bool
-
-    async def __aenter__(self) -> Self:
-        self._owner = cast("_Task", asyncio.current_task())
-        self._cancellations = self._owner.cancellations_by_others
-        return await super().__aenter__()
-
-    async def __aexit__(self, *error: Any) -> None:
-        had_cancelled = self._parent_cancel_requested
-        try:
-            await super().__aexit__(*error)
-        except BaseExceptionGroup:
-            if self._parent_cancel_requested and not had_cancelled:
-                self._owner.uncancel()
-            if self._owner.cancellations_by_others > self._cancellations and self._owner.cancelling():
-                self._owner.uncancel()
-                self._owner.cancel()
-            raise
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -149,8 +124,6 @@ class _Operation:
 
 class PlainRun:
     """The `Host` of one run, as the documentation of `Run` describes it."""
-
-    task_group = _TaskGroup if sys.version_info < (3, 13) else asyncio.TaskGroup
 
     def __init__(self, start: Start, tick_s: float, results: Results, rng: random.Random) -> None:
         self.tick_s = tick_s
@@ -419,7 +392,7 @@ def _select_next(runs: Mapping[str, PlainRun], pending: list[tuple[str, Arrival]
     return candidates[0] if candidates else None
 
 
-def call_in_thread(function: Callable[..., T], *arguments: object) -> T:
+def call_in_thread[T](function: Callable[..., T], *arguments: object) -> T:
     """Calls a function that uses the oracle, whose loop cannot run in a thread that has a running loop."""
     with concurrent.futures.ThreadPoolExecutor(1) as executor:
         return executor.submit(function, *arguments).result()

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from sixfold import PermanentError, StepError
-from sixfold.workflows.execution import HAS_TIMEOUT_BUG
 
 SIGNALS = ("red", "green", "blue")
 SAFE_STEP_KINDS = ("succeeds",) * 13 + ("plain",) * 3 + ("flaky",) * 4
@@ -147,7 +146,6 @@ class Host(Protocol):
     """What a program needs from a `Run`."""
 
     tick_s: float
-    task_group: type[asyncio.TaskGroup]
 
     async def step(self, call: Call) -> int: ...
 
@@ -286,16 +284,8 @@ class Branch:
         await self._host.compensate(undo)
 
     async def _timeout(self, path: str, node: Node) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        earlier_cancellations = task.cancelling()
-        try:
-            async with asyncio.timeout(node.ticks * self._host.tick_s) as timeout:
-                await self.execute(f"{path}.0", node.children[0])
-        except asyncio.CancelledError:
-            if HAS_TIMEOUT_BUG and timeout.expired() and task.cancelling() <= earlier_cancellations:
-                raise TimeoutError from None  # as later versions do; otherwise the run would be stuck
-            raise
+        async with asyncio.timeout(node.ticks * self._host.tick_s):
+            await self.execute(f"{path}.0", node.children[0])
 
     async def _wait_for(self, path: str, node: Node) -> int:
         (task,) = self._fork(path, node, asyncio.create_task)
@@ -330,6 +320,6 @@ class Branch:
             await asyncio.wait(tasks)
 
     async def _group(self, path: str, node: Node) -> list[int]:
-        async with self._host.task_group() as group:
+        async with asyncio.TaskGroup() as group:
             tasks = self._fork(path, node, group.create_task)
         return [task.result() for task in tasks]

@@ -220,7 +220,7 @@ def test_keda_knows_each_field_of_the_scaled_object(tmp_path: Path) -> None:
     try:
         result = subprocess.run(["go", "mod", "download", "-json", KEDA], cwd=tmp_path, capture_output=True)
         path = json.loads(result.stdout)["Zip"]
-    except (FileNotFoundError, KeyError):
+    except FileNotFoundError, KeyError:
         missing(f"cannot download {KEDA}; install Go")
     with zipfile.ZipFile(path) as module:
         definition = yaml.safe_load(module.read(f"{KEDA}/config/crd/bases/keda.sh_scaledobjects.yaml"))

@@ -8,7 +8,6 @@ import shutil
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from tests.project.release import mixed_app
@@ -20,7 +19,6 @@ from sixfold.bus import Bus, open_bus
 from sixfold.publisher import Publisher
 from sixfold_events.type_registry import TypeRegistry
 
-E = TypeVar("E", bound=Event)
 PAGES = [f"page-{number}" for number in range(18)]
 APP = "tests/project/release/mixed_app.py"
 ROUND_S = 0.25
@@ -59,7 +57,7 @@ class Traffic:
             await self.publisher.publish(*visits, Ordered(order=str(number), round=number))
             await asyncio.sleep(ROUND_S)
 
-    async def read(self, cls: type[E]) -> list[E]:
+    async def read[E: Event](self, cls: type[E]) -> list[E]:
         registry = TypeRegistry([cls])
         stored = await records.read_all(self._bus, cls.__event__.topic)
         events = [registry.decode(record.value, record.headers) for record in stored]

@@ -94,7 +94,7 @@ def system(directory: Path, bus_name: str, tmp_path: Path) -> Iterator[System]:
     except debian.PackageError as error:
         missing(str(error))
     with tarfile.open(directory / f"{bus_name}.tar.xz") as archive:
-        archive.extraction_filter = lambda member, _: member  # keeps modes and links; Python 3.11.2 has no `filter=`
+        archive.extraction_filter = tarfile.fully_trusted_filter  # keeps modes and links
         archive.extractall(tmp_path)
     system = System(tmp_path)
     yield system

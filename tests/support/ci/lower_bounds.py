@@ -1,6 +1,6 @@
 """`python -m tests.support.ci.lower_bounds [TEST…]`: tests the core with the lower bound of each of its dependencies.
 
-The other packages have their locked versions. Use Python 3.11, because old versions have no wheels for later ones.
+The other packages have their locked versions.
 """
 
 from __future__ import annotations

@@ -589,6 +589,6 @@ def _decode_unverified(envelope: Document) -> Document:
     try:
         command: Document = json.loads(binascii.a2b_base64(envelope["payload"]))
         build_command_key(command), build_deployment_key(command)
-    except (LookupError, TypeError, ValueError, RecursionError):
+    except LookupError, TypeError, ValueError, RecursionError:
         return {}
     return command

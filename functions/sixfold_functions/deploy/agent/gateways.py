@@ -35,7 +35,7 @@ def read_zone_gateways(settings: Settings) -> ZoneGateways:
     try:
         urls, is_relayed = json.loads(Path(settings.directory, FILE).read_bytes())[settings.gateway]
         return ZoneGateways([str(url) for url in urls], bool(is_relayed))
-    except (OSError, LookupError, TypeError, ValueError):
+    except OSError, LookupError, TypeError, ValueError:
         return ZoneGateways([], False)
 
 

@@ -157,7 +157,7 @@ async def run(
                 "redirect the output of background processes (>log 2>&1 </dev/null)",
             ) from None
         raise ScriptError("ScriptTimedOut", name, f"ran longer than {timeout_s:g} s and was stopped") from None
-    except (asyncio.CancelledError, OSError):
+    except asyncio.CancelledError, OSError:
         await _terminate(process.pid, exit_future, sandboxed=bool(sandbox))
         raise
     finally:

@@ -109,7 +109,7 @@ def read_port(settings: Settings) -> int:
     """Returns the port of the agent's last run; 0 if it is not known."""
     try:
         port = int(Path(settings.directory, DIRECTORY, _PORT).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     return port if 0 < port < 1 << 16 else 0
 

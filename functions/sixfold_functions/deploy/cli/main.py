@@ -176,7 +176,7 @@ def _read_clean_commit(directory: Path) -> str:
     try:
         has_changes = run_git("status", "--porcelain", "--untracked-files=normal", "--", ".")
         return "" if has_changes else run_git("rev-parse", "--verify", "HEAD").strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

@@ -43,7 +43,7 @@ async def follow_changes(
         wait.update(pending.describe())
         on_update(change)
 
-    async def forward(changes: AsyncGenerator[DeploymentTargetChanged, None]) -> None:
+    async def forward(changes: AsyncGenerator[DeploymentTargetChanged]) -> None:
         async with contextlib.aclosing(changes):
             async for change in changes:
                 on_change(change)

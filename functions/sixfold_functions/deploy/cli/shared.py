@@ -6,7 +6,7 @@ A command that changes something calls an operation of `api/`, which checks, loc
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from sixfold_functions.deploy.api.request import Request
     from sixfold_functions.shared.aws.operation import LocalOperation
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 EVENTS = (AgentSeen, DeployCatalogChanged, DeploymentChanged, DeploymentTargetChanged)
 """The events that the commands decode."""
@@ -34,7 +32,7 @@ async def call_api(process: Process, operation: str, /, **parameters: Any) -> No
     await frame.call(process, api, operation, **parameters)
 
 
-async def call_local(
+async def call_local[**P, T](
     process: Process, operation: LocalOperation[Request, P, T], /, *args: P.args, **parameters: P.kwargs
 ) -> T:
     """Calls an operation that AWS's APIs lack. See `frame.call_local`."""

@@ -161,8 +161,8 @@ def _reject_other_platforms(document: Value) -> None:
     top = {key.lower(): value for key, value in document.entries().items()}
     if "os" in top and top["os"].text().lower() == "windows":
         raise top["os"].error("needs Windows Server; Sixfold deploys to Linux, so write `os: linux` and shell scripts")
-    if "os" not in top and "resources" in top:
-        resources = yaml.serialize(top["resources"].node)
+    if "os" not in top and "resources" in top and (node := top["resources"].node) is not None:
+        resources = yaml.serialize(node)
         for resource_type, platform in _PLATFORMS.items():
             if resource_type in resources:
                 raise top["resources"].error(f"needs {platform}")

@@ -264,7 +264,7 @@ async def _from_s3(location: _S3Location) -> AsyncGenerator[bytes]:
     except FileNotFoundError:
         version = location.version and f" in version {location.version}"
         raise PlanError(_MISSING, f"{url} does not exist{version}; check it, and {S3_ENDPOINT}") from None
-    except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError):
+    except exceptions.PermissionDeniedError, exceptions.UnauthenticatedError:
         raise PlanError(
             _MISSING, f"{url} may not be read; start Sixfold with {S3_ACCESS_KEY_ID} and {S3_SECRET_ACCESS_KEY}"
         ) from None

@@ -123,7 +123,7 @@ async def read(socket: str, backend: str) -> BackendState:
         rows = {row["svname"]: row for row in csv.DictReader(table.splitlines())}
         if pid and rows.pop("BACKEND", None):  # the last row, so none is missing
             return BackendState(int(pid[1]), {name: _parse_status(row) for name, row in rows.items()})
-    except (KeyError, TypeError, ValueError, csv.Error):
+    except KeyError, TypeError, ValueError, csv.Error:
         pass
     last = response.rpartition("\n")[2][:120]
     raise HAProxyError(f"expected the backend {backend!r} in HAProxy at {socket}, found {last!r}; check its name")

@@ -7,7 +7,6 @@ import json
 import re
 import uuid
 from collections.abc import Iterable, Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -40,8 +39,6 @@ from sixfold_functions.git.review.entries import (
 from sixfold_functions.iam import client as iam
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 from sixfold_functions.shared.catalog import Change
-
-E = TypeVar("E", PullRequest, Comment)
 
 OPEN_MAX = 1000
 """Maximum number of open pull requests in a repository, as at AWS."""
@@ -137,7 +134,9 @@ async def save(request: CodeCommitRequest, pull: PullRequest, *changes: Change, 
     await request.commit(*changes, *pull.take_changes(), **audit_details)
 
 
-def find_idempotent_match(request: CodeCommitRequest, entries: Iterable[E]) -> tuple[E | None, str]:
+def find_idempotent_match[E: (PullRequest, Comment)](
+    request: CodeCommitRequest, entries: Iterable[E]
+) -> tuple[E | None, str]:
     """Detects whether `request` repeats an earlier API call, by its parameter `clientRequestToken`.
 
     Returns a pair: the item of `entries` that the earlier call created (or None), and a hash of this call. If the

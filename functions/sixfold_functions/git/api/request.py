@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -25,8 +25,6 @@ from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.git.storage.repositories import is_ref_name
 from sixfold_functions.shared.aws.operation import ApiContext, ApiRequest, Result
-
-T = TypeVar("T")
 
 SOURCE = "/gateway/git"
 HEADS = "refs/heads/"
@@ -88,7 +86,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
             return Repository(
                 name, repository_id, self.repositories.path(name), self.catalog.get_repository(repository_id)
             )
-        except (client.RepositoryNotFoundError, client.RepositoryNameError):
+        except client.RepositoryNotFoundError, client.RepositoryNameError:
             return None
 
     async def authorize_repository(
@@ -136,7 +134,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         ):
             await self.authorize_repository(repository.name, action=protection.PROTECT)
 
-    async def with_objects(self, repository: Repository, work: Callable[[ObjectDatabase], T]) -> T:
+    async def with_objects[T](self, repository: Repository, work: Callable[[ObjectDatabase], T]) -> T:
         """Calls `work` in a thread, with the git object database of `repository`. Returns its result."""
 
         def run() -> T:
@@ -190,7 +188,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
 
     # Lists.
 
-    def build_page(
+    def build_page[T](
         self,
         member: str,
         items: Iterable[tuple[str, T]],

@@ -204,7 +204,7 @@ def main() -> None:
         platform.limit_memory(os.getpid(), MEMORY_BYTES_MAX)
     try:
         output = msgspec.json.encode(render(job))
-    except (MemoryError, RecursionError):
+    except MemoryError, RecursionError:
         sys.exit(1)
     if len(output) > job.output_bytes_max:
         sys.exit(1)

@@ -9,7 +9,7 @@ import asyncio
 import datetime
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from starlette.requests import Request
@@ -35,7 +35,6 @@ from sixfold_functions.git.review.entries import (
 from sixfold_functions.git.review.protection import PROTECT
 from sixfold_functions.iam import client as iam
 
-T = TypeVar("T")
 POST_STATUS = "sixfold:GitPostStatus"
 CONTEXT_KEY = "sixfold:StatusContext"
 SOURCE = "/gateway/git"
@@ -73,7 +72,7 @@ class _ReviewCall:
         await self.api.authorize(access.arn(self.name), action=action, tags=tags, context=context)
         return self.repositories.get_id(self.name)
 
-    async def read_body(self, shape: type[T], example: str) -> T:
+    async def read_body[T](self, shape: type[T], example: str) -> T:
         """Decodes the request's JSON body as the type `shape`.
 
         If the body is invalid, raises Problem (HTTP 422) with a message that shows `example`.

@@ -330,7 +330,7 @@ class GitRepositories:
                 assert isinstance(tree, Tree)
                 _, oid = tree.lookup_path(objects.__getitem__, path.encode())
                 blob = objects.read(oid, bytes_max)
-            except (KeyError, NotTreeError):
+            except KeyError, NotTreeError:
                 raise FileNotInCommitError(f"there is no {location}") from None
             except TooLargeError as error:
                 raise TooLargeError(f"{location} is too large: {error}") from None
@@ -436,7 +436,7 @@ def _read_loose_ref(path: Path, ref: str) -> str | None:
     """Returns the content of a ref's own file. dulwich would treat an empty or unreadable file as a missing one."""
     try:
         content = (path / ref).read_bytes().decode(errors="replace").strip()
-    except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
+    except FileNotFoundError, IsADirectoryError, NotADirectoryError:
         return None
     except OSError as error:
         if error.errno == errno.ENAMETOOLONG:

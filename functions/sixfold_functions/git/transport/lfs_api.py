@@ -9,7 +9,7 @@ import asyncio
 import functools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from starlette.requests import Request
@@ -25,7 +25,6 @@ from sixfold_functions.git.transport.smart_http import RequestBody, get_reposito
 
 MEDIA_TYPE = "application/vnd.git-lfs+json"
 BODY_BYTES_MAX = 1 << 20
-T = TypeVar("T")
 
 
 class Pointer(msgspec.Struct, frozen=True):
@@ -181,7 +180,7 @@ async def _reject_locks(_: Request) -> Response:
     raise RequestError(404, "this server does not support LFS locks; turn them off: git config lfs.locksverify false")
 
 
-async def _decode_body(request: Request, kind: type[T]) -> T:
+async def _decode_body[T](request: Request, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(await request.body(), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

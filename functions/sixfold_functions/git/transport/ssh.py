@@ -122,7 +122,7 @@ class SshServer:
         except errors.SixfoldError as error:
             with contextlib.suppress(OSError):
                 channel.stderr.write(f"sixfold: {error}\n".encode(errors="replace"))
-        except (ClientDisconnectedError, ConnectionError, asyncssh.Error):
+        except ClientDisconnectedError, ConnectionError, asyncssh.Error:
             log.info("client disconnected", action="git.client_disconnected", key=key_id)
         except Exception:
             log.exception("an SSH session failed", action="git.ssh", key=key_id)
@@ -288,7 +288,7 @@ async def _read_request(channel: asyncssh.SSHServerProcess[bytes], bytes_max: in
             if received_bytes > bytes_max:
                 raise RequestError(413, f"the request is larger than {bytes_max} bytes; push fewer commits at a time")
             yield chunk
-    except (asyncssh.BreakReceived, asyncssh.SignalReceived, asyncssh.TerminalSizeChanged):
+    except asyncssh.BreakReceived, asyncssh.SignalReceived, asyncssh.TerminalSizeChanged:
         raise ClientDisconnectedError from None
 
 

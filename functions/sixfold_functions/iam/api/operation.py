@@ -10,7 +10,7 @@ import base64
 import datetime
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from msgspec.structs import replace
@@ -39,7 +39,6 @@ _TAG_RULES = TagRules(
 )
 _ARN = re.compile(r"arn:[^:]+:[^:]+:[^:]*:[^:]*:.+", re.DOTALL)
 _ARN_MEMBERS = ("PolicyArn", "PermissionsBoundary", "OpenIDConnectProviderArn")
-T = TypeVar("T")
 Tagged = InstanceProfileChanged | IssuerRegistered | PolicyChanged | RoleDefined | UserChanged
 
 
@@ -235,7 +234,7 @@ def encode_document(text: str) -> str:
     return quote(text, safe="")
 
 
-def validate_policy(read: Callable[[T], object], event: T) -> T:
+def validate_policy[T](read: Callable[[T], object], event: T) -> T:
     """Checks that the function `read` can parse `event`, and returns `event`.
 
     Raises AwsError (MalformedPolicyDocument) if the parsing fails.
@@ -247,7 +246,7 @@ def validate_policy(read: Callable[[T], object], event: T) -> T:
     return event
 
 
-def paginate(
+def paginate[T](
     request: OperationRequest, member: str, items: Mapping[str, T], format_item: Callable[[T], Any]
 ) -> dict[str, Any]:
     """Returns the page of `items` that the request's `Marker` and `MaxItems` select, sorted by name.
@@ -271,7 +270,9 @@ def paginate(
     return response
 
 
-def filter_by_path_prefix(request: OperationRequest, items: Mapping[str, T], path: Callable[[T], str]) -> dict[str, T]:
+def filter_by_path_prefix[T](
+    request: OperationRequest, items: Mapping[str, T], path: Callable[[T], str]
+) -> dict[str, T]:
     """Returns the items whose path starts with the request's parameter `PathPrefix`."""
     prefix = request.get("PathPrefix", "/")
     return {name: entity for name, entity in items.items() if path(entity).startswith(prefix)}

@@ -127,7 +127,7 @@ def _normalize(text: str) -> str:
         kind, encoded, *comment = line.split()
         encoded = base64.b64encode(base64.b64decode(encoded, validate=True)).decode()
         public = serialization.load_ssh_public_key(f"{kind} {encoded}".encode()) if kind in _TYPES else None
-    except (ValueError, UnsupportedAlgorithm, NotImplementedError):
+    except ValueError, UnsupportedAlgorithm, NotImplementedError:
         public = None
     if public is None or (isinstance(public, rsa.RSAPublicKey) and public.key_size < RSA_BITS_MIN):
         is_recognized = text.lstrip().startswith(("-----BEGIN", "ssh-", *_TYPES))

@@ -149,5 +149,5 @@ def _parse_claim(text: str) -> tuple[str, Any]:
         raise errors.UsageError(f"--claim is {text!r}; expected NAME=VALUE, for example team=risk")
     try:
         return name, json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return name, value

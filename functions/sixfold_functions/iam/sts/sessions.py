@@ -188,5 +188,5 @@ def _unseal(keys: SessionKeys, token: str) -> Session | None:
             return None
         plaintext = AESGCM(_derive_token_key(keys, salt)).decrypt(iv, body, _LABEL + header)
         return msgspec.json.decode(plaintext, type=Session)
-    except (binascii.Error, InvalidTag, ValueError, msgspec.MsgspecError):
+    except binascii.Error, InvalidTag, ValueError, msgspec.MsgspecError:
         return None

@@ -165,7 +165,7 @@ def _decode_base64(text: str) -> bytes:
     """Decodes base64. Returns an empty result for invalid or non-canonical input."""
     try:
         data = base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return b""
     return data if _encode_base64(data) == text else b""
 

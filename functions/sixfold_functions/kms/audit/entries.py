@@ -97,5 +97,5 @@ def is_consistent(entry: AuditRecordAppended) -> bool:
     try:
         record = json.loads(entry.record)
         return bool(record["eventName"] == entry.event_name and str(record.get("errorCode") or "") == entry.error_code)
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         return False

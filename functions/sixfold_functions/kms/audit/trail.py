@@ -126,7 +126,7 @@ async def open_archive(
 
 async def read_records(
     process: Process, partition: TopicPartition, start: int = 0, end: int | None = None
-) -> AsyncGenerator[Record, None]:
+) -> AsyncGenerator[Record]:
     """Yields the existing records from offset `start` to before `end`, which is the current end by default."""
     bus = process.require_bus()
     offsets = await bus.offsets(partition)

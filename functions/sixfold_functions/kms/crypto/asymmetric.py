@@ -201,7 +201,7 @@ def derive_shared_secret(key: ec.EllipticCurvePrivateKey, public: bytes) -> byte
     """Returns the ECDH shared secret of a private and a public key. Raises AwsError if the curves differ."""
     try:
         other = serialization.load_der_public_key(public)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         other = None
     if not isinstance(other, ec.EllipticCurvePublicKey) or other.curve.name != key.curve.name:
         raise validation_error(f"PublicKey: expected a DER public key on the key's own curve, {key.curve.name}.")

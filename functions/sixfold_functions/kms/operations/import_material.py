@@ -85,7 +85,7 @@ def unwrap_material(parameters: ImportParameters, loader: asymmetric.PrivateKeyC
         raise invalid_ciphertext_error()
     try:
         return keywrap.aes_key_unwrap_with_padding(key, encrypted[size:])
-    except (keywrap.InvalidUnwrap, ValueError):
+    except keywrap.InvalidUnwrap, ValueError:
         raise invalid_ciphertext_error() from None
 
 

@@ -293,7 +293,7 @@ class PrimarySnapshots:
         )
 
 
-async def _poll(view: reader.TopicView, clock: clocks.Clock) -> AsyncGenerator[None, None]:
+async def _poll(view: reader.TopicView, clock: clocks.Clock) -> AsyncGenerator[None]:
     """Updates `view` regularly, and yields after each attempt."""
     try:
         while True:

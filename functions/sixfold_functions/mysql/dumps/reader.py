@@ -38,12 +38,8 @@ COMMENT = rb"(?:--(?=\s)|\#)[^\n]*|/\*(?!M?!).*?\*/"
 
 
 def _repeat(pattern: bytes) -> bytes:
-    """Matches `pattern` any number of times, without backtracking.
-
-    The group is atomic because Python before 3.11.5, as in Debian 12, continues after a possessive group at the
-    position where its last repetition failed (CPython issue 106052).
-    """
-    return b"(?>%s)*+" % pattern
+    """Matches `pattern` any number of times, without backtracking."""
+    return b"(?:%s)*+" % pattern
 
 
 class DumpError(DatabaseError):

@@ -119,7 +119,7 @@ class BinlogServer:
                 self._logging_in.pop(peer, None)
                 after, prefix = await self._read_dump_request(connection)
             await self._dump(connection, user, after, prefix)
-        except (ProtocolError, OSError, TimeoutError):
+        except ProtocolError, OSError, TimeoutError:
             pass  # the replica has disconnected, or the client is not a replica
         except SixfoldError as error:
             structlog.get_logger().warning(

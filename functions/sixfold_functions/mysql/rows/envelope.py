@@ -217,7 +217,7 @@ class Envelope:
         """Returns the names of the row's fields whose type has changed since the topic's older schema `earlier`."""
         try:
             old = {field["name"]: field["type"][1] for field in earlier["fields"][0]["type"][1]["fields"]}
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return []  # another program has registered that schema
         new = {self._names[name]: avro_type for name, (avro_type, _) in self._types.items()}
         return [name for name in new if old.get(name, new[name]) != new[name]]

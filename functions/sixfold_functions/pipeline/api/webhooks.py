@@ -179,12 +179,12 @@ async def _receive(process: Process, request: requests.Request) -> Response:
     definition = entry.definition
     try:
         body = await asyncio.wait_for(request.body(), BODY_TIMEOUT_S)
-    except (TimeoutError, requests.ClientDisconnect):
+    except TimeoutError, requests.ClientDisconnect:
         raise Problem(408, f"the request's body did not arrive within {BODY_TIMEOUT_S:g} s") from None
     delivery = _authenticate_delivery(process, definition, request, body)
     try:
         payload = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Problem(400, "expected a body in JSON; set the webhook's content type to application/json") from None
     name = definition.target_pipeline
     target = definition.target_action

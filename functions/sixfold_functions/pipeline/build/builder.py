@@ -15,7 +15,7 @@ import shutil
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import msgspec
 
@@ -82,7 +82,6 @@ _SUDO_ERROR = re.compile(r"\bsudo: ")
 """Matches the errors of sudo, and those of a shell that does not find it."""
 _ARTIFACT = "artifact.tar.gz"
 """Name of a packed artifact until it is in the object store. It is outside the files that a build can change."""
-T = TypeVar("T")
 RESULT_FILE = StateFile(f"pipeline/builds/*/{directories.RESULT}", ActionReported, on_damage="recreate")
 """A build whose result is damaged counts as interrupted."""
 
@@ -557,7 +556,7 @@ class Build:
         return Artifact(format="tar.gz", digest=digest, revision=revision, summary=summary, execution=execution)
 
 
-async def _run_cancellable(work: Callable[[artifacts.Check], T]) -> T:
+async def _run_cancellable[T](work: Callable[[artifacts.Check], T]) -> T:
     """Runs `work` in a thread, in a way that can be cancelled.
 
     `work` gets a callback as its argument. After a cancellation, that callback raises BuildError.

@@ -13,7 +13,6 @@ import re
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from sixfold import errors
 from sixfold.files.lock import FileLock, LockHeldError
@@ -32,8 +31,6 @@ RETENTION_BYTES = 2 << 30
 """The logs of builds are deleted, oldest first, beyond this age, this number or this total size."""
 _SCRATCH_RETENTION_S = 24 * 3600
 _RUN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def run_directory(data_dir: Path, run: str) -> Path:
@@ -64,7 +61,7 @@ def resolve_within(top: Path, path: Path) -> Path | None:
     """
     try:
         resolved = path.resolve()
-    except (OSError, RuntimeError, ValueError):  # a loop of links, or a null character
+    except OSError, RuntimeError, ValueError:  # a loop of links, or a null character
         return None
     return resolved if resolved.is_relative_to(top) and resolved == resolved.resolve() else None
 
@@ -74,7 +71,7 @@ def run_file_command(*command: str | Path) -> None:
     subprocess.run(command, check=True, capture_output=True, timeout=_FILE_COMMAND_TIMEOUT_S)
 
 
-async def run_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_in_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs `work` in a thread. If cancelled, first waits for the thread, so that the directory it uses can be deleted."""
     task = asyncio.create_task(asyncio.to_thread(work, *args, **kwargs))
     try:

@@ -93,6 +93,6 @@ def _parse_retry_delay_s(headers: Mapping[str, str], now_s: float) -> float | No
             return min(max(int(headers["retry-after"]), 1), WAIT_S_MAX)
         if headers.get("x-ratelimit-remaining") == "0":
             return min(max(int(headers.get("x-ratelimit-reset", "")) - now_s, 1), WAIT_S_MAX)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     return None

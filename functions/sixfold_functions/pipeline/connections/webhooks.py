@@ -11,7 +11,7 @@ import hashlib
 import hmac
 import re
 from collections.abc import Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -38,7 +38,6 @@ _BITBUCKET_CHANGES = {
     "pullrequest:rejected": "CLOSED",
 }
 
-T = TypeVar("T")
 _Name = Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x20\x7f]{1,256}\Z")]
 _Commit = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{12,40}\Z")]
 _Number = Annotated[int, msgspec.Meta(ge=1, lt=2**31)]
@@ -212,7 +211,7 @@ def _parse_bitbucket(
     return user, [], pull_request
 
 
-def _decode(body: bytes, shape: type[T]) -> T:
+def _decode[T](body: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

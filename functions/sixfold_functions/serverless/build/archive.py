@@ -128,7 +128,7 @@ def _list_tracked(working_copy: Path) -> set[Path]:
     try:
         with Repo(str(working_copy)) as repository:
             names = list(repository.open_index())
-    except (NotGitRepository, NoIndexPresent):
+    except NotGitRepository, NoIndexPresent:
         return set()
     except Exception as error:  # dulwich has no common class for its errors
         raise BuildError(

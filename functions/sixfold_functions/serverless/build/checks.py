@@ -70,7 +70,7 @@ async def check(
             return results.finish(candidate)
         stage = "code"
         reports = await _run_in_sandbox(process, version, live)
-    except (BusUnavailableError, errors.TemporaryError):
+    except BusUnavailableError, errors.TemporaryError:
         raise
     except errors.SixfoldError as error:
         errors.raise_if_transient(error)

@@ -75,7 +75,7 @@ async def install(process: Process, version: Version) -> Installation:
     replaced = _list_names(packages_dir) if packages_dir else set()
     links = [path for package in system.packages if package.name not in replaced for path in package.paths]
     path_lines = [f"import site; site.addsitedir({str(packages_dir)!r})"] if packages_dir else []
-    if not is_handler:  # from 3.15 on, Python prints a message at each start if a directory is missing
+    if not is_handler:  # Python prints a message at each start if a directory is missing
         path_lines += [str(path) for path in (code_dir, code_dir / "src") if path.is_dir()]
 
     async def create(target: Path) -> None:

@@ -133,7 +133,7 @@ def read_metadata(directory: Path) -> Metadata | None:
         canonicalize_name(project["name"], validate=True)
         summary = " ".join(str(project.get("description", "")).split())
         return Metadata(project["name"].strip(), str(Version(project["version"])), summary)
-    except (BuildError, KeyError, TypeError, ValueError):
+    except BuildError, KeyError, TypeError, ValueError:
         return None
 
 

@@ -72,7 +72,7 @@ class ForkedChild:
             try:
                 async with asyncio.timeout(_STATUS_TIMEOUT_S):
                     code = int(await asyncio.get_running_loop().sock_recv(status, _STATUS_BYTES_MAX))
-            except (OSError, ValueError):  # the fork server has ended, or does not respond
+            except OSError, ValueError:  # the fork server has ended, or does not respond
                 code = -signal.SIGKILL
         os.close(self._descriptor)
         self.channel.end_input()

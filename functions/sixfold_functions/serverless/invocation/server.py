@@ -7,9 +7,7 @@ import contextlib
 import dataclasses
 import functools
 import random
-import sys
 from collections.abc import AsyncIterator
-from typing import Any
 
 import msgspec
 
@@ -57,10 +55,9 @@ async def _listen(process: Process, invoker: Invoker) -> AsyncIterator[None]:
         task.add_done_callback(calls.discard)
         task.add_done_callback(lambda _: writer.close())
 
-    # From 3.13, asyncio deletes the socket by its address, which is no longer valid by then.
-    options: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+    # asyncio would delete the socket by its address, which is no longer valid by then.
     with platform.open_socket_address(path) as address:
-        server = await asyncio.start_unix_server(accept, address, **options)
+        server = await asyncio.start_unix_server(accept, address, cleanup_socket=False)
     try:
         path.chmod(0o600)
         yield

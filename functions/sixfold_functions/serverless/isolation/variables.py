@@ -222,5 +222,5 @@ def _translate_errors(participle: str, kms_key_arn: str) -> Iterator[None]:
         raise VariablesError(code, f"{prefix} ({error}); {advice}") from error
     except (kms.ReplyTimeoutError, AwsError) as error:
         raise VariablesError("ServiceException", f"{prefix}: {error.__cause__ or error}") from error
-    except (msgspec.DecodeError, InvalidTag):
+    except msgspec.DecodeError, InvalidTag:
         raise VariablesError(_INVALID, f"{prefix}: they are damaged; release a version with new variables") from None

@@ -7,7 +7,7 @@ import contextlib
 import re
 import ssl
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx2
 import lightkube
@@ -30,8 +30,6 @@ _DENIAL = re.compile(r'is forbidden: (User ".*" cannot |not yet ready to handle 
 _DENIAL_S = 30.0
 """How long such a request is retried before it counts as rejected."""
 _KINDS: Mapping[str, Any] = {"Deployment": apps_v1.Deployment, "Pod": core_v1.Pod}
-
-T = TypeVar("T")
 
 
 class ApiUnavailableError(errors.TemporaryError):
@@ -112,7 +110,7 @@ class Api:
         )
         return result.to_dict()
 
-    async def _request(self, send: Callable[[], Awaitable[T]]) -> T:
+    async def _request[T](self, send: Callable[[], Awaitable[T]]) -> T:
         """Returns the result of `send`, and retries it while the API server may be starting. Raises both errors."""
         deadline_s = self._clock.monotonic() + _DENIAL_S
         backoff = Backoff(0.2, 3.0)

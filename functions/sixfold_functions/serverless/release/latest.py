@@ -27,7 +27,7 @@ async def store_ends(process: Process, version: Version) -> str:
     try:
         async with asyncio.timeout(_READ_TIMEOUT_S):
             ends = await start_offsets.read_ends(process.require_bus(), ["*"])
-    except (BusError, TimeoutError):  # another team's topic must not prevent a release
+    except BusError, TimeoutError:  # another team's topic must not prevent a release
         return ""
     try:
         return await store_object(process, version, msgspec.msgpack.encode(ends))

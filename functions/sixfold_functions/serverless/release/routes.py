@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import msgspec
 from starlette.requests import Request
@@ -17,7 +16,6 @@ from sixfold.gateway.routes import BODY_BYTES_MAX, POLICY_KINDS
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import client
 
-T = TypeVar("T")
 Handler = Callable[[iam.ApiCall, Request], Awaitable[object]]
 
 _SMALL_BODY_BYTES_MAX = 1024
@@ -129,7 +127,7 @@ async def _promote(call: iam.ApiCall, request: Request) -> object:
     return await client.promote(call, request.path_params["name"])
 
 
-async def _read_body(request: Request, body_type: type[T]) -> T:
+async def _read_body[T](request: Request, body_type: type[T]) -> T:
     try:
         return msgspec.json.decode(await request.body() or b"{}", type=body_type)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -48,8 +48,6 @@ from sixfold_functions.serverless.pauses import list_paused
 from sixfold_functions.serverless.release import latest, readiness
 from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release.plan import Plan
-
-T = TypeVar("T")
 
 STABLE_S = 1.0
 """How long new workers must run without a crash before a release has succeeded."""
@@ -536,7 +534,7 @@ async def _wait_for_promotion(ctx: StepContext) -> None:
         await ctx.process.clock.sleep(_POLL_INTERVAL_S)
 
 
-async def _unless_aborted(ctx: StepContext, work: Coroutine[Any, Any, T]) -> T:
+async def _unless_aborted[T](ctx: StepContext, work: Coroutine[Any, Any, T]) -> T:
     """Returns the result of `work`. Cancels it if a user aborts the release, or if this process must stop."""
 
     async def fail_at_abort() -> T:

@@ -13,7 +13,7 @@ import pwd
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -35,14 +35,9 @@ if TYPE_CHECKING:
 
     from sixfold.gateway import Gateway
 
-D = TypeVar("D", bound=Entries)
-R = TypeVar("R", bound=ApiRequest[Any])
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, kw_only=True)
-class Api(Generic[D, R]):
+class Api[D: Entries, R: ApiRequest[Any]]:
     """The declaration of an AWS API whose resources are stored in a catalog."""
 
     name: str
@@ -74,7 +69,7 @@ class CallRejectedError(errors.UsageError):
         self.code = rejection.code
 
 
-def serve(gateway: Gateway, api: Api[D, R]) -> None:
+def serve[D: Entries, R: ApiRequest[Any]](gateway: Gateway, api: Api[D, R]) -> None:
     """Adds `api` to a gateway. Nothing is loaded or read before the first request."""
     gateway.aws.append(
         Service(
@@ -88,7 +83,7 @@ def serve(gateway: Gateway, api: Api[D, R]) -> None:
     )
 
 
-def build_handlers(gateway: Gateway, api: Api[D, R]) -> dict[str, Handler]:
+def build_handlers[D: Entries, R: ApiRequest[Any]](gateway: Gateway, api: Api[D, R]) -> dict[str, Handler]:
     """Returns the handlers of a gateway for `api`, by operation."""
     process = gateway.process
     context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), gateway)
@@ -101,7 +96,9 @@ def build_handlers(gateway: Gateway, api: Api[D, R]) -> dict[str, Handler]:
     return {operation: handle_change if home_files.may_write(operation) else handle for operation in api.operations}
 
 
-async def call(process: Process, api: Api[D, R], operation: str, /, **parameters: Any) -> Result:
+async def call[D: Entries, R: ApiRequest[Any]](
+    process: Process, api: Api[D, R], operation: str, /, **parameters: Any
+) -> Result:
     """Calls an operation in this process as the operator, without a gateway.
 
     Parameters and result have boto3's names and types. A parameter that is None is omitted. The audit record has the
@@ -124,7 +121,7 @@ async def call(process: Process, api: Api[D, R], operation: str, /, **parameters
         raise _command_error(api.name, error) from error
 
 
-async def call_local(
+async def call_local[D: Entries, R: ApiRequest[Any], **P, T](
     process: Process, api: Api[D, R], operation: LocalOperation[R, P, T], /, *args: P.args, **parameters: P.kwargs
 ) -> T:
     """Calls an operation that AWS's API lacks. It is locked and audited like one that `call` runs.
@@ -173,7 +170,7 @@ def _command_error(service_name: str, error: AwsError) -> errors.SixfoldError:
     return CallRejectedError(error)
 
 
-async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Result:
+async def _handle[D: Entries, R: ApiRequest[Any]](api: Api[D, R], context: ApiContext[D], api_call: Call) -> Result:
     """Runs one call. Raises AwsError."""
     operation = api.operations[api_call.operation]
     model = models.load_model(api.name).operation_model(api_call.operation)
@@ -191,7 +188,7 @@ async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Res
 
 
 @contextlib.asynccontextmanager
-async def _open_request(
+async def _open_request[D: Entries, R: ApiRequest[Any]](
     api: Api[D, R], context: ApiContext[D], api_call: Call, access: Access, catalog_age_s_max: float = 0.0
 ) -> AsyncIterator[R]:
     """Yields the request for an operation, and records a rejection or a failure in the audit trail."""
@@ -224,7 +221,7 @@ def _to_audited_error(error: Exception) -> AwsError:
 
 
 @contextlib.asynccontextmanager
-async def _open_catalog(context: ApiContext[D], access: Access, age_s_max: float) -> AsyncIterator[D]:
+async def _open_catalog[D: Entries](context: ApiContext[D], access: Access, age_s_max: float) -> AsyncIterator[D]:
     """Yields the catalog, and holds its lock if the operation needs it."""
     if access is Access.LOCKED_WRITE:
         async with context.store.lock(context.process) as catalog:

@@ -85,9 +85,6 @@ def _send_over_tls(context: ssl.SSLContext, request: Any, **_: object) -> Any:
 
 
 def _send(client: Any, method: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    response: dict[str, Any]
     if client.can_paginate(method):
-        response = client.get_paginator(method).paginate(**arguments).build_full_result()
-    else:
-        response = getattr(client, method)(**arguments)
-    return response
+        return dict(client.get_paginator(method).paginate(**arguments).build_full_result())
+    return dict(getattr(client, method)(**arguments))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate
 
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
@@ -19,10 +19,6 @@ from sixfold_functions.shared.catalog import Change, Entries, Store
 if TYPE_CHECKING:
     from sixfold.gateway import Gateway
 
-D = TypeVar("D", bound=Entries)
-R = TypeVar("R")
-P = ParamSpec("P")
-T = TypeVar("T")
 
 PAGE_SIZE = 100
 
@@ -42,7 +38,7 @@ class Access(enum.Enum):
 
 
 @dataclass(frozen=True)
-class Operation(Generic[R]):
+class Operation[R]:
     """An entry in an API's table of operations."""
 
     run: Callable[[R], Awaitable[Result]]
@@ -54,7 +50,7 @@ class Operation(Generic[R]):
 
 
 @dataclass(frozen=True)
-class LocalOperation(Generic[R, P, T]):
+class LocalOperation[R, **P, T]:
     """An operation that AWS's API lacks. Only commands call it, with `frame.call_local`; no gateway serves it."""
 
     name: str
@@ -65,7 +61,7 @@ class LocalOperation(Generic[R, P, T]):
     """The parameters that the audit record omits."""
 
 
-def local_operation(
+def local_operation[R, **P, T](
     name: str, access: Access, *, secrets: tuple[str, ...] = ()
 ) -> Callable[[Callable[Concatenate[R, P], Awaitable[T]]], LocalOperation[R, P, T]]:
     """Declares a `LocalOperation`. The function takes the request and keyword-only parameters.
@@ -76,7 +72,7 @@ def local_operation(
 
 
 @dataclass(frozen=True)
-class ApiContext(Generic[D]):
+class ApiContext[D: Entries]:
     """What all calls of one API in one process share."""
 
     process: Process
@@ -86,7 +82,7 @@ class ApiContext(Generic[D]):
     """None for a call that a command makes in its own process."""
 
 
-class ApiRequest(iam.ApiCall, Generic[D]):
+class ApiRequest[D: Entries](iam.ApiCall):
     """One call of an API, with its caller and the service's catalog. Each service adds its lookups in a subclass.
 
     An operation must call `authorize` before it reveals anything, and `commit` or `record` before it changes anything.
@@ -125,7 +121,7 @@ class ApiRequest(iam.ApiCall, Generic[D]):
         """Raises AwsError if a rename would end a Deny. `arns` has the new ARNs by the old ones."""
         iam.check_rename(await iam.load_directory(self.process), self.session, iam.Rename(arns))
 
-    def build_page(
+    def build_page[T](
         self,
         member: str,
         items: Iterable[tuple[str, T]],

@@ -10,16 +10,13 @@ import base64
 import operator
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from sixfold import base64url
 from sixfold.gateway.aws.errors import AwsError
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
-class Page(Generic[T]):
+class Page[T]:
     """One page of a list."""
 
     items: list[T]
@@ -27,7 +24,7 @@ class Page(Generic[T]):
     """None on the last page."""
 
 
-def select_page(
+def select_page[T](
     items: Iterable[tuple[str, T]], *, token: str | None, size: int, scope: str, invalid_token: AwsError
 ) -> Page[T]:
     """Returns the `size` items that follow `token`, or the first ones without a token.

@@ -14,7 +14,7 @@ import datetime
 import functools
 import math
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -29,7 +29,6 @@ FIELDS_MAX = 4_096
 DEPTH_MAX = 32
 """Maximum nesting depth. AWS's models have fewer than ten levels."""
 NUMBER_DIGITS_MAX = 6
-_T = TypeVar("_T")
 _INTEGERS = {"integer": 2**31, "long": 2**63}
 
 
@@ -40,7 +39,7 @@ def parse_json(shape: StructureShape | None, body: bytes) -> dict[str, Any]:
     """
     try:
         data = msgspec.json.decode(body) if body.strip() else {}
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise _serialization_error("the body is not JSON") from None
     return parse_document(shape, data)
 
@@ -105,7 +104,7 @@ def _build_structure_reader(shape: StructureShape) -> Reader:
     return read
 
 
-def _require_type(kind: type[_T], data: Any, shape: Shape) -> _T:
+def _require_type[T](kind: type[T], data: Any, shape: Shape) -> T:
     if not isinstance(data, kind):
         raise _serialization_error(f"{shape.name}: expected {_KINDS[kind]}, found {_describe_type(data)}")
     return data
@@ -120,7 +119,7 @@ def _read_blob(data: Any, shape: Shape) -> bytes:
         return data
     try:
         return base64.b64decode(_require_type(str, data, shape), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise _serialization_error(f"{shape.name}: expected base64") from None
 
 
@@ -151,7 +150,7 @@ def _read_timestamp(data: Any, shape: Shape) -> datetime.datetime:
             moment = datetime.datetime.fromisoformat(data)
             return moment.replace(tzinfo=moment.tzinfo or datetime.UTC).astimezone(datetime.UTC)
         return datetime.datetime.fromtimestamp(_read_float(data, shape), datetime.UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise _serialization_error(f"{shape.name}: expected a time, found {str(data)[:64]!r}") from None
 
 
@@ -287,7 +286,7 @@ def parse_text(shape: Shape, text: str, *, code: str = "MalformedInput") -> Any:
         if shape.type_name in ("float", "double"):
             return _read_float(float(text), shape)
         return _SCALARS[shape.type_name](text, shape)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise AwsError(code, f"{shape.name}: {text[:64]!r} is not a valid {shape.type_name}") from None
     except AwsError as error:
         raise AwsError(code, error.message) from None

@@ -13,6 +13,7 @@ import base64
 import hashlib
 import re
 from collections.abc import AsyncIterator, Mapping
+from typing import Protocol
 from xml.sax.saxutils import escape
 
 from starlette.datastructures import Headers
@@ -157,6 +158,12 @@ async def verify_checksums(
             raise build_error(400, "BadDigest", f"expected {name} {expected[:100]!r}, found {actual}; upload it again")
 
 
+class _Hasher(Protocol):
+    def update(self, data: bytes, /) -> object: ...
+
+    def digest(self) -> bytes: ...
+
+
 class _Crc:
     """A CRC with the methods of hashlib's objects."""
 
@@ -174,7 +181,7 @@ class _Crc:
         return self._value.to_bytes(self._size_bytes)
 
 
-def _create_hasher(algorithm: str) -> _Crc | hashlib._Hash:
+def _create_hasher(algorithm: str) -> _Hasher:
     if algorithm in _CRCS:
         return _Crc(*_CRCS[algorithm])
     if algorithm in _HASHES:

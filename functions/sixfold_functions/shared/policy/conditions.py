@@ -51,7 +51,7 @@ def _parse_time(text: str) -> float | None:
     try:
         timestamp = datetime.datetime.fromisoformat(text)
         return timestamp.replace(tzinfo=timestamp.tzinfo or datetime.UTC).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

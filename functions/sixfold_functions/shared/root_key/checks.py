@@ -31,7 +31,7 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
     path = root_key.get_file_path(data_dir)
     try:
         head = msgspec.json.decode(path.read_bytes(), type=_Head)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         head = _Head("")
     if (match := _FORMAT.fullmatch(head.format)) is None:
         raise root_key.RootKeyError(f"{path} is not a valid root key file; restore it from its backup")

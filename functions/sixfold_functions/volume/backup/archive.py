@@ -11,7 +11,6 @@ import contextlib
 import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
 import structlog
@@ -21,8 +20,6 @@ from sixfold_functions.shared.object_store import ObjectMissingError, PrefixedSt
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import chain, object_format, restore_plan, timeline
 from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject, Chain, IdleMarker, Tail
-
-T = TypeVar("T")
 
 OBJECT_BYTES_MAX = 8 * 1024 * 1024
 """A new object is closed at this size. This limits the memory use, and the data to send again after a failure."""
@@ -144,7 +141,7 @@ class Archive:
         self.unmergeable &= self.backup_objects
         self._rebuild_chain()
 
-    def _retry_after_merge(self, operation: Callable[[], T]) -> T:
+    def _retry_after_merge[T](self, operation: Callable[[], T]) -> T:
         """Runs `operation`. Repeats it with a new listing if another process has merged an object that it reads.
 
         Raises ObjectMissingError if the new listing has fewer records, or those of another timeline.

@@ -190,7 +190,7 @@ class BackupService:
                     await self._try_step(STOP_STATUS_TIMEOUT_S)
                     if self._archive.chain.last_lsn < durable_lsn:
                         await self._clock.sleep(topics.BUS_RETRY_S)
-        except (TimeoutError, BusError):
+        except TimeoutError, BusError:
             self._log.warning(
                 "stopping, although the backup may lack the last records; it gets them after the next start",
                 action="volume.backup.incomplete",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import structlog
 
@@ -13,8 +12,6 @@ from sixfold.clock import Clock
 from sixfold.concurrency.backoff import Backoff
 from sixfold_functions.volume.encryption.settings import KeySettings
 from sixfold_functions.volume.errors import KeyServiceUnavailableError
-
-T = TypeVar("T")
 
 RETRY_S = 0.5
 """Delay before KMS is asked again after it was unavailable; doubled each time."""
@@ -65,7 +62,7 @@ class KeyProvider:
         return DataKey(response.key_id, response.ciphertext_blob, response.plaintext)
 
 
-async def wait_for_kms(clock: Clock, operation: Callable[[], Awaitable[T]]) -> T:
+async def wait_for_kms[T](clock: Clock, operation: Callable[[], Awaitable[T]]) -> T:
     """Returns the result of `operation`. Repeats it, and logs that, while KMS or the bus is unavailable."""
     backoff = None
     while True:

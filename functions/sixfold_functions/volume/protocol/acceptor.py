@@ -16,8 +16,6 @@ methods.
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 import msgspec
 
 from sixfold_events.types.volume import (
@@ -32,10 +30,8 @@ from sixfold_events.types.volume import (
 from sixfold_functions.volume.protocol.log import ContiguousLog, LogEnd, LogEntry, PrefixState
 from sixfold_functions.volume.protocol.membership import INITIAL, from_event
 
-P = TypeVar("P")
 
-
-class NodeState(msgspec.Struct, Generic[P], frozen=True):
+class NodeState[P](msgspec.Struct, frozen=True):
     """The protocol state of a storage node. A checkpoint stores it, so that a restart need not read the whole log."""
 
     incarnation: int
@@ -68,7 +64,7 @@ Redo = (
 )
 
 
-def to_entry(event: VolumeRedoBatch, location: P) -> LogEntry[P]:
+def to_entry[P](event: VolumeRedoBatch, location: P) -> LogEntry[P]:
     """Returns the log entry for the batch `event`: its LSNs and epochs, and `location`, the batch's location on disk."""
     return LogEntry(
         first_lsn=event.first_lsn,
@@ -81,7 +77,7 @@ def to_entry(event: VolumeRedoBatch, location: P) -> LogEntry[P]:
     )
 
 
-class Acceptor(Generic[P]):
+class Acceptor[P]:
     """State machine of one storage node.
 
     The method `apply` applies an event from the writer, and returns whether the event must be stored on disk. The

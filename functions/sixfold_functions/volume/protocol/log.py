@@ -17,18 +17,16 @@ from __future__ import annotations
 import bisect
 import operator
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 import msgspec
 
-P = TypeVar("P")
 _get_last_lsn = operator.attrgetter("last_lsn")
 
 ISLANDS_MAX = 4096
 """Maximum number of islands. Further ones are dropped and repaired later like any other gap."""
 
 
-class LogEntry(msgspec.Struct, Generic[P], frozen=True, array_like=True, gc=False):
+class LogEntry[P](msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Describes one batch in a storage node's log: its LSNs, its epochs and where it is stored. Has no records."""
 
     first_lsn: int
@@ -53,7 +51,7 @@ class LogEnd(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False)
     consistent_epoch: int = 0
     append_offset: int = 0
 
-    def after(self, entry: LogEntry[P]) -> LogEnd:
+    def after[P](self, entry: LogEntry[P]) -> LogEnd:
         """Returns the end position of the log after the batch `entry` is appended to it."""
         return LogEnd(
             entry.last_lsn,
@@ -64,7 +62,7 @@ class LogEnd(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False)
         )
 
 
-class PrefixState(msgspec.Struct, Generic[P], frozen=True):
+class PrefixState[P](msgspec.Struct, frozen=True):
     """The part of a node's log that is still in memory (`ContiguousLog`), in the form that a checkpoint stores."""
 
     floor: LogEnd
@@ -75,7 +73,7 @@ class PrefixState(msgspec.Struct, Generic[P], frozen=True):
     seen_lsn: int
 
 
-class ContiguousLog(Generic[P]):
+class ContiguousLog[P]:
     """Tracks which batches a storage node has.
 
     The prefix is the batches from LSN 1 up to the first gap. Batches after a gap wait until the gap is filled.

@@ -248,7 +248,7 @@ def decode_header(data: bytes) -> VolumeRedoBatch | None:
             backup_lsn=long(),
             trimmed_lsn=long(),
         )
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
     return batch if cursor.position == len(data) else None
 
@@ -280,7 +280,7 @@ class AckDecoder:
                     self._last, volume=volume, node=node, incarnation=incarnation, sequence=sequence
                 )
             ack = _ACK_CODEC.decode_current(data)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return None
         assert isinstance(ack, VolumeNodeAcknowledged)
         self._rest = rest

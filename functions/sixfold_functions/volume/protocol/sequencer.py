@@ -9,11 +9,9 @@ from __future__ import annotations
 import collections
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
-
-T = TypeVar("T")
 
 HALF_MIN = 400
 """Minimum number of appends for which a second batch is sent while another one is in flight. For so many appends, the
@@ -64,7 +62,7 @@ class AppendRequestRef(NamedTuple):
     offset: int
 
 
-class Append(msgspec.Struct, Generic[T], eq=False):
+class Append[T](msgspec.Struct, eq=False):
     """Records that become durable together. `waiter` is the caller's object that receives the result."""
 
     records: Sequence[bytes]
@@ -100,7 +98,7 @@ class RedoBatch(NamedTuple):
         return self.first_lsn + len(self.payloads) - 1
 
 
-class Sequencer(Generic[T]):
+class Sequencer[T]:
     """Assigns LSNs to appended records, and groups the records into batches.
 
     Call the method `start` first. The method `next_batch` returns the next batch to send, unless a limit is reached.

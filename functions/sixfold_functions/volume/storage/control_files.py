@@ -9,7 +9,6 @@ import contextlib
 import struct
 import zlib
 from pathlib import Path
-from typing import TypeVar
 
 from sixfold import errors
 from sixfold_functions.volume import disk
@@ -98,14 +97,11 @@ def _decode_slot(data: bytes) -> tuple[int, int]:
     return (segment, lsn) if segment and zlib.crc32(data[:-4]) == checksum else (1, 0)
 
 
-P = TypeVar("P")
-
-
 class CommittedRecordsLostError(errors.SixfoldError):
     """A recovery would remove records that the node knows to be durable. The node keeps them and stops."""
 
 
-def check_durable(acceptor: Acceptor[P], directory: Path, label: str) -> None:
+def check_durable[P](acceptor: Acceptor[P], directory: Path, label: str) -> None:
     """Raises CommittedRecordsLostError if a new writer would discard records that the node knows are durable."""
     if (event := acceptor.last_truncation) is not None:
         raise CommittedRecordsLostError(

@@ -55,7 +55,7 @@ def load_position(repair: SegmentRepair) -> ScrubPosition:
             position = msgspec.json.decode(file.read_at(0, file.size()), type=ScrubPosition)
         finally:
             file.close()
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return ScrubPosition()  # this only costs another pass
     if not 1 <= position.segment <= repair.log.newest + 1 or position.row > len(repair.rows):
         return ScrubPosition()
@@ -562,7 +562,7 @@ class Scrubber:
             except NodeUnavailableError:
                 peers.remove(peer)
                 continue
-            except (CorruptLogError, BusError, DecodeError):
+            except CorruptLogError, BusError, DecodeError:
                 continue
             for value, batch in zip(reply.batches, batches, strict=True):
                 if self._repair.is_same_batch(missing, reply, batch):

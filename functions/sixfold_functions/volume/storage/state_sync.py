@@ -152,7 +152,7 @@ class StateSync:
             await client.request(peer, from_lsn=self._summarize_log().reached_lsn + 1, count=1, raw_batches=True)
         except CompactedError as error:
             ack = skip_to_peer_start(self._node, error.reply)
-        except (NodeUnavailableError, CorruptLogError):
+        except NodeUnavailableError, CorruptLogError:
             return False
         else:
             return True  # the peer has the record after all, so gossip fetches it

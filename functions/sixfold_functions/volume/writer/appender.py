@@ -240,4 +240,4 @@ class Appender:
 
     @functools.cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # once, because each call makes a system call in Python 3.11
+        return asyncio.get_running_loop()

@@ -98,7 +98,7 @@ class MembershipManager:
         for node in self._recovery.list_nodes_with_newer_membership():
             try:
                 event = (await self._client.request(node)).membership
-            except (node_client.NodeUnavailableError, node_client.CorruptLogError, BusError):
+            except node_client.NodeUnavailableError, node_client.CorruptLogError, BusError:
                 event = None
             if event is None:
                 self._recovery.reports.pop(node, None)  # it will report again, or other nodes are enough

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import collections
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -212,8 +212,6 @@ class PartitionSender:
 
 # What a writer sends to the nodes: new and repeated batches, the durable LSN, truncations.
 
-T = TypeVar("T")
-
 
 class Transport(Protocol):
     """Sends encoded events to nodes: a `PartitionSender`, or the bus of a simulator."""
@@ -235,7 +233,7 @@ class Retention(Protocol):
 class RedoSender:
     """Builds the events that a writer sends to the storage nodes (batches, heartbeats, truncations) and sends them."""
 
-    def __init__(
+    def __init__[T](
         self,
         transport: Transport,
         writer_recovery: recovery.Recovery,

@@ -109,7 +109,7 @@ class GapRepair:
             try:
                 if batches := await self.read(source, lsn, action.last_lsn):
                     return batches
-            except (NodeUnavailableError, CorruptLogError):
+            except NodeUnavailableError, CorruptLogError:
                 continue
         return []
 

@@ -194,7 +194,7 @@ async def _read_batches(repairer: GapRepair, first_lsn: int, last_lsn: int) -> l
             return await repairer.read(source, first_lsn, last_lsn)
         except node_client.CompactedError as error:
             compacted = error if compacted is None or error.compacted_lsn < compacted.compacted_lsn else compacted
-        except (node_client.NodeUnavailableError, node_client.CorruptLogError):
+        except node_client.NodeUnavailableError, node_client.CorruptLogError:
             continue
     if compacted is not None:
         raise compacted

@@ -52,7 +52,7 @@ class Authorizer:
         """Raises BusRejectedError for an invalid token, and OSError."""
         try:
             access = msgspec.json.decode(_get_link(directory, token).read_bytes(), type=AccessList)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             raise BusRejectedError(
                 "expected the token of a running version, found none or another; do not change SIXFOLD_BUS_TOKEN"
             ) from None

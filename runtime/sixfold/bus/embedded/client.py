@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TypeVar
 
 from sixfold import clock as clocks
 from sixfold import errors
@@ -21,8 +20,6 @@ from sixfold.bus.base import (
 from sixfold.bus.embedded import Settings, protocol, record_batch
 from sixfold.bus.embedded.connection import BrokerConnection
 from sixfold.concurrency.tasks import discard_error
-
-T = TypeVar("T")
 
 
 class TopicCache:
@@ -70,7 +67,7 @@ class TopicCache:
             raise validation.unknown_partition_error(partition.topic, partition.partition, len(topic.partitions))
         return topic.partitions[partition.partition]
 
-    async def retry_if_stale(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def retry_if_stale[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Calls `operation` and returns its result. After an UnknownTopicError, refreshes the cache and tries once more.
 
         The topic may have been deleted and created again, with new partition ids.
@@ -174,7 +171,7 @@ class TopicCache:
                     durable=durable,
                 )
                 return builder.compute_positions(bases)
-            except (UnknownTopicError, RecordTooLargeError, errors.UsageError):
+            except UnknownTopicError, RecordTooLargeError, errors.UsageError:
                 # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or
                 # a higher limit.
                 await self.refresh()

@@ -15,7 +15,7 @@ import math
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 import msgspec
 
@@ -214,7 +214,6 @@ def format_unresponsive_message(owner: str, silence_s: float) -> str:
 
 
 _decoder: msgspec.msgpack.Decoder[protocol.Response] = msgspec.msgpack.Decoder(protocol.Response)
-R = TypeVar("R")
 
 _DELAY_FIRST_S = 0.005
 _DELAY_MAX_S = 0.1
@@ -379,7 +378,7 @@ class BrokerConnection:
         """Stops waiting for the reply to a write whose outcome is unknown."""
         self._calls.forget(call)
 
-    async def call(self, request: protocol.Call, reply_type: type[R], *, keep_after_timeout: bool = False) -> R:
+    async def call[R](self, request: protocol.Call, reply_type: type[R], *, keep_after_timeout: bool = False) -> R:
         """Sends `request` to the broker (the process that owns the log), and returns its reply of the type `reply_type`.
 
         Raises the error that the broker reports. If the broker does not respond, raises BusUnavailableError. If
@@ -530,7 +529,7 @@ class BrokerConnection:
         return connection
 
 
-def _check_reply(reply: protocol.Reply, reply_type: type[R]) -> R:
+def _check_reply[R](reply: protocol.Reply, reply_type: type[R]) -> R:
     if isinstance(reply, protocol.Failed):
         raise protocol.decode_error(reply.kind, reply.message)
     assert isinstance(reply, reply_type), f"{type(reply).__name__} instead of {reply_type.__name__}"

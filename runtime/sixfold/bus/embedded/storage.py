@@ -249,7 +249,7 @@ def inspect(directory: Path) -> StoredLog | None:
         return log
 
 
-def read_stored_records(directory: Path, topic: str) -> Generator[Record, None, None]:
+def read_stored_records(directory: Path, topic: str) -> Generator[Record]:
     """Reads all records of a topic, one partition after the other. Raises BusError."""
     with open_read_only(directory / FILE_NAME) as connection:
         query = "SELECT p.id, p.number FROM partitions p JOIN topics t ON p.topic = t.id WHERE t.name = ?"

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import structlog
@@ -33,8 +33,6 @@ from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.settings import CONNECT_ATTEMPT_S, KafkaSettings
 from sixfold.bus.kafka.topic_requests import REPLICAS, Result, TopicRequest
 from sixfold.concurrency.waits import Wait
-
-_T = TypeVar("_T")
 
 METADATA_PROPAGATION_S = 0.5
 """How long to retry if a broker does not know a topic: brokers learn of a new topic one after another."""
@@ -100,7 +98,7 @@ class TopicAdmin:
             aiokafka_internals.disable_controller_retries(client)
             try:
                 await self.connector.start(client, max(0.1, deadline - self._clock.monotonic()), servers)
-            except (asyncio.CancelledError, errors.SixfoldError):
+            except asyncio.CancelledError, errors.SixfoldError:
                 await self._stop(client)
                 raise
             except (kafka.KafkaError, TimeoutError, OSError) as error:
@@ -148,7 +146,7 @@ class TopicAdmin:
     async def _stop(self, client: Any) -> None:
         await connection.stop(client.close(), client, STOP_TIMEOUT_S)
 
-    async def call(self, operation: str, request: Callable[[Any], Awaitable[_T]]) -> _T:
+    async def call[T](self, operation: str, request: Callable[[Any], Awaitable[T]]) -> T:
         """Sends an idempotent request to Kafka. `operation` is a description of the request for error messages.
 
         Retries while brokers are unavailable, for at most the time in the setting `request_timeout_s`. The call may
@@ -159,7 +157,7 @@ class TopicAdmin:
         with Wait(f"waiting for Kafka at {self._bootstrap}", operation):
             return await self._retry(operation, request)
 
-    async def _retry(self, operation: str, request: Callable[[Any], Awaitable[_T]]) -> _T:
+    async def _retry[T](self, operation: str, request: Callable[[Any], Awaitable[T]]) -> T:
         deadline = self._clock.monotonic() + self._settings.request_timeout_s
         while True:
             self.connector.check_cluster()

@@ -223,7 +223,7 @@ class Inbox:
                 if records:
                     self._record_bytes = len(response.records) / len(records)
                 return records
-        except (OSError, raw_protocol.ProtocolError, batch_reader.DamagedBatchError):
+        except OSError, raw_protocol.ProtocolError, batch_reader.DamagedBatchError:
             leader.close()
             return None
         await self._handle_error_code(response.error)
@@ -357,7 +357,7 @@ class Outbox:
         for leader, topic, response in responses:
             try:
                 codes = raw_protocol.decode_produce_response(await response)
-            except (OSError, raw_protocol.ProtocolError):
+            except OSError, raw_protocol.ProtocolError:
                 leader.close()
                 continue
             for index, code in codes.items():

@@ -12,7 +12,7 @@ import inspect
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 import uvloop
 
@@ -24,7 +24,6 @@ from sixfold.bus.kafka.client import connection
 from sixfold.bus.kafka.client.record_buffer import RecordBuffer
 from sixfold.bus.kafka.consumer import KafkaConsumer
 
-T = TypeVar("T")
 CLOSE_TIMEOUT_S = 5.0
 """Time for remaining tasks after the bus was closed."""
 
@@ -47,7 +46,7 @@ class ClientThread:
         self._thread.start()
         running.wait()
 
-    def call(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+    def call[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         """Runs `coroutine` in the Kafka client's thread.
 
         Returns a future for the caller's event loop. Raises UsageError if the bus is not open.
@@ -186,7 +185,7 @@ class ThreadedBus(_ThreadProxy):
         """Does the same as `Bus.open_state_exporter`, in the Kafka client's thread."""
         return _ThreadProxy(self._thread, self._target.open_state_exporter(group, tables))
 
-    def create_in_thread(self, factory: Callable[[KafkaBus], T]) -> T:
+    def create_in_thread[T](self, factory: Callable[[KafkaBus], T]) -> T:
         """Calls `factory` with the bus. Returns a proxy that runs the result's async methods in the client's thread."""
         return cast("T", _ThreadProxy(self._thread, factory(self._target)))
 

@@ -128,7 +128,7 @@ async def _fetch_epoch_ends(admin: TopicAdmin, node_id: int, request: _EpochEndR
         try:
             async with asyncio.timeout(LEADER_RESPONSE_S):
                 return (await aiokafka_internals.send_request(client, request, node_id)).topics
-        except (kafka.KafkaError, TimeoutError, OSError):  # the leader may be another broker by now
+        except kafka.KafkaError, TimeoutError, OSError:  # the leader may be another broker by now
             aiokafka_internals.get_network_client(client).force_metadata_update()
             return []
 

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from aiokafka import errors as kafka
 
@@ -16,20 +16,18 @@ from sixfold.bus.kafka import topic_config
 from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.concurrency.single_flight import SingleFlightLock
 
-_T = TypeVar("_T")
 
-
-class _SharedLookup(Generic[_T]):
+class _SharedLookup[T]:
     """Serves concurrent callers with one request. It starts after their calls, so its result is never outdated."""
 
-    def __init__(self, look_up: Callable[[Sequence[str]], Awaitable[Mapping[str, _T]]]) -> None:
+    def __init__(self, look_up: Callable[[Sequence[str]], Awaitable[Mapping[str, T]]]) -> None:
         self._look_up = look_up
         self._lock = SingleFlightLock()
         self._sequence = itertools.count(1)
         self._waiting: dict[int, Collection[str]] = {}
-        self._results: dict[int, Mapping[str, _T]] = {}
+        self._results: dict[int, Mapping[str, T]] = {}
 
-    async def get(self, names: Collection[str] = ()) -> Mapping[str, _T]:
+    async def get(self, names: Collection[str] = ()) -> Mapping[str, T]:
         """Returns the result of a request for `names` and the names of the other callers."""
         number = next(self._sequence)
         self._waiting[number] = names

@@ -17,7 +17,7 @@ import dataclasses
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from aiokafka import errors as kafka
 from aiokafka.structs import OffsetAndMetadata
@@ -46,8 +46,6 @@ from sixfold.bus.kafka.long_polling import SharedFetcher
 from sixfold.bus.kafka.outbox import Outbox
 from sixfold.bus.kafka.producer import STOP_TIMEOUT_S, close_sender, create_producer, stop
 from sixfold.bus.kafka.state import changelog, tables
-
-T = TypeVar("T")
 
 ATOMIC_MARKER = "atomic"
 """Metadata of offsets committed in a transaction. The next owner must then fence the previous one before it reads."""
@@ -331,7 +329,7 @@ async def _commit_unless_deleted(
         task.add_done_callback(lambda _: task.cancelled() or task.exception())
 
 
-async def _gather_all(coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+async def _gather_all[T](coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
     """Runs all coroutines. If one fails, waits for the others before raising the error."""
     results: list[T] = []
     for outcome in await asyncio.gather(*coroutines, return_exceptions=True):

@@ -100,9 +100,7 @@ class Inputs:
         self._reached.update(handled)
         return sum(part.new.end - part.start for part in self._ranges)
 
-    async def read(
-        self, number: int, has_handled: Callable[[Record], Awaitable[bool]]
-    ) -> AsyncGenerator[list[Record], None]:
+    async def read(self, number: int, has_handled: Callable[[Record], Awaitable[bool]]) -> AsyncGenerator[list[Record]]:
         """Yields the records of a partition number, without those that have failed. Raises UsageError if one is gone.
 
         On Kafka, a crash can leave the dead letter of an event that then succeeds, so `has_handled` is asked. A batch
@@ -137,7 +135,7 @@ class Inputs:
         matches = self._database.execute(query, (msgspec.json.encode(offsets).decode(),))
         return {_Delivery(*delivery): _Failure(letter_ms, bool(flag)) for *delivery, letter_ms, flag in matches}
 
-    async def _read_sorted(self, number: int) -> AsyncGenerator[list[Record], None]:
+    async def _read_sorted(self, number: int) -> AsyncGenerator[list[Record]]:
         """Only records of several topics, or with inherited origins, need to be stored and sorted."""
         ranges = [part for part in self._ranges if part.partition.partition == number]
         for part in ranges:
@@ -158,7 +156,7 @@ class Inputs:
 
     async def _read_range(
         self, part: _Range, reader: origins.OriginReader, *, is_sorted: bool
-    ) -> AsyncGenerator[list[Record], None]:
+    ) -> AsyncGenerator[list[Record]]:
         """Stores the records instead, unless they are sorted."""
         partition, start, old, new = part
         time_us = count = 0

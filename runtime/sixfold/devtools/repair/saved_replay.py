@@ -65,7 +65,7 @@ def save(database: apsw.Connection, path: Path, progress: Progress) -> bool:
             for table in (*_ROW_TABLES, "spool"):
                 database.execute(f"CREATE TABLE saved.{table} AS SELECT * FROM {table}")  # noqa: S608
         draft.replace(path)
-    except (OSError, apsw.Error, private_files.PrivateFileError):
+    except OSError, apsw.Error, private_files.PrivateFileError:
         return False
     finally:
         with contextlib.suppress(OSError):
@@ -80,7 +80,7 @@ def load(database: apsw.Connection, path: Path, identity: str) -> Progress | Non
             private_files.check(path)
             _attach(stack, database, path)
             progress = msgspec.msgpack.decode(database.execute("SELECT value FROM saved.progress").get, type=Progress)
-        except (OSError, apsw.Error, msgspec.DecodeError, private_files.PrivateFileError):
+        except OSError, apsw.Error, msgspec.DecodeError, private_files.PrivateFileError:
             return None
         if progress.identity != identity or progress.code_digest != _compute_code_digest(progress):
             return None

@@ -10,7 +10,6 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable
-from typing import TypeVar
 from unittest import mock
 
 import pytest
@@ -30,7 +29,6 @@ from tests.support import brokers, naming
 
 from sixfold.bus.kafka.client import aiokafka_internals
 
-T = TypeVar("T")
 ORDERS = TopicPartition("orders", 0)
 ALL_VERSIONS = dict.fromkeys(range(100), (0, 99))
 EXTENSIONS = set(
@@ -44,7 +42,7 @@ EXTENSIONS = set(
 SHOWN: set[str] = set()
 
 
-def patched_by(*names: str) -> Callable[[T], T]:
+def patched_by[T](*names: str) -> Callable[[T], T]:
     """Names the members of `aiokafka_internals` that exist because of a test's fault."""
     SHOWN.update(names)
     return lambda test: test

@@ -46,7 +46,7 @@ class PullRequestFilter(enum.StrEnum):
 # Calls.
 
 
-async def _paginate(connection: Remote, operation: str, member: str, **parameters: Any) -> AsyncGenerator[Any, None]:
+async def _paginate(connection: Remote, operation: str, member: str, **parameters: Any) -> AsyncGenerator[Any]:
     token = None
     while True:
         page = await connection.call_api(operation, **parameters, nextToken=token)
@@ -66,7 +66,7 @@ def _flatten(response: Json) -> Json:
     return {**pull, **target}
 
 
-async def _list_pulls(connection: Remote, state: PullRequestFilter) -> AsyncGenerator[Json, None]:
+async def _list_pulls(connection: Remote, state: PullRequestFilter) -> AsyncGenerator[Json]:
     status = None if state is PullRequestFilter.ALL else state.upper()
     async for pull_id in _paginate(
         connection,

@@ -156,7 +156,7 @@ def run_git(*arguments: str) -> str:
     """Runs `git` with `arguments` in the current directory. Returns its output, or an empty string if it fails."""
     try:
         completed = subprocess.run(["git", *arguments], capture_output=True, check=False, timeout=_TIMEOUT_S)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return "" if completed.returncode else completed.stdout.decode(errors="replace").strip()
 

@@ -16,7 +16,7 @@ def locate(declared: Any) -> str:
     try:
         file = inspect.getfile(inspect.unwrap(declared))
         (_, line) = inspect.getsourcelines(declared)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return ""
     return f"{file}:{line}" if tracebacks.is_user_file(file) else ""
 

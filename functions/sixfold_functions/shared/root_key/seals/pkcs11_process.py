@@ -32,7 +32,7 @@ def handle(request: Mapping[str, str]) -> dict[str, str]:
         return {"problem": "there is no such token; list the tokens with `pkcs11-tool --list-slots`"}
     except pkcs11.exceptions.NoSuchKey:
         return {"problem": f"it has no key with the id {request['key']}; restore the token from its backup"}
-    except (pkcs11.exceptions.PinIncorrect, pkcs11.exceptions.PinInvalid, pkcs11.exceptions.PinLenRange):
+    except pkcs11.exceptions.PinIncorrect, pkcs11.exceptions.PinInvalid, pkcs11.exceptions.PinLenRange:
         return {
             "problem": "the PIN is wrong. It was tried only once, because tokens lock themselves after a few attempts",
             "wrong": "pin",

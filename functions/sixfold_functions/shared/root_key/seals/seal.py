@@ -166,7 +166,7 @@ def b64decode(parameters: Mapping[str, str], name: str, length: int) -> bytes:
     """Decodes the base64 value `parameters[name]`. Raises RootKeyError unless the result has `length` bytes."""
     try:
         data = base64.b64decode(parameters.get(name, ""), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         data = b""
     if len(data) != length:
         raise RootKeyError(f"{name} is not {length} bytes of base64; restore the file from its backup")

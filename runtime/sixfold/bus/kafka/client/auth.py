@@ -289,7 +289,7 @@ async def diagnose_rejection(bootstrap: str, settings: KafkaSettings, timeout_s:
     for host, port, _ in conn.collect_hosts(bootstrap):
         try:
             await probe_broker(format_address(host, port), timeout_s, timeout_s)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             continue  # does not accept connections; try the next broker
         try:
             async with asyncio.timeout(timeout_s):

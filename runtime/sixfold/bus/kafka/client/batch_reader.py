@@ -86,7 +86,7 @@ class FetchedRecords:
                             headers = tuple(raw.headers)
                             self.next_fetch_offset = offset + 1
                             yield Record(topic, number, offset, time_ms, raw.key, raw.value, headers, has_append_time)
-                except (UnicodeDecodeError, CorruptRecordException):
+                except UnicodeDecodeError, CorruptRecordException:
                     if data[_MAGIC_AT] < 2:
                         raise
                     records = None

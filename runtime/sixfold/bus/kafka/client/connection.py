@@ -15,7 +15,7 @@ import socket
 import threading
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from aiokafka import AIOKafkaConsumer, conn
 from aiokafka import errors as kafka
@@ -236,7 +236,6 @@ def to_bus_error(bootstrap: str, operation: str, error: BaseException) -> BusErr
 
 
 _log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 
 OPEN_GRACE_S = 5.0
 """How long a client may continue to open after its user was cancelled. Brokers normally respond in milliseconds."""
@@ -247,7 +246,7 @@ CANCEL_WAIT_S = 0.1
 """Wait after each cancellation."""
 
 
-async def run_shielded(coroutine: Coroutine[Any, Any, _T]) -> _T:
+async def run_shielded[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Finishes `coroutine` even if the caller is cancelled, and then raises the cancellation.
 
     If the caller is cancelled a second time, `coroutine` is cancelled and the cancellation is raised at once.

@@ -271,7 +271,7 @@ class Connector:
         while self._disconnected:
             try:
                 metadata = await self.fetch_metadata(await self._find_servers())
-            except (kafka.KafkaConnectionError, ClusterChangedError):
+            except kafka.KafkaConnectionError, ClusterChangedError:
                 self._disconnected.clear()  # the clients that need a broker ask again
             else:
                 networks, self._disconnected = self._disconnected, set()

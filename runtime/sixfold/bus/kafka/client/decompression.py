@@ -6,7 +6,6 @@ Sources: https://kafka.apache.org/documentation/#recordbatch, LZ4's frame format
 from __future__ import annotations
 
 import io
-import sys
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -46,10 +45,7 @@ def _iter_gzip(data: bytes | memoryview) -> Iterator[bytes]:
 
 
 def _iter_zstd(data: bytes | memoryview) -> Iterator[bytes]:
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
+    from compression import zstd
 
     while data:
         decompressor = zstd.ZstdDecompressor()

@@ -149,7 +149,7 @@ def _read_file(path: Path) -> dict[str, str]:
                 mode = stat.S_IMODE(status.st_mode)
                 raise errors.UsageError(f"other users may read {path} (mode {mode:04o}); run chmod 600 {path}")
             entries = tomllib.loads(text_files.read(file, path))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except OSError as error:
         raise errors.UsageError(f"cannot read {path}: {error.strerror}") from error

@@ -274,7 +274,7 @@ class KafkaExporter:
         async def send_fetch(client: Any) -> Any:
             try:
                 return (await aiokafka_internals.send_request(client, request, leader)).topics
-            except (kafka.NodeNotReadyError, kafka.KafkaConnectionError):
+            except kafka.NodeNotReadyError, kafka.KafkaConnectionError:
                 await aiokafka_internals.get_network_client(client).force_metadata_update()
                 return []
 

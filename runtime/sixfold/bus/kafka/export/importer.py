@@ -143,7 +143,7 @@ class KafkaImporter:
     def _read_journal(self) -> _Journal:
         try:
             return msgspec.json.decode(self._journal.read_bytes(), type=_Journal)
-        except (FileNotFoundError, msgspec.DecodeError):  # it is empty at first; without it, no topic is deleted
+        except FileNotFoundError, msgspec.DecodeError:  # it is empty at first; without it, no topic is deleted
             return _Journal()
 
     def _write_journal(self, journal: _Journal) -> None:

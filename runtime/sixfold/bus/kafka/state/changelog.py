@@ -45,7 +45,7 @@ def decode_progress(row: bytes | None) -> Progress:
     """Decodes the row `PROGRESS_KEY`. A missing or damaged row is `NO_PROGRESS`, so its table counts as incomplete."""
     try:
         return NO_PROGRESS if row is None else _DECODER.decode(row)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return NO_PROGRESS
 
 

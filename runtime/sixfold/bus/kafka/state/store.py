@@ -19,7 +19,7 @@ import uuid
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import lmdb
 import msgspec
@@ -29,8 +29,6 @@ from sixfold import platform
 from sixfold.bus.base import BusUnavailableError, TopicPartition
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.state_file import StateFile
-
-T = TypeVar("T")
 
 # Rows of many replicas in one LMDB database, sorted by key.
 # LMDB's keys have at most 511 bytes. Longer keys with a common prefix share one entry, stored at this prefix, which
@@ -309,7 +307,7 @@ def try_open(path: Path, number_bytes: int) -> LmdbFile | None:
         _write_state(path, _FileState(written_by))
         try:
             return LmdbFile(path, lock, written_by, number_bytes)
-        except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError):
+        except lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError:
             path.unlink()
             return LmdbFile(path, lock, written_by, number_bytes)
     except BaseException:
@@ -509,7 +507,7 @@ class StateStore:
         if any(replica.checkpoint is not None for replica in self._partitions.values()):
             self._transact(lambda _: None)
 
-    def _transact(self, change: Callable[[LmdbFile], T]) -> T:
+    def _transact[T](self, change: Callable[[LmdbFile], T]) -> T:
         """Writes the buffered changes and calls `change`, in one LMDB transaction. Repeats that if the map is full.
 
         If the transaction fails, the buffered changes are lost. Other threads cannot read while the map is replaced.
@@ -537,7 +535,7 @@ class StateStore:
                 for replica in self._partitions.values():
                     replica.clear_buffer()
 
-    def _commit(self, file: LmdbFile, change: Callable[[LmdbFile], T]) -> T:
+    def _commit[T](self, file: LmdbFile, change: Callable[[LmdbFile], T]) -> T:
         for (topic, partition), replica in self._partitions.items():
             if replica.checkpoint is not None:
                 self._put(file, topic, partition, replica, replica.checkpoint)
