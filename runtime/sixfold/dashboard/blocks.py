@@ -90,7 +90,7 @@ class Action(_Tagged):
     text: str = ""
 
 
-type Cell = "str | int | float | Link | Status | Time | Age | Copy | Code | Action | list[Cell] | None"
+type Cell = str | int | float | Link | Status | Time | Age | Copy | Code | Action | list[Cell] | None
 
 
 def link(text: str, panel: str, /, **query: str) -> Link:
