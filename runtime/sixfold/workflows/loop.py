@@ -99,7 +99,7 @@ class Task(asyncio.Task[Any]):
         """Whether it was passed to `wait` or a similar function of asyncio, or to a `gather` that was awaited."""
         callback = self._gather_callback and self._gather_callback()
         gathered = callback and _get_gathering_future(callback)
-        return self._is_watched or bool(gathered and (gathered.done() or gathered._callbacks))
+        return self._is_watched or bool(gathered and (gathered.done() or _has_waiter(gathered)))
 
     @property
     def has_pending_cancellation(self) -> bool:
@@ -508,6 +508,12 @@ def bug_error(error: BaseException) -> StuckError:
 
 def _get_gathering_future(callback: Any) -> Any:
     return inspect.getclosurevars(callback).nonlocals["outer"]
+
+
+def _has_waiter(gathered: Any) -> bool:
+    """Ignores the callback with which `gather` itself cleans up, in Python 3.14."""
+    functions = (getattr(callback, "func", callback) for callback, _ in gathered._callbacks or ())
+    return any(getattr(function, "__name__", "") != "_discard_awaited_by" for function in functions)
 
 
 def _describe_future(future: asyncio.Future[Any]) -> str:
