@@ -25,6 +25,7 @@ from bench.mysql import history, migrations
 from bench.mysql.databases import WAIT_S, Database, Login, percentile
 from bench.mysql.history import ACCOUNTS, CENTS, Account, Tables, Transfer
 from bench.runtime.sides import SideError
+from sixfold import platform
 from sixfold.supervisor import control
 
 CLIENTS = 32
@@ -224,7 +225,7 @@ async def _crash(database: Database, clients: Clients, victims: Sequence[str], r
 
 
 async def _wait_for_exit(pid: int) -> None:
-    with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(pid), "rb") as process:  # noqa: ASYNC230
+    with contextlib.suppress(ProcessLookupError), open(platform.open_process(pid), "rb") as process:  # noqa: ASYNC230
         await asyncio.to_thread(select.select, [process], [], [])
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.runtime.sides import SideError
+from sixfold import platform
 
 SYNC_S = ROUND_TRIP_S = 0.0007
 _PIDS = 1 << 22
@@ -63,7 +64,7 @@ def compiled() -> Iterator[Latency]:
     """Compiles the library. Its processes must end within the block. Raises SideError."""
     if shutil.which("cc") is None:
         raise SideError("expected a C compiler `cc` for the keys that start with slow_, found none; install gcc")
-    with tempfile.TemporaryDirectory() as directory, open(os.memfd_create("latency"), "r+b") as tables:
+    with tempfile.TemporaryDirectory() as directory, open(platform.create_memory_file("latency"), "r+b") as tables:
         tables.truncate(_TABLES_BYTES)
         library = Path(directory).resolve() / "latency.so"
         constants = {

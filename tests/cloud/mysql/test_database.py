@@ -7,13 +7,13 @@ import concurrent.futures
 import configparser
 import contextlib
 import ctypes
-import importlib.machinery
 import itertools
 import os
 import select
 import signal
 import socket
 import ssl
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,7 +26,7 @@ from tests.cloud.mysql import databases
 from tests.cloud.mysql.databases import WAITING, Database, query
 from tests.conftest import missing
 from tests.framework.cli.commands import Sixfold
-from tests.support import brokers, forwarder
+from tests.support import archives, brokers, forwarder
 from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import start_detached
@@ -187,19 +187,27 @@ def test_kill_on_another_server_reaches_no_client(shop: Database) -> None:
         writers[0].cursor().execute(f"KILL {writers[1].thread_id()}")
 
 
+MYSQLCLIENT = "mysqlclient==2.3.2"
+
+
 @pytest.fixture
 def mysqlclient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes Debian's mysqlclient importable. It uses MariaDB's C library."""
+    """Makes mysqlclient importable. It is built with MariaDB's C library, because Debian's is for another Python."""
     try:
-        root = debian.fetch("mysqlclient", ["python3-mysqldb"]).root
+        root = debian.fetch("libmariadb", ["libmariadb-dev", "libmariadb3"]).root
     except debian.PackageError as error:
         missing(str(error))
     assert root is not None
-    for library in root.glob("usr/lib/*/libmariadb.so.3"):
-        ctypes.CDLL(str(library))
-    monkeypatch.syspath_prepend(root / "usr/lib/python3/dist-packages")
-    if importlib.machinery.PathFinder.find_spec("_mysql", [f"{sys.path[0]}/MySQLdb"]) is None:
-        missing("Debian's mysqlclient is for another version of Python")
+    [library] = root.glob("usr/lib/*/libmariadb.so.3")
+
+    def build(target: Path) -> None:
+        flags = {"MYSQLCLIENT_CFLAGS": f"-I{root}/usr/include/mariadb", "MYSQLCLIENT_LDFLAGS": str(library)}
+        command = [sys.executable, "-m", "pip", "install", "--quiet", "--no-cache-dir", "--target", target, MYSQLCLIENT]
+        subprocess.run(command, env={**os.environ, **flags}, check=True)
+
+    ctypes.CDLL(str(library))
+    directory = debian.get_cache_directory().with_name(f"{MYSQLCLIENT}-{sys.implementation.cache_tag}")
+    monkeypatch.syspath_prepend(archives.fetch_cached(directory, build))
 
 
 @contextlib.contextmanager

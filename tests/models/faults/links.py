@@ -9,6 +9,7 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
+from sixfold import platform
 from sixfold.bus import reader
 from sixfold.bus.base import Bus
 from sixfold_events import Event
@@ -59,7 +60,7 @@ def _shut_down_connections(pid: int, path: Path) -> int:
     rows = [line.split(maxsplit=7) for line in Path("/proc/net/unix").read_text().splitlines()]
     accepted = {f"socket:[{row[6]}]" for row in rows if row[5] == _CONNECTED and row[7:] == [str(path)]}
     count = 0
-    with contextlib.suppress(ProcessLookupError, FileNotFoundError), open(os.pidfd_open(pid), "rb") as process:
+    with contextlib.suppress(ProcessLookupError, FileNotFoundError), open(platform.open_process(pid), "rb") as process:
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
             if os.path.basename(os.path.realpath(descriptor)) not in accepted:
                 continue

@@ -88,7 +88,7 @@ for module, names in LINUX_NAMES.items():
         vars(module).pop(name, None)
 for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
     functions.add(macos_stat)
-vars(os).update(stat=macos_stat, fchmod=macos_fchmod)
+vars(os).update(stat=macos_stat, fchmod=macos_fchmod, process_cpu_count=os.cpu_count)
 vars(fcntl).update(F_FULLFSYNC=F_FULLFSYNC, fcntl=macos_fcntl)
 vars(socket).update(LOCAL_PEERCRED=LOCAL_PEERCRED, TCP_KEEPALIVE=TCP_KEEPIDLE)
 socket.socket.getsockopt = macos_getsockopt  # type: ignore[method-assign,assignment]
