@@ -33,10 +33,10 @@ def directory() -> Path:
     return Path(cache) / "sixfold" / "bench-peers"
 
 
-def ensure_python(peer: str, pinned: Mapping[str, tuple[str, ...]] = PINNED) -> str:
+def ensure_python(peer: str, pinned: Mapping[str, tuple[str, ...]] = PINNED, base: str = sys.executable) -> str:
     """The interpreter of `peer`'s environment, which is made first where it is missing or its pins have changed.
 
-    Raises InstallError.
+    `base` is the Python from which it is made. Raises InstallError.
     """
     pins = "\n".join((sys.version, *pinned[peer]))
     home = directory() / f"{peer}-{hashlib.sha256(pins.encode()).hexdigest()[:12]}"
@@ -50,7 +50,7 @@ def ensure_python(peer: str, pinned: Mapping[str, tuple[str, ...]] = PINNED) -> 
         if not complete.exists():
             print(f"installing {', '.join(pinned[peer])}", flush=True)
             shutil.rmtree(home, ignore_errors=True)
-            _run(peer, sys.executable, "-m", "venv", str(home))
+            _run(peer, base, "-m", "venv", str(home))
             _run(peer, str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *pinned[peer])
             complete.touch()
     return str(python)

@@ -52,7 +52,11 @@ FETCH_TIMEOUT_S = 900
 
 def ensure_python(name: str) -> str:
     """The interpreter of a client's environment. Raises InstallError."""
-    return environments.ensure_python(name, PINNED)
+    if name != TINK:
+        return environments.ensure_python(name, PINNED)
+    if (python := shutil.which("python3.14")) is None:
+        raise environments.InstallError("expected python3.14 on the PATH, since Tink has no build for 3.15; install it")
+    return environments.ensure_python(name, PINNED, python)
 
 
 def sdk_tests() -> Path:
