@@ -473,6 +473,10 @@ async def check(seed: int, bus: str) -> list[str]:
             program = apply_cure(program, prefix, rejection)
         assert not rejection, f"the cures do not help: {context}"
         result = await run(program, steps_with_strays, bus, f"{prefix}-strays", partitions, is_live=is_live)
+        if bus != EMBEDDED and ", but other keys fit " in result.rejection:
+            # In real time, a copy of `key_by=` may choose the partitioner before another producer's record is read.
+            program = apply_cure(program, f"{prefix}-strays", result.rejection)
+            result = await run(program, steps_with_strays, bus, f"{prefix}-cured", partitions, is_live=is_live)
         context = f"{partitions=}, {is_live=}, {program}, {steps_with_strays}, {result.rejection=}"
         check_strays(program, steps_with_strays, result, context)
         check_results(program, steps_with_strays, result, context)
