@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from sixfold.concurrency.tasks import cancel_and_wait, race
+from sixfold.concurrency.tasks import cancel_and_wait, race, shield
 
 
 class SlowCleanup:
@@ -74,3 +74,19 @@ async def test_a_race_has_the_outcome_of_the_first_coroutine_that_ends() -> None
     assert await race(fail_in_cleanup("loser"), asyncio.sleep(0, "a"), asyncio.sleep(0, "b")) == "a"
     with pytest.raises(KeyError, match="winner"):
         await race(fail_in_cleanup("loser"), fail())
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_shielded_error_goes_to_its_waiter_and_not_to_the_log(is_cancelled: bool) -> None:
+    loop = asyncio.get_running_loop()
+    logged = []
+    loop.set_exception_handler(lambda _, context: logged.append(context))
+    inner = loop.create_future()
+    outer = shield(inner)
+    if is_cancelled:
+        outer.cancel()
+        await asyncio.wait([outer])
+    inner.set_exception(KeyError())
+    await asyncio.wait([inner, outer])
+    assert isinstance((inner if is_cancelled else outer).exception(), KeyError)
+    assert not logged

@@ -19,7 +19,7 @@ from typing import Literal, cast
 import structlog
 
 from sixfold import platform
-from sixfold.concurrency.tasks import cancel_and_wait, race
+from sixfold.concurrency.tasks import cancel_and_wait, race, shield
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
 from sixfold_functions.mysql import connection_ids, election, engine, proxy_protocol, topics
@@ -317,7 +317,7 @@ class Endpoint:
                         continue  # the server's next connection has a higher id
                     with self._ids.reserve(server, connection_id, clock.monotonic):
                         self._join(client, upstream, kind, server)
-                        await asyncio.shield(client.closed)
+                        await shield(client.closed)
         except OSError:
             return False
         finally:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from typing import Any
 
 
@@ -34,6 +34,28 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any], reraise: bool = False) ->
         for outcome in outcomes:
             if isinstance(outcome, BaseException) and not isinstance(outcome, asyncio.CancelledError):
                 raise outcome
+
+
+def shield[T](awaitable: Awaitable[T]) -> asyncio.Future[T]:
+    """As `asyncio.shield`, which in Python 3.14 logs an error after a cancellation, even if other code handles it."""
+    inner = asyncio.ensure_future(awaitable)
+    if inner.done():
+        return inner
+    outer: asyncio.Future[T] = inner.get_loop().create_future()
+
+    def forward(_: object) -> None:
+        if outer.done():
+            return
+        if inner.cancelled():
+            outer.cancel()
+        elif (error := inner.exception()) is not None:
+            outer.set_exception(error)
+        else:
+            outer.set_result(inner.result())
+
+    inner.add_done_callback(forward)
+    outer.add_done_callback(lambda _: inner.remove_done_callback(forward))
+    return outer
 
 
 def discard_error(task: asyncio.Future[Any]) -> None:

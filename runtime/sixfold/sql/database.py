@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple, Protocol
 
 from sixfold import errors
 from sixfold.concurrency.daemon_thread import DaemonThread
+from sixfold.concurrency.tasks import shield
 
 OUTBOX_TABLE = "sixfold_outbox"
 BINDING_TABLE = "sixfold_outbox_binding"
@@ -82,7 +82,7 @@ async def open_thread(
 
     def call[T](target: Callable[..., T], *arguments: Any) -> Awaitable[T]:
         # Shielded: a cancellation must not drop the end of a transaction from the thread's queue.
-        return asyncio.shield(thread.call(target, *arguments))
+        return shield(thread.call(target, *arguments))
 
     @contextlib.asynccontextmanager
     async def begin_in_thread() -> AsyncIterator[Transaction]:

@@ -27,6 +27,7 @@ import msgspec
 import structlog
 
 from sixfold import platform
+from sixfold.concurrency.tasks import shield
 from sixfold.supervisor import startup
 from sixfold.supervisor.fork_channel import LENGTH, Channel
 
@@ -352,7 +353,7 @@ class ForkedProcess:
         platform.signal_process(self._descriptor, number)
 
     async def wait(self) -> int:
-        return await asyncio.shield(self._code)
+        return await shield(self._code)
 
 
 def _has_ended(channel: socket.socket) -> bool:

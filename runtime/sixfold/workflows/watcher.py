@@ -12,6 +12,7 @@ from typing import cast
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, BusError, Record
+from sixfold.concurrency.tasks import shield
 from sixfold.workflows.inbox import STATUS_SUFFIX, StatusChanged, get_status_class
 from sixfold_events import DecodeError, cloudevents
 from sixfold_events.type_registry import TypeRegistry
@@ -69,7 +70,7 @@ class StatusWatcher:
         if self._started is None:
             self._started = asyncio.get_running_loop().create_future()
             self._task = asyncio.create_task(self._read(self._started), name=self._topic)
-        if (error := await asyncio.shield(self._started)) is not None:
+        if (error := await shield(self._started)) is not None:
             raise error
 
     async def close(self) -> None:

@@ -179,7 +179,7 @@ def test_a_shielded_step_keeps_its_result() -> None:
     async def driver(order: Order, run: Run) -> Any:
         task = asyncio.create_task(run.step(charge))
         with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.shield(task)
+            await asyncio.shield(task)  # noqa: TID251
         return await task
 
     driver.start()

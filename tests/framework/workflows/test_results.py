@@ -41,7 +41,7 @@ async def forget_gather(run: Run) -> None:
 
 
 async def forget_shield(run: Run) -> None:
-    asyncio.shield(run.step(mail))
+    asyncio.shield(run.step(mail))  # noqa: TID251
 
 
 async def wait_without_result(run: Run) -> None:
@@ -67,7 +67,7 @@ async def await_later(run: Run) -> None:
 
 async def catch_gather(run: Run) -> None:
     with contextlib.suppress(StepError):
-        await asyncio.gather(asyncio.shield(run.step(mail)), asyncio.sleep(0))
+        await asyncio.gather(asyncio.shield(run.step(mail)), asyncio.sleep(0))  # noqa: TID251
 
 
 FORGETFUL = (forget_task, forget_gather, forget_shield, wait_without_result, cancel_too_late)

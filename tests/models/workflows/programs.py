@@ -293,7 +293,7 @@ class Branch:
 
     async def _shield(self, path: str, node: Node) -> int:
         (task,) = self._fork(path, node, asyncio.create_task)
-        return await asyncio.shield(task)
+        return await asyncio.shield(task)  # noqa: TID251
 
     async def _forget(self, path: str, node: Node) -> None:
         async def work() -> None:

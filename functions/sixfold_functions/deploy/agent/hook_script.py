@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import IO
 
 from sixfold import platform
+from sixfold.concurrency.tasks import shield
 from sixfold.errors import SixfoldError
 from sixfold_functions.deploy.agent import login, messages
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, open_pinned
@@ -145,7 +146,7 @@ async def run(
         for pump in pumps.values():
             pump.start()
         async with asyncio.timeout(timeout_s):
-            await asyncio.gather(asyncio.shield(exit_future), *(pump.ended.wait() for pump in pumps.values()))
+            await asyncio.gather(shield(exit_future), *(pump.ended.wait() for pump in pumps.values()))
     except TimeoutError:
         is_output_open = exit_future.done()
         await _terminate(process.pid, exit_future, sandboxed=bool(sandbox))
@@ -288,7 +289,7 @@ async def _terminate(pid: int, exit_future: asyncio.Future[int], *, sandboxed: b
         return
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(KILL_AFTER_S):
-            await asyncio.shield(exit_future)
+            await shield(exit_future)
     _send_signal(pid, signal.SIGKILL)
     await exit_future
 

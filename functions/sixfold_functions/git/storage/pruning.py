@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from sixfold import platform
+from sixfold.concurrency.tasks import shield
 from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings
 from sixfold_functions.git.storage import packing
@@ -80,7 +81,7 @@ async def replace_pack(repository: Path, old_pack: str, directory: Path, pruned:
     """
     task = asyncio.create_task(asyncio.to_thread(_replace_pack, repository, old_pack, directory, pruned))
     try:
-        await asyncio.shield(task)
+        await shield(task)
     finally:
         await asyncio.wait([task])  # after a cancellation, the caller's locks must outlast the thread
 

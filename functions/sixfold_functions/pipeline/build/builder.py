@@ -21,7 +21,7 @@ import msgspec
 
 from sixfold import errors, platform
 from sixfold.bus.base import BusError
-from sixfold.concurrency.tasks import cancel_and_wait, race
+from sixfold.concurrency.tasks import cancel_and_wait, race, shield
 from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
@@ -569,7 +569,7 @@ async def _run_cancellable[T](work: Callable[[artifacts.Check], T]) -> T:
 
     task = asyncio.create_task(asyncio.to_thread(work, check))
     try:
-        return await asyncio.shield(task)
+        return await shield(task)
     finally:
         cancelled.set()
         await asyncio.gather(task, return_exceptions=True)

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from sixfold import errors
+from sixfold.concurrency.tasks import shield
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold_functions.shared import sandbox
 
@@ -75,7 +76,7 @@ async def run_in_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P
     """Runs `work` in a thread. If cancelled, first waits for the thread, so that the directory it uses can be deleted."""
     task = asyncio.create_task(asyncio.to_thread(work, *args, **kwargs))
     try:
-        return await asyncio.shield(task)
+        return await shield(task)
     finally:
         await asyncio.gather(task, return_exceptions=True)
 

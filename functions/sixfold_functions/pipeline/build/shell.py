@@ -18,6 +18,7 @@ import signal
 from collections.abc import Mapping
 
 from sixfold import errors, platform
+from sixfold.concurrency.tasks import shield
 from sixfold_functions.pipeline.build import isolation as isolations
 from sixfold_functions.pipeline.build import processes
 from sixfold_functions.pipeline.build.isolation import Isolation
@@ -64,7 +65,7 @@ class Shell:
         """
         spawn_task = asyncio.create_task(self._spawn())
         try:
-            self._child = await asyncio.shield(spawn_task)
+            self._child = await shield(spawn_task)
         except asyncio.CancelledError:
             # asyncio would kill only the first process, and may wait for the others. `close` kills them all.
             with contextlib.suppress(OSError):
@@ -160,7 +161,7 @@ class Shell:
         """Kills all processes of the build, and returns when they are gone. May be called again."""
         close_task = asyncio.create_task(self._close())
         try:
-            await asyncio.shield(close_task)
+            await shield(close_task)
         finally:
             await asyncio.gather(close_task, return_exceptions=True)
 

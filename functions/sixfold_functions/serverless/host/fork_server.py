@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from sixfold import errors, platform
+from sixfold.concurrency.tasks import shield
 from sixfold.process import Process
 from sixfold.supervisor import child, fork_channel, spawn, startup
 from sixfold_functions.serverless.host.output import Output
@@ -92,7 +93,7 @@ class ForkedChild:
 
     async def wait(self) -> int:
         """Returns the exit code, or the negative number of the signal that has ended the process."""
-        return await asyncio.shield(self._exit)
+        return await shield(self._exit)
 
     async def close(self) -> None:
         """Kills the process if it still runs, closes its channel, and deletes its temporary directory."""
@@ -287,7 +288,7 @@ class ForkServerPool:
         if entry.timer is not None:
             entry.timer.cancel()
         try:
-            server = await asyncio.shield(entry.started)
+            server = await shield(entry.started)
             if isinstance(server, Exception):
                 raise StartError(errors.get_message(server)) from server
             yield server

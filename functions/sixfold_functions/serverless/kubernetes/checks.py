@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold import errors
+from sixfold.concurrency.tasks import shield
 from sixfold.process import Process
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.kubernetes import images, objects
@@ -135,7 +136,7 @@ async def _request_room(process: Process, application: str) -> None:
             if release is not None and not release.needs_room:
                 await STORE.write(process, RELEASES.put(release.id, replace(release, needs_room=True)))
 
-    await asyncio.shield(write())  # a cancelled write could arrive after the lock is free
+    await shield(write())  # a cancelled write could arrive after the lock is free
 
 
 async def _wait_for_report(process: Process, api: Api, reports: Reports, name: str, application: str) -> CheckReport:

@@ -5,7 +5,6 @@ The checks and the canary are imported in their steps, because most systems neve
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import sys
 from collections.abc import Coroutine, Iterator
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 from sixfold import Retry, StepContext, errors, step
 from sixfold import clock as clocks
 from sixfold.bus.base import BusRejectedError
-from sixfold.concurrency.tasks import race
+from sixfold.concurrency.tasks import race, shield
 from sixfold.worker.settings import HANDOVER_MAX_S
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.canary.trial import DefaultTrial, Trial
@@ -279,7 +278,7 @@ async def _watch_turns(rollout: Rollout, started_at_ms: int, ctx: StepContext) -
         canary = await turns.plan_next_turn(ctx.process, release, skips_idle=rollout.plan.has_default_canary)
         if canary is None:
             return
-        await asyncio.shield(_start_turn(name, canary, ctx))
+        await shield(_start_turn(name, canary, ctx))
 
 
 async def _start_turn(application: str, canary: Canary, ctx: StepContext) -> None:
@@ -569,7 +568,7 @@ async def _update(ctx: StepContext, **fields: object) -> None:
             if not catalog.is_applied(change):
                 await STORE.write(ctx.process, change)
 
-    await asyncio.shield(write())  # a cancelled write could arrive after the lock is free, and undo another one
+    await shield(write())  # a cancelled write could arrive after the lock is free, and undo another one
 
 
 def _get_release(catalog: Catalog, ctx: StepContext) -> Release:

@@ -19,7 +19,7 @@ from sixfold.bus.base import (
 )
 from sixfold.bus.embedded import Settings, protocol, record_batch
 from sixfold.bus.embedded.connection import BrokerConnection
-from sixfold.concurrency.tasks import discard_error
+from sixfold.concurrency.tasks import discard_error, shield
 
 
 class TopicCache:
@@ -86,7 +86,7 @@ class TopicCache:
         if self._refresh_task is None:
             self._refresh_task = asyncio.create_task(self._refresh(), name="refresh topics")
             self._refresh_task.add_done_callback(discard_error)
-        await asyncio.shield(self._refresh_task)
+        await shield(self._refresh_task)
 
     async def _refresh(self) -> None:
         self._refresh_task = None  # later callers need a newer response

@@ -25,6 +25,7 @@ from sixfold.bus.embedded import OWNER_SOCKET, TOKEN_SOCKET, Settings, get_socke
 from sixfold.bus.embedded.broker import Broker
 from sixfold.bus.embedded.protocol import Session
 from sixfold.bus.embedded.storage import Store, corruption_error
+from sixfold.concurrency.tasks import shield
 from sixfold.files.lock import FileLock
 
 _SWITCH_INTERVAL_S = 0.0005
@@ -67,7 +68,7 @@ class Server:
         else:
             self._task = asyncio.create_task(self._run_in_loop(), name="bus server")
         try:
-            await asyncio.shield(asyncio.wrap_future(self._ready))
+            await shield(asyncio.wrap_future(self._ready))
         except OSError as error:
             raise BusUnavailableError(
                 f"cannot open the bus in {self._directory}: {error}; fix that, then try again"
@@ -79,7 +80,7 @@ class Server:
     async def stop(self) -> None:
         """Commits waiting writes, closes the file and releases the lock."""
         self._request_stop()
-        await asyncio.shield(asyncio.wrap_future(self._ended))
+        await shield(asyncio.wrap_future(self._ended))
         if self._task is None:
             self._thread.join()
 

@@ -33,6 +33,7 @@ from sixfold.bus.base import (
 from sixfold.bus.kafka.client import aiokafka_internals, error_codes, pacing
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency import tasks
+from sixfold.concurrency.tasks import shield
 
 # Selects the bootstrap brokers that accept a connection at once.
 # aiokafka tries the brokers one after another, in any order. A broker on a failed machine can use up the whole timeout:
@@ -253,7 +254,7 @@ async def run_shielded[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """
     task = asyncio.create_task(coroutine)
     try:
-        return await asyncio.shield(task)
+        return await shield(task)
     except asyncio.CancelledError:
         try:
             await asyncio.wait({task})

@@ -30,6 +30,7 @@ from aiokafka.protocol.group import HeartbeatRequest, JoinGroupRequest, SyncGrou
 from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold.bus.kafka.client import aiokafka_internals
+from sixfold.concurrency.tasks import shield
 
 IDLE_TIMEOUT_S = 15.0
 """A connection is closed after this time without a request, except for the last free one."""
@@ -305,7 +306,7 @@ class VirtualConnection:
                 if lease is None or lease.connection is None:
                     lease = self._lease = await self._acquire(kind)
                 responding = await self._write(lease, request, options)
-        return await asyncio.shield(responding)
+        return await shield(responding)
 
     async def _write(self, lease: Lease, request: Any, options: dict[str, Any]) -> asyncio.Future[Any]:
         """Writes `request` as soon as a quota allows it. Returns the task that receives the response."""
