@@ -63,8 +63,9 @@ def _run(user: str, work: Callable[[], str], sender: Connection) -> None:
 def _hidden_paths() -> dict[Path, list[Path]]:
     """Maps each directory that other users cannot enter to the paths below it that the tests need."""
     hidden: dict[Path, list[Path]] = {}
-    for name in (sys.base_prefix, sys.prefix, ROOT, debian.get_cache_directory()):
-        path = Path(name).resolve()
+    paths = [Path(name) for name in (sys.base_prefix, sys.prefix, ROOT, debian.get_cache_directory())]
+    # A version manager may reach Python through a link in a closed directory.
+    for path in dict.fromkeys([*paths, *map(Path.resolve, paths)]):
         if path.exists():
             closed = [parent for parent in path.parents if not parent.stat().st_mode & stat.S_IXOTH]
             if closed:
