@@ -2,8 +2,8 @@
 
 This is the only module that uses private parts of asyncio: `_enter_task`, `_leave_task`, `Handle._run`,
 `_timer_handle_cancelled`, `Future._log_traceback`, `Future._exception`, `Future._callbacks`,
-`Future._asyncio_future_blocking`, `Task._log_destroy_pending`, `Task._must_cancel`, `TaskGroup._errors`,
-`TaskGroup._exiting`, `TaskGroup._parent_task`, and the frames of callers in asyncio.
+`Future._asyncio_future_blocking`, `Task._log_destroy_pending`, `Task._must_cancel`, `tasks._log_on_exception`,
+`tasks._discard_awaited_by`, and the frames of callers in asyncio.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ _NEVER_S = 253_402_300_800
 _UNFINISHED_HANDOVER = "a run.compensation() was not left by the task that entered it; use it in one `async with`"
 _TIMEOUT_CALLBACKS = ("_on_timeout", "_release_waiter")
 _GATHER_CALLBACK = "gather.<locals>._done_callback"
+_LOG_SHIELDED_ERROR = getattr(asyncio.tasks, "_log_on_exception", None)
+"""What Python 3.14 calls for a task whose `shield` was cancelled."""
 _AS_COMPLETED_PARAMETERS = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
 _IO_METHODS = """
     add_reader add_signal_handler add_writer connect_accepted_socket connect_read_pipe connect_write_pipe
@@ -297,6 +299,8 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
+        if callback is _LOG_SHIELDED_ERROR:
+            return asyncio.Handle(callback, args, self, context)  # never runs: a log is no retrieval of the error
         if getattr(callback, "__qualname__", "") == _GATHER_CALLBACK and args[0]._exception is not None:
             # `gather` retrieves the error, and passes it to a future that this loop has not created.
             self.failed_futures.append(_get_gathering_future(callback))

@@ -44,6 +44,10 @@ async def forget_shield(run: Run) -> None:
     asyncio.shield(run.step(mail))  # noqa: TID251
 
 
+async def abandon_shield(run: Run) -> None:
+    asyncio.shield(run.step(mail)).cancel()  # noqa: TID251
+
+
 async def wait_without_result(run: Run) -> None:
     await asyncio.wait([asyncio.create_task(run.step(mail))])
 
@@ -70,7 +74,7 @@ async def catch_gather(run: Run) -> None:
         await asyncio.gather(asyncio.shield(run.step(mail)), asyncio.sleep(0))  # noqa: TID251
 
 
-FORGETFUL = (forget_task, forget_gather, forget_shield, wait_without_result, cancel_too_late)
+FORGETFUL = (forget_task, forget_gather, forget_shield, abandon_shield, wait_without_result, cancel_too_late)
 
 
 @pytest.mark.parametrize("calls_again", [False, True])
