@@ -13,7 +13,7 @@ import pytest
 from tests.framework.sample_events import Order
 
 from sixfold import Context, Event, event_type, function
-from sixfold.bus.base import UNKNOWN_BYTES, NewRecord, Record
+from sixfold.bus.base import UNKNOWN_BYTES, NewRecord, Record, decode_outputs
 from sixfold.invocation import outputs
 from sixfold.invocation.effects import Effects
 from sixfold.process import Process
@@ -70,7 +70,7 @@ def encode_outputs(
     effects.close()
     if uses_publisher:
         effects.emitted[0].size_bytes = UNKNOWN_BYTES
-    return effects.encode_outputs(), effects.size_bytes
+    return decode_outputs(effects.encode_outputs()), effects.size_bytes
 
 
 @pytest.mark.parametrize("reads_cause", [False, True])

@@ -19,7 +19,7 @@ import msgspec
 
 from sixfold import encryption, errors
 from sixfold.bus import binding
-from sixfold.bus.base import NewRecord, Record, State, TopicPartition
+from sixfold.bus.base import NewRecord, Record, State, TopicPartition, decode_outputs
 from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
@@ -328,7 +328,7 @@ class DryRun:
             record=effects.record,
             event_id=effects.event_id,
             emitted=emitted,
-            outputs=effects.encode_outputs()[: len(emitted)],  # a reply comes last
+            outputs=decode_outputs(effects.encode_outputs()[: len(emitted)]),  # a reply comes last
             rows=rows,
             timers=dict(effects.timers),
             reply=cast("Event | None", effects.reply),

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from sixfold import clock as clocks
 from sixfold import encryption, origin, outcomes
 from sixfold.bus import binding
-from sixfold.bus.base import NewRecord, Record
+from sixfold.bus.base import NewRecord, Record, decode_outputs
 from sixfold.concurrency.context_variables import copy_context
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.window_specs import WINDOW_END_HEADER
@@ -147,7 +147,7 @@ class Replayer:
         Context(effects).emit(result, headers={WINDOW_END_HEADER: str(window.end_ms)})
         if encryption.emits_encrypted_fields(self._function):
             await effects.encrypt()
-        (record,) = effects.encode_outputs()
+        (record,) = decode_outputs(effects.encode_outputs())
         return record
 
 

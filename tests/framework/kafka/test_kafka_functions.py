@@ -24,8 +24,8 @@ from tests.support.waiting import CLOCK, eventually
 
 from sixfold import Batch, Context, Event, Publisher, TableSpec, function
 from sixfold.aws_lambda import lambda_function
-from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec, reader
-from sixfold.bus.packed_headers import PackedHeaders
+from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec, reader, record_format
+from sixfold.bus.base import EncodedRecord
 from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.errors import UsageError
 from sixfold.process import Process
@@ -321,8 +321,9 @@ async def test_a_record_that_cannot_be_read_is_a_dead_letter_and_a_huge_batch_is
         "batch": function(on=Order, batch=Batch(), **options)(take_batch),
         "typed": function(on=Order, **options)(take_typed),
     }[kind]
-    latin_header = PackedHeaders(1, b"\x0agr\xf6\xdfe\x021", 6)  # no client's interface takes it
-    await kafka.publish([NewRecord(ORDERS, b'{"number": 0}', b"c", latin_header, partition=0)])
+    data = record_format.encode(b"c", b'{"number": 0}', [("gr__e", b"1")])
+    with_latin_header = data.replace(b"__", b"\xf6\xdf")  # no client's interface takes it
+    await kafka.publish([EncodedRecord(ORDERS, b"c", with_latin_header, 0, round(time.time() * 1000))])
     sizes = [0, *[900_000] * 20, 70_000_000, 0]
     settings = {"compression.type": "zstd", "batch.size": 10**8, "message.max.bytes": 10**8, "linger.ms": 60_000}
     producer = confluent_kafka.Producer({"bootstrap.servers": kafka.url.removeprefix("kafka://"), **settings})

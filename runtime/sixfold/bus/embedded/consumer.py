@@ -23,11 +23,13 @@ from sixfold.bus.base import (
     FencedError,
     NewRecord,
     Offsets,
+    Output,
     Record,
     Start,
     State,
     TopicPartition,
     compute_fetch_share_bytes,
+    decode_outputs,
 )
 from sixfold.bus.embedded import Settings, connection, protocol, record_batch
 from sixfold.bus.embedded.client import TopicCache
@@ -406,7 +408,7 @@ class BaseConsumer:
     async def commit(
         self,
         *,
-        records: Sequence[NewRecord] = (),
+        records: Sequence[Output] = (),
         state: State | None = None,
         offsets: Mapping[TopicPartition, int] | None = None,
         metadata: Mapping[TopicPartition, str] | None = None,
@@ -415,6 +417,7 @@ class BaseConsumer:
         state_first: bool = False,
     ) -> None:
         self._check_open()
+        new_records = decode_outputs(records)
         if self._group is None and (state or offsets):
             raise errors.UsageError("this consumer has no group to commit for; give `assign` a group")
         state = state or {}
@@ -424,7 +427,7 @@ class BaseConsumer:
         if not (records or state or offsets):
             return
         state = {**state, **self._build_metadata_rows(offsets, offset_metadata)}
-        in_doubt = self._pop_in_doubt_commit(records, state, offsets) if self._in_doubt_commits else None
+        in_doubt = self._pop_in_doubt_commit(new_records, state, offsets) if self._in_doubt_commits else None
         try:
             if in_doubt is not None:
                 await self._connection.resume_waiting(in_doubt.call)
@@ -435,7 +438,7 @@ class BaseConsumer:
                 by_id[await self._get_commit_partition_id(partition)] = offset
             source_ids = [await self._get_commit_partition_id(partition) for partition in sources]
             await self._topic_cache.write(
-                records,
+                new_records,
                 consumer=self._get_fencing_id(),
                 group=self._group or "",
                 state=[
@@ -449,7 +452,7 @@ class BaseConsumer:
             )
             self._without_metadata = self._without_metadata.union(offsets).difference(offset_metadata)
         except connection.InDoubtError as error:
-            self._in_doubt_commits.append(_InDoubtCommit(records, state, offsets, error.call))
+            self._in_doubt_commits.append(_InDoubtCommit(new_records, state, offsets, error.call))
             raise
 
     def _build_metadata_rows(

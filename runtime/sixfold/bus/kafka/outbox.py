@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
-from sixfold.bus.base import NewRecord
+from sixfold.bus.base import Output
 from sixfold.bus.kafka.client.sender import Append, OwnershipCheck
 from sixfold.bus.kafka.producer import KafkaProducer
 
@@ -20,7 +20,7 @@ class Outbox:
         self._publisher = publisher
         self._failed_appends: list[Append] = []
         """The appends of failed commits. Their records in flight may still be stored."""
-        self._stored: dict[int, list[NewRecord]] = {}
+        self._stored: dict[int, list[Output]] = {}
         """By `id`: a stored record, once for each time that it was stored. This also keeps its id from being reused."""
 
     def clear(self) -> None:
@@ -29,12 +29,12 @@ class Outbox:
         self._stored = {}
 
     @contextlib.asynccontextmanager
-    async def publish(self, records: Sequence[NewRecord], check_owned: OwnershipCheck) -> AsyncIterator[None]:
+    async def publish(self, records: Sequence[Output], check_owned: OwnershipCheck) -> AsyncIterator[None]:
         """Publishes those of `records` that are not stored yet, then runs the rest of the commit in the block.
 
         If the publish or the block fails, a later call skips the records that are stored.
         """
-        skipped: list[NewRecord] = []
+        skipped: list[Output] = []
         appends: list[Append] = []
         if records and (self._failed_appends or self._stored):
             await self._collect_stored()
@@ -53,14 +53,14 @@ class Outbox:
         for append in appends:
             self._remember(append.records[: len(append.offsets)])
 
-    def _remember(self, records: Sequence[NewRecord]) -> None:
+    def _remember(self, records: Sequence[Output]) -> None:
         for record in records:
             self._stored.setdefault(id(record), []).append(record)
 
-    def _take_stored(self, records: Sequence[NewRecord]) -> tuple[list[NewRecord], list[NewRecord]]:
+    def _take_stored(self, records: Sequence[Output]) -> tuple[list[Output], list[Output]]:
         """Returns the records that are not stored and those that are. Forgets the latter."""
-        missing = list[NewRecord]()
-        stored = list[NewRecord]()
+        missing = list[Output]()
+        stored = list[Output]()
         for record in records:
             if copies := self._stored.get(id(record)):
                 stored.append(copies.pop())

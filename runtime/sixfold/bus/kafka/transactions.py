@@ -30,6 +30,7 @@ from sixfold.bus.base import (
     BusUnavailableError,
     FencedError,
     NewRecord,
+    Output,
     PositionError,
     Start,
     State,
@@ -580,7 +581,7 @@ class CommitCoordinator:
     async def commit(
         self,
         client: Any,
-        records: Sequence[NewRecord],
+        records: Sequence[Output],
         state: State,
         offsets: Mapping[TopicPartition, int],
         metadata: Mapping[TopicPartition, str],
@@ -670,7 +671,7 @@ class CommitCoordinator:
     async def _commit_atomically(
         self,
         client: Any,
-        records: Sequence[NewRecord],
+        records: Sequence[Output],
         writes: Sequence[changelog.ChangelogWrite],
         offsets: Mapping[TopicPartition, int],
         metadata: Mapping[TopicPartition, str],
@@ -691,7 +692,7 @@ class CommitCoordinator:
     async def _commit_in_steps(
         self,
         client: Any,
-        records: Sequence[NewRecord],
+        records: Sequence[Output],
         writes: Sequence[changelog.ChangelogWrite],
         offsets: Mapping[TopicPartition, int],
         metadata: Mapping[TopicPartition, str],

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from sixfold import encryption, errors, origin, tracebacks
-from sixfold.bus.base import NewRecord, Record, State, TopicPartition
+from sixfold.bus.base import NewRecord, Record, State, TopicPartition, decode_outputs
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import replayer
@@ -163,7 +163,7 @@ class PartitionReplay(RecordProcessor):
             assert queue.running is not None
             reason = retry.AttemptTimeoutError(f"took longer than timeout_s={self._function.timeout_s:g}")
             raise _code_error(_format_position(queue.running.record), reason) from error
-        outputs = self._state.pop_outputs().outputs
+        outputs = decode_outputs(self._state.pop_outputs().outputs)
         if self._committer.uncommitted_bytes >= _SETTINGS.commit_bytes_max:
             self._commit()
         return outputs
@@ -186,7 +186,7 @@ class PartitionReplay(RecordProcessor):
                 time_ms = now_ms if window_store.CLOSING_END_MS < end_ms <= progress.closed_ms else frontier_ms
                 if live.has(spec.name, number, first[0]) or not await self._close_next(spec, time_ms):
                     break
-        outputs = self._state.pop_outputs().outputs
+        outputs = decode_outputs(self._state.pop_outputs().outputs)
         self._commit()
         self._state.tables.evict_windows()
         return outputs

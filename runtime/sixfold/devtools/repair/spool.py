@@ -19,8 +19,7 @@ import apsw
 import msgspec
 
 from sixfold.bus import binding
-from sixfold.bus.base import Header, NewRecord, Record, TopicPartition
-from sixfold.bus.packed_headers import PackedHeaders
+from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import recording
@@ -39,10 +38,6 @@ class _Kind(enum.IntFlag):
     SECOND = enum.auto()
     SENT = enum.auto()
     CAUSES = enum.auto()
-
-
-class _Replayed(NewRecord, frozen=True):
-    headers: PackedHeaders | tuple[Header, ...] = ()
 
 
 class Spool:
@@ -149,4 +144,4 @@ async def _load_entry(outputs: Outputs, kind: _Kind, entry: msgspec.Raw) -> None
         await outputs.add_sent(msgspec.msgpack.decode(entry, type=Record))
     for replay, flag in enumerate((_Kind.FIRST, _Kind.SECOND)):
         if flag in kind:
-            await outputs.add_replayed(replay, msgspec.msgpack.decode(entry, type=_Replayed))
+            await outputs.add_replayed(replay, msgspec.msgpack.decode(entry, type=NewRecord))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from collections.abc import Awaitable
 from typing import Any
@@ -18,11 +19,12 @@ from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import partitioner
+from sixfold.bus import partitioner, record_format
 from sixfold.bus.base import (
     Bus,
     Channel,
     Cleanup,
+    EncodedRecord,
     Header,
     NewRecord,
     Position,
@@ -33,7 +35,6 @@ from sixfold.bus.base import (
     TopicSpec,
     UnknownTopicError,
 )
-from sixfold.bus.packed_headers import pack
 
 DEADLINE_S = 45.0
 SOON_S = 20.0 * TIMEOUT_FACTOR
@@ -394,14 +395,20 @@ RECORDS: list[tuple[bytes | None, bytes | None, list[Header]]] = [
 ]
 
 
-@pytest.mark.parametrize("atomic", [None, False, True], ids=["published", "committed", "committed atomically"])
-@pytest.mark.parametrize("is_packed", [False, True], ids=["header lists", "packed headers"])
+@pytest.mark.parametrize(
+    ("atomic", "is_encoded"),
+    [(None, False), (False, False), (True, False), (False, True), (True, True)],
+    ids=["published", "committed", "committed atomically", "encoded", "encoded and atomic"],
+)
 async def test_keys_values_and_headers_are_stored_unchanged(
-    bus: Bus, names: naming.Names, *, is_packed: bool, atomic: bool | None
+    bus: Bus, names: naming.Names, *, is_encoded: bool, atomic: bool | None
 ) -> None:
     """None and empty bytes are different values. A commit may have records alone."""
     topic = await create_topic(bus, names("t"))
-    records = [NewRecord(topic, value, key, pack(headers) if is_packed else headers) for key, value, headers in RECORDS]
+    records = [NewRecord(topic, value, key, headers) for key, value, headers in RECORDS]
+    if is_encoded:
+        now_ms = round(time.time() * 1000)
+        records = [EncodedRecord(topic, fields[0], record_format.encode(*fields), None, now_ms) for fields in RECORDS]
     if atomic is not None:
         async with waiting.member(bus, names("g"), [topic], 1) as consumer:
             await consumer.commit(records=records, atomic=atomic)

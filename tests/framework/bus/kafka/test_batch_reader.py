@@ -22,7 +22,7 @@ from sixfold.bus.base import UNREAD_HEADER, Record, TopicPartition
 from sixfold.bus.kafka.client import batch_reader, decompression
 from sixfold.bus.kafka.client.batch_reader import DamagedBatchError, FetchedRecords, UnreadableBatchError
 from sixfold.bus.kafka.client.record_buffer import FetchedBatches, RecordBuffer
-from sixfold.bus.packed_headers import VARINTS
+from sixfold.bus.record_format import VARINTS
 
 ORDERS = TopicPartition("orders", 0)
 TRANSACTIONAL, CONTROL = 0x10, 0x20

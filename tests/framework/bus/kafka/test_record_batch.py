@@ -8,22 +8,23 @@ from typing import Any
 import pytest
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
-from sixfold.bus import packed_headers, validation
-from sixfold.bus.base import Header, NewRecord
-from sixfold.bus.embedded.record_batch import encode_record
+from sixfold.bus import record_format
+from sixfold.bus.base import EncodedRecord, Header, NewRecord, Output
 from sixfold.bus.kafka.client.record_batch import RecordBatch
 
 NOW_MS = 1_767_225_600_000
 
 
-def draw_record(rng: random.Random) -> NewRecord:
+def draw_record(rng: random.Random) -> Output:
     def draw_bytes() -> bytes | None:
         return rng.choice([None, b"", b"a" * 63, b"b" * 64, b"c" * 8_192])
 
     headers = [(rng.choice(["", "größe", "n" * 70]), draw_bytes()) for _ in range(rng.randrange(4))]
     timestamp_ms = rng.choice([None, None, 0, NOW_MS - 5, NOW_MS + 70])
-    either = rng.choice([headers, packed_headers.pack(headers)])
-    return NewRecord("t", draw_bytes(), draw_bytes(), either, None, timestamp_ms)
+    key, value = draw_bytes(), draw_bytes()
+    if timestamp_ms is not None and rng.random() < 0.7:
+        return EncodedRecord("t", key, record_format.encode(key, value, headers), None, timestamp_ms)
+    return NewRecord("t", value, key, headers, None, timestamp_ms)
 
 
 def test_a_batch_equals_that_of_aiokafka() -> None:
@@ -56,13 +57,11 @@ def test_a_wrong_type_fails_when_its_record_is_added(field: dict[str, Any]) -> N
         batch.add([NewRecord("t", **{"value": b"", **field})], NOW_MS)
 
 
-def test_packed_headers_stand_for_their_list_also_after_others_of_the_same_size() -> None:
+def test_an_encoded_record_is_decoded_to_its_fields_also_after_others_of_the_same_size() -> None:
     rng = random.Random(0)
     for _ in range(3_000):
         names = rng.choices(["", "a", "b", "ä"], k=rng.randrange(4))
         headers: list[Header] = [(name, rng.choice([None, b"", b"\0", b"\2a", b"x" * 64])) for name in names]
-        packed = packed_headers.pack(headers[:1]) + packed_headers.pack(headers[1:])
-        assert list(packed) == headers
-        assert list(reversed(packed)) == headers[::-1]
-        assert packed.size_bytes == validation.compute_size_bytes(None, None, headers)
-        assert encode_record(NewRecord("t", b"", b"", packed), 1) == encode_record(NewRecord("t", b"", b"", headers), 1)
+        key, value = rng.choices([None, b"", b"k" * 64], k=2)
+        encoded = EncodedRecord("t", key, record_format.encode(key, value, headers), 3, 1)
+        assert encoded.decode() == NewRecord("t", value, key, headers, 3, 1)

@@ -41,12 +41,11 @@ from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.protocol.transaction import AddOffsetsToTxnRequest, AddPartitionsToTxnRequest
 from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 
-from sixfold.bus.base import BusRejectedError, NewRecord
+from sixfold.bus.base import BusRejectedError, EncodedRecord, Output
 from sixfold.bus.kafka.client import error_codes
 from sixfold.bus.kafka.client.batch_reader import FetchedRecords
 from sixfold.bus.kafka.client.patches import PatchList
 from sixfold.bus.kafka.client.record_batch import RecordBatch
-from sixfold.bus.packed_headers import PackedHeaders
 from sixfold.concurrency.backoff import Backoff
 
 _log = logging.getLogger("aiokafka.client")
@@ -484,7 +483,7 @@ def _name_produce_errors(producer: AIOKafkaProducer, response: Response) -> None
 class Batch(BatchBuilder):  # type: ignore[misc]  # aiokafka has no types
     """A batch that takes many records in one call. The public `append` adds two Python calls per record."""
 
-    def add(self, records: Iterable[NewRecord], now_ms: int) -> int:
+    def add(self, records: Iterable[Output], now_ms: int) -> int:
         """Does the same as `RecordBatch.add`, with either builder."""
         count: int = self.record_count()
         count_before = count
@@ -504,11 +503,11 @@ class Batch(BatchBuilder):  # type: ignore[misc]  # aiokafka has no types
         self._builder.set_producer_state(producer_id, epoch, sequence)  # aiokafka asserts that the builder is its own
 
 
-def create_batch(producer: AIOKafkaProducer, bytes_max: int, first: NewRecord) -> Batch:
+def create_batch(producer: AIOKafkaProducer, bytes_max: int, first: Output) -> Batch:
     """Returns an empty batch whose builder suits records like `first`. The public `create_batch` has only one size."""
     compression = producer._message_accumulator._compression_type
     batch = Batch(bytes_max, compression, is_transactional=is_transactional(producer))
-    if type(first.headers) is PackedHeaders and not compression:
+    if type(first) is EncodedRecord and not compression:
         batch._builder = RecordBatch(bytes_max, is_transactional=is_transactional(producer))
     return batch
 

@@ -1,6 +1,6 @@
 """Encodes a batch of records in Kafka's format 2. Source: https://kafka.apache.org/documentation/#recordbatch.
 
-aiokafka's compiled builder is faster for lists of headers, but it cannot take the bytes of `PackedHeaders`.
+aiokafka's compiled builder is faster for lists of headers, but it cannot take the bytes of an `EncodedRecord`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Iterable
 
 from aiokafka.record.util import calc_crc32c
 
-from sixfold.bus.base import NewRecord
-from sixfold.bus.packed_headers import NULL, VARINTS, PackedHeaders, pack
+from sixfold.bus.base import EncodedRecord, Output
+from sixfold.bus.record_format import VARINTS, encode
 
 _START = struct.Struct(">qiibI")  # first offset, size of the rest, leader epoch, format, checksum of the rest
 _UNSIZED_BYTES = 12  # the first offset and the size itself
@@ -30,7 +30,7 @@ class RecordBatch:
         self._records: list[bytes] = []
         self._times_ms = array("q")  # rejects a timestamp that `build` could not encode
 
-    def add(self, records: Iterable[NewRecord], now_ms: int) -> int:
+    def add(self, records: Iterable[Output], now_ms: int) -> int:
         """Adds records until one does not fit, and returns their number. `now_ms` replaces a missing timestamp.
 
         If a field has the wrong type, it raises an error, and the batch cannot be used.
@@ -42,10 +42,10 @@ class RecordBatch:
             if time_ms != last_ms:
                 last_ms = time_ms
                 attributes_and_time = b"\0" + VARINTS[time_ms - self._times_ms[0] if count else 0]
-            key = NULL if record.key is None else VARINTS[len(record.key)] + record.key
-            value = NULL if record.value is None else VARINTS[len(record.value)] + record.value
-            headers = record.headers if type(record.headers) is PackedHeaders else pack(record.headers)
-            body = b"".join((attributes_and_time, VARINTS[count], key, value, VARINTS[headers.length], headers.data))
+            data = (
+                record.data if isinstance(record, EncodedRecord) else encode(record.key, record.value, record.headers)
+            )
+            body = b"".join((attributes_and_time, VARINTS[count], data))
             encoded = VARINTS[len(body)] + body
             size_bytes = self._size_bytes + len(encoded)
             if size_bytes > self._bytes_max and count:

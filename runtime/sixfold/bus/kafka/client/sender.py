@@ -22,7 +22,13 @@ from typing import Any, NamedTuple
 
 from aiokafka import errors as kafka
 
-from sixfold.bus.base import BusError, BusUnavailableError, FencedError, NewRecord, TopicPartition
+from sixfold.bus.base import (
+    BusError,
+    BusUnavailableError,
+    FencedError,
+    Output,
+    TopicPartition,
+)
 from sixfold.bus.kafka.client import aiokafka_internals, pacing
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency.rate_budget import RateBudget
@@ -51,7 +57,7 @@ class Append:
     """The records of one call for one partition. They are stored in order; none is sent after one has failed."""
 
     partition: TopicPartition
-    records: Sequence[NewRecord]
+    records: Sequence[Output]
     batch_bytes_max: int
     """A broker applies the topic's size limit to the whole batch."""
     now_ms: int
