@@ -11,7 +11,7 @@ import copyreg
 import functools
 import operator
 import typing
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, ClassVar
 
 import msgspec
@@ -99,6 +99,10 @@ def has_schemas(cls: PlainType) -> bool:
     return cls.hints not in ((bytes,), (str,))
 
 
+_UNTYPED_HINTS = (dict, dict[str, Any], Any)
+_decode_json = msgspec.json.Decoder().decode
+
+
 class Reader:
     """Decodes the values of one `PlainType`."""
 
@@ -125,6 +129,20 @@ class Reader:
         self._reads_data = self.has_models or any(hasattr(hint, "__total__") for hint in cls.hints)
         """A class describes the `data` of a CloudEvent. A dict has all of it."""
         self._unwraps_envelopes = self.has_models and not any(map(_has_payload_field, cls.hints))
+
+    def read_objects(
+        self, values: Sequence[bytes], all_headers: Iterable[Iterable[cloudevents.Header]], registry: TypeRegistry
+    ) -> Iterator[PlainEvent] | None:
+        """Does the same as `read` for each value, if all are JSON objects that stay dicts; otherwise returns None.
+
+        The result raises the errors of msgspec. `read` explains them, or can cope with them.
+        """
+        if self._hint not in _UNTYPED_HINTS or {value[:1] for value in values} != {b"{"}:
+            return None
+        names = {name for headers in all_headers for name, _ in headers}
+        if names and (avro.HEADER in names or registry.checked_rules is not None):
+            return None
+        return map(self.cls, map(_decode_json, values), values)
 
     def read(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> PlainEvent:
         """Raises DecodeError; OtherTypeError if the discriminator or the Avro record names another class."""

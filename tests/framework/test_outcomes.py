@@ -163,11 +163,11 @@ async def test_an_id_with_another_type_or_subject_is_no_copy(attribute: str, is_
 
 
 async def test_a_copy_is_known_by_the_digests_of_the_first_version() -> None:
-    compute_first = functools.partial(deduplication.compute_digests, has_attributes=False)
+    compute_first = functools.partial(deduplication.compute_all_digests, has_attributes=False)
     record = pay("a", ce_id="1", ce_source="/shop", ce_type="paid")
     job = declare(add_up, tables="totals")
     async with Harness(job) as harness:
-        with mock.patch.object(deduplication, "compute_digests", compute_first):
+        with mock.patch.object(deduplication, "compute_all_digests", compute_first):
             await deliver(harness, record)
         await deliver(harness, record)
         assert read_counts(harness, job).skipped == {"duplicate": 1}

@@ -59,7 +59,7 @@ def encode_outputs(
         if prefix := rng.choice([None, avro.build_id_prefix(7), avro.build_guid_prefix(uuid.UUID(int=7))]):
             registry.set_schema_prefix(cls, prefix)
     process = Process(name="test", data_dir=directory, registry=registry, clock=ManualClock(rng.uniform(0, 2e9)))
-    cause = outputs.read_cause(record, dict(headers), outputs.estimate_fixed_bytes(emit)) if reads_cause else None
+    cause = outputs.read_cause(record, outputs.estimate_fixed_bytes(emit)) if reads_cause else None
     effects = Effects(emit, record, process, mock.Mock(), cause=cause)
     if rng.random() < 0.2:
         effects.set_correlation_id("other")

@@ -23,7 +23,6 @@ from sixfold.bus.base import NewRecord, Record, State, TopicPartition, decode_ou
 from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.coroutines import await_in_steps
 from sixfold.declaration.functions import AnyFunction
-from sixfold.declaration.key_by import is_broadcast
 from sixfold.invocation import handled_values, unawaited
 from sixfold.invocation.context import BatchContext, get_effects
 from sixfold.invocation.dry_run_mode import MODE, DryRunError, Mode, inbox_error
@@ -36,7 +35,7 @@ from sixfold.state import rows as state_rows
 from sixfold.state import timers
 from sixfold.state.deduplication import Digests, compute_digests
 from sixfold.state.overlay import Overlay
-from sixfold.state.ownership import Owner, Ownership
+from sixfold.state.ownership import Ownership
 from sixfold.state.table import TableReader
 from sixfold.worker import handler_call, retry, settings
 from sixfold.worker.decoder import create_decoder
@@ -174,9 +173,7 @@ class DryRun:
         """Returns the digests by which a worker of the function recognizes the event of `record`, if it does."""
         if not self.function.skips_duplicates:
             return ()
-        return compute_digests(
-            record, dict(record.headers), has_ciphertext=encryption.has_encrypted_fields(self.function.on)
-        )
+        return compute_digests(record, has_ciphertext=encryption.has_encrypted_fields(self.function.on))
 
     def _parse_retry(self, record: Record) -> retry.RetriedRecord:
         is_retry = record.topic == self.function.retry_topic
@@ -191,7 +188,8 @@ class DryRun:
                 event = await self._decode(retried.record)
             if event is None:
                 return DryRunResult(record=retried.record, event_id=effects.event_id, skipped=True)
-            effects.owner = await self._create_owner(retried.record, event)
+            effects.event = event
+            effects.ownership = await self._load_ownership(retried.record.partition)
             result = await self._call_handler(event, effects)
             await self._encrypt_outputs(effects)
             return await self._build_result(
@@ -233,9 +231,10 @@ class DryRun:
         }
         records = [record for _, record, _ in deliverable]
         record_partitions = [partitions[record.topic, record.partition] for record in records]
-        owners = [await self._create_owner(record, event) for _, record, event in deliverable]
+        events = [event for _, _, event in deliverable]
+        ownerships = [await self._load_ownership(record.partition) for record in records]
         effects = BatchEffects(
-            self.function, records, record_partitions, self._process, attempts, owners.__getitem__, keeps_objects=True
+            self.function, records, record_partitions, self._process, attempts, events, ownerships, keeps_objects=True
         )
         ctx = BatchContext(effects)
         result: Any = None
@@ -244,7 +243,7 @@ class DryRun:
         try:
             if self.function.prepare is not None:  # the start of a Lambda handler does not count toward its timeout
                 await self.function.prepare(ctx)
-            result = await self._call_handler([event for _, _, event in deliverable], effects)
+            result = await self._call_handler(list(events), effects)
         except Exception as raised:
             error = raised
         duration_s = self._now() - started_s
@@ -267,15 +266,14 @@ class DryRun:
             )
         return results
 
-    async def _create_owner(self, record: Record, event: Any) -> Owner:
-        number = record.partition
+    async def _load_ownership(self, number: int) -> Ownership:
         if number not in self._ownerships:
             ownership = Ownership()
             for table in self.function.tables:
                 if row := await self.rows.get_row(table, number, state_rows.USAGE_KEY):
                     ownership.load(table, row)
             self._ownerships[number] = ownership
-        return Owner(record, event, self._ownerships[number], is_broadcast(self.function, record))
+        return self._ownerships[number]
 
     async def _decode(self, record: Record) -> Any:
         """Decodes `record`; None if it must be skipped. Raises DecodeError, and ConflictError."""

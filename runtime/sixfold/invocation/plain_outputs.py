@@ -67,7 +67,7 @@ def _format_emits(function: AnyFunction) -> str:
 
 def encode(effects: Effects, cls: Any, value: Any) -> Payload:
     """Returns `value` as a payload of the `PlainType` `cls`. Raises EventDataError."""
-    event = effects.owner and effects.owner.event
+    event = effects.event
     is_handled = value is (event.value if isinstance(event, plain.PlainEvent) else event)
     handled = handled_values.to_plain_event(effects.record, event) if is_handled else None
     data = plain_encoding.encode(None if isinstance(value, Tombstone) else value, handled, effects.originals)

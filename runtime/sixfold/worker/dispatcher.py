@@ -168,16 +168,22 @@ class Dispatcher:
         """
         await self._executor.wait_closed()
 
-    def submit(self, items: Sequence[queues.QueuedRecord]) -> None:
+    def submit(self, runs: Sequence[queues.Run]) -> None:
         """Adds fetched records to the queues, and wakes idle tasks to handle them. See `queues.Submit`."""
         if self._function.batch is not None:
             now_s = self._process.clock.monotonic()
-            for item in items:
-                item.arrived_s = now_s
-        elif self._function.ordering == "key" and isinstance(self.processor, RecordProcessor):
-            self.processor.read_ahead.read_fetched(items)
-        self.queue_set.add(items)
+            for run in runs:
+                run.arrived_s = now_s
+        elif self._function.ordering == "key":
+            for run in runs:
+                self.read_ahead(run)
+        self.queue_set.add(runs)
         self._wake()
+
+    def read_ahead(self, run: queues.Run) -> None:
+        """Decodes a run that is about to be cut."""
+        if isinstance(self.processor, RecordProcessor):
+            self.processor.read_ahead.read_fetched(run)
 
     @property
     def is_starved(self) -> bool:
@@ -218,7 +224,7 @@ class Dispatcher:
         ready = self.queue_set.ready if self._has_ready_records else ()
         count = None if self._function.ordering in ("key", "none") else 1
         members = [member for queue in ready for member in self.queue_set.list_members(queue)]
-        return [item for member in members for item in itertools.islice(member.items, count)]
+        return [item for member in members for item in itertools.islice(queues.iter_records(member.runs), count)]
 
     def list_running_partitions(self) -> set[int]:
         """Returns the partition numbers whose records are being handled."""
@@ -275,9 +281,9 @@ class Dispatcher:
 
         `queue` is the queue of the waiting records. The next owner of each partition handles these records.
         """
-        for item in queue.items:
-            if not item.partition.accepting:
-                item.partition.abandon_gap()
+        for run in queue.runs:
+            if not run.partition.accepting:
+                run.partition.abandon_gap()
                 self._handler_ended.set()
 
     def remove_partition(self, partition: Partition) -> None:
@@ -354,7 +360,7 @@ class Dispatcher:
     def _start_batch_window(self, queue: queues.RecordQueue) -> None:
         """Starts a timer that limits how long `queue` waits for more records to fill a batch."""
         assert self._function.batch is not None
-        arrived_s = min(member.items[0].arrived_s for member in self.queue_set.list_members(queue))
+        arrived_s = min(member.runs[0].arrived_s for member in self.queue_set.list_members(queue))
         self._delayed.add(queue, arrived_s + self._function.batch.window_s)
 
     def _on_batch_full(self, queue: queues.RecordQueue) -> None:
@@ -432,8 +438,8 @@ class Dispatcher:
             await exclusion.enter_async_context(self._exclusive)
             if not queue.starts_with_suspect:
                 return  # another slot has taken it from their shared queue
-            partition = queue.items[0].partition
-            offset = queue.items[0].record.offset
+            partition = queue.first.partition
+            offset = queue.first.record.offset
             attempts_max = self._function.retry.attempts_max
             container_ends = len(journal.container_ends[partition.tp].get(offset, ())) if journal else 0
             ends_left = retry.count_container_ends_max(self._function) - container_ends
@@ -463,7 +469,7 @@ class Dispatcher:
 
     def _postpone_suspect(self, queue: queues.RecordQueue) -> None:
         batch = self._function.batch
-        items = [queue.items.popleft()] if batch is None else self.queue_set.take(queue, batch.size)
+        items = [queue.pop_record()] if batch is None else self.queue_set.take(queue, batch.size)
         self._postpone(queue, items, self._process.clock.monotonic() + _CATCH_UP_S)
 
     async def _handle_exclusively(
@@ -481,7 +487,7 @@ class Dispatcher:
         does not hold up all others after an unrelated crash. Closing `exclusion` lets them continue.
         """
         clock = self._process.clock
-        first = queue.items[0]
+        first = queue.first
         attempt = first.partition.attempts.get(first.record.offset, 0) + 1
         if self._journal is not None and attempt >= self._isolated_attempt:
             await self._handle_in_isolation(slot, queue, self._journal)

@@ -20,11 +20,11 @@ _thread = threading.local()
 
 def call_as_request[T](target: Callable[..., T], *arguments: Any) -> T:
     """Calls `target`. Before and after, closes the connections of this thread that are broken or too old."""
-    _close_old_connections()
+    close_old_connections()
     try:
         return target(*arguments)
     finally:
-        _close_old_connections()
+        close_old_connections()
 
 
 class _PersistentConnections:
@@ -41,7 +41,8 @@ class _PersistentConnections:
                 connection.close()
 
 
-def _close_old_connections() -> None:
+def close_old_connections() -> None:
+    """Does what Django does between two requests."""
     db: Any = sys.modules.get("django.db")
     if not hasattr(db, "close_old_connections") or not sys.modules["django.conf"].settings.configured:
         return

@@ -25,7 +25,7 @@ import contextlib
 import heapq
 import math
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -37,7 +37,7 @@ from sixfold.bus.base import Bus, BusUnavailableError, Record, TopicSpec, Unknow
 from sixfold.declaration.functions import AnyFunction
 from sixfold.worker.fetcher import Fetcher
 from sixfold.worker.partition import Partition, PartitionState
-from sixfold.worker.queues import QueuedRecord, Submit, to_queued
+from sixfold.worker.queues import Run, Submit
 from sixfold.worker.settings import WorkerSettings
 from sixfold_events.cloudevents import get_time_us
 
@@ -51,15 +51,25 @@ def select_merged_topics(function: AnyFunction, names: Sequence[str]) -> list[st
     return merged if len(merged) > 1 and function.ordering in ("partition", "key") else []
 
 
-class _HeldRecord(msgspec.Struct, frozen=True, order=True, gc=False):
-    """A fetched record that is not released yet. Records of different topics sort in the order of their release."""
+class _HeldRun(msgspec.Struct, order=True, gc=False):
+    """Fetched records that are not released yet. Runs of different topics sort in the order of their next release."""
 
     time_us: int
+    """That of its first record."""
     rank: int
     """The index of its topic among the function's topics."""
     request_number: int
-    """The number of the first request for high watermarks that is sent after the record was known to exist."""
-    item: QueuedRecord
+    """The number of the first request for high watermarks that is sent after its records were known to exist."""
+    run: Run
+
+    def cut_before(self, other: _HeldRun) -> Run:
+        """Removes and returns its first record, and those that follow it before the first one of `other`."""
+        records = self.run.records
+        for count in range(1, len(records)):
+            self.time_us = get_time_us(records[count].headers, records[count].timestamp_ms)
+            if self > other:
+                return self.run.cut(count)
+        return self.run.cut(len(records))
 
 
 class _HighWatermark(NamedTuple):
@@ -72,7 +82,7 @@ class _Input:
 
     def __init__(self, partition: Partition) -> None:
         self.partition = partition
-        self.buffer: deque[_HeldRecord] = deque()
+        self.buffer: deque[_HeldRun] = deque()
         self.target: _HighWatermark | None = None
         """A high watermark that the consumer has not reached yet."""
         self.reached_request = 0
@@ -111,21 +121,18 @@ class _InputGroup:
             if partition.tp.topic in self._ranks
         }
 
-    def add(self, rank: int, records: Sequence[Record], next_request_number: int, submit: Submit) -> None:
-        """Holds the fetched `records` of the topic with `rank`, or submits them if no other record can precede them."""
+    def add(self, rank: int, run: Run, next_request_number: int, submit: Submit) -> None:
+        """Holds a fetched `run` of the topic with `rank`, or submits it if no other record can precede it."""
         source = self.inputs[rank]
+        records = run.records
         number = next_request_number
         if source.target is not None and records[-1].offset < source.target.offset:
             number = source.target.request_number + 1
         others = (other for other in self.inputs.values() if other is not source)
-        items = to_queued(source.partition, records)
         if all(other.reached_request >= number for other in others) and not self.has_records:
-            submit(items)
+            submit([run])
             return
-        source.buffer += [
-            _HeldRecord(get_time_us(item.record.headers, item.record.timestamp_ms), rank, number, item)
-            for item in items
-        ]
+        source.buffer.append(_HeldRun(get_time_us(records[0].headers, records[0].timestamp_ms), rank, number, run))
         if not self._has_reported_missing_time:
             self._report_missing_time(records)
 
@@ -155,30 +162,32 @@ class _InputGroup:
             source.check_target()
         heads = [source.buffer[0] for source in inputs if source.buffer]
         heapq.heapify(heads)
-        if items := self._pop_in_order(heads):
-            submit(items)
+        if runs := self._pop_in_order(heads):
+            submit(runs)
         request_number = heads[0].request_number if heads else 0
         self.awaited = [source for source in inputs if not source.buffer and source.reached_request < request_number]
         needs_fetch = any(source.target is not None for source in self.awaited)
         for source in inputs:
             source.partition.is_ahead = needs_fetch and bool(source.buffer)
 
-    def _pop_in_order(self, heads: list[_HeldRecord]) -> list[QueuedRecord]:
-        """Removes records until one must wait. `heads` is a heap with the first record of each input that has one."""
+    def _pop_in_order(self, heads: list[_HeldRun]) -> list[Run]:
+        """Removes records until one must wait. `heads` is a heap with the first run of each input that has one."""
         inputs = self.inputs
         reached_request = min(
             (source.reached_request for source in inputs.values() if not source.buffer), default=math.inf
         )
-        items: list[QueuedRecord] = []
+        runs: list[Run] = []
         while heads and heads[0].request_number <= reached_request:
-            source = inputs[heads[0].rank]
-            items.append(source.buffer.popleft().item)
+            head = heapq.heappop(heads)
+            source = inputs[head.rank]
+            runs.append(head.cut_before(heads[0]) if heads else head.run.cut(len(head.run.records)))
+            if not head.run.records:
+                source.buffer.popleft()
             if source.buffer:
-                heapq.heapreplace(heads, source.buffer[0])
+                heapq.heappush(heads, source.buffer[0])
             else:
-                heapq.heappop(heads)
                 reached_request = min(reached_request, source.reached_request)
-        return items
+        return runs
 
 
 class Merger:
@@ -212,7 +221,7 @@ class Merger:
         self._started_waiting = asyncio.Event()
         self._needs_request = asyncio.Event()
 
-    def add(self, fetched: Mapping[Partition, Sequence[Record]]) -> None:
+    def add(self, fetched: Mapping[Partition, Sequence[Record]], read_ahead: Callable[[Run], None]) -> None:
         """Takes the records of one fetch. Call it also for partitions where only the consumer's position has moved."""
         states = dict.fromkeys(partition.state for partition in fetched if partition.tp.topic in self._ranks)
         for state in states:
@@ -224,9 +233,11 @@ class Merger:
             rank = self._ranks.get(partition.tp.topic)
             partition.is_merged = rank is not None
             if records and rank is None:
-                self._submit(to_queued(partition, records))
+                self._submit([Run(partition, list(records))])
             elif records and rank is not None:
-                self._groups[partition.state].add(rank, records, self._next_request_number, self._submit)
+                run = Run(partition, list(records))
+                read_ahead(run)
+                self._groups[partition.state].add(rank, run, self._next_request_number, self._submit)
         for state in states:
             self._release(self._groups[state])
 

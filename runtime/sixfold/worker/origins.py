@@ -21,7 +21,7 @@ from sixfold.bus.base import Record, Rows, TopicPartition
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker.partition import Partition
-from sixfold.worker.queues import QueuedRecord
+from sixfold.worker.queues import Run
 from sixfold_events import cloudevents
 from sixfold_events.types.system import ScheduleFired
 
@@ -241,9 +241,9 @@ class SerialOrigins:
         return {FLOOR_ROW: b"%d" % self.completed_floor_us} if has_rows else {}
 
 
-def stamp_serially(items: Sequence[QueuedRecord]) -> Sequence[QueuedRecord]:
-    """Returns `items`, which are handled next, with the origins of `SerialOrigins` if their function needs those."""
-    progress = items[0].partition.state.progress
+def stamp_serially(runs: Sequence[Run]) -> Sequence[Run]:
+    """Returns `runs`, which are handled next, with the origins of `SerialOrigins` if their function needs those."""
+    progress = runs[0].partition.state.progress
     if not isinstance(progress, SerialOrigins):
-        return items
-    return [QueuedRecord(progress.stamp(item.record), item.partition) for item in items]
+        return runs
+    return [Run(run.partition, list(map(progress.stamp, run.records))) for run in runs]

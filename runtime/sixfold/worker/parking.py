@@ -30,7 +30,7 @@ from sixfold.worker.committer import Committer
 from sixfold.worker.dispatcher import Dispatcher
 from sixfold.worker.lost_input import DeletionCheck
 from sixfold.worker.partition import Partition, PartitionState, estimate_backlog_bytes
-from sixfold.worker.queues import QueuedRecord, WaitingKey
+from sixfold.worker.queues import QueuedRecord, Run, WaitingKey, iter_records, to_runs
 from sixfold.worker.settings import WorkerSettings
 from sixfold_events.cloudevents import get_time_us
 
@@ -87,7 +87,7 @@ class Parking:
         """By the hash of a key."""
         self._state = state
         self._parts = parts
-        self._waiting: list[QueuedRecord] = []
+        self._waiting: list[Run] = []
         """The other records of a function that cannot park."""
         self._log = structlog.get_logger().bind(function=parts.function.name, partition=state.number)
 
@@ -119,24 +119,24 @@ class Parking:
         """Returns the spans of the record's key; None if that is not parked."""
         return None if record.key is None else self.keys.get(zlib.crc32(record.key))
 
-    def add(self, items: Sequence[QueuedRecord]) -> None:
-        """Passes `items` to their queues, except for those of parked keys. See `Submit`."""
+    def add(self, runs: Sequence[Run]) -> None:
+        """Passes `runs` to their queues, except for the records of parked keys. See `Submit`."""
         if not self.keys:
-            self._parts.dispatcher.submit(items)
+            self._parts.dispatcher.submit(runs)
             return
         if not self._parts.function.parks_keys:
-            self._waiting += items
+            self._waiting += runs
             return
         ordinary = []
         parked = []
-        for item in items:
+        for item in iter_records(runs):
             if (spans := self.get_spans(item.record)) is None:
                 ordinary.append(item)
             else:
                 self._extend(spans, item)
                 parked.append(item)
         if ordinary:
-            self._parts.dispatcher.submit(ordinary)
+            self._parts.dispatcher.submit(to_runs(ordinary))
         if parked:
             self._remove_from_backlog(parked)
 
@@ -153,13 +153,13 @@ class Parking:
                 for queue in by_key
                 if any(item.partition is partition and item.record.offset == lowest for item in queue)
             ]
-        queue = max(by_key, key=lambda queue: len(queue.items), default=None)
-        if queue is None or len(queue.items) * keys_max < sum(len(other.items) for other in by_key):
+        queue = max(by_key, key=lambda queue: queue.count, default=None)
+        if queue is None or queue.count * keys_max < sum(other.count for other in by_key):
             return False  # the backlog has many keys, as in an outage; a pause is right for that
         assert queue.key_hash is not None
         spans = self.keys[queue.key_hash] = {}
         items = [item for item in queue if item.partition.state is self._state]
-        queue.items = deque(item for item in queue.items if item.partition.state is not self._state)
+        queue.extend([run for run in queue.pop_all() if run.partition.state is not self._state])
         for item in items:
             self._extend(spans, item)
             if item is queue.running:
@@ -250,10 +250,10 @@ class Parking:
                 del self.keys[key_hash]
                 self._log.info("a parked key has caught up", action="key.resumed", parked_keys=len(self.keys))
             elif items := self._pop_in_order(spans):
-                self._parts.dispatcher.submit(items)
+                self._parts.dispatcher.submit(to_runs(items))
         if self._waiting and not self.keys:
-            items, self._waiting = self._waiting, []
-            self._parts.dispatcher.submit(items)
+            runs, self._waiting = self._waiting, []
+            self._parts.dispatcher.submit(runs)
         if self.find_next_page() is not None or not self.keys:
             self._parts.needs_page.set()
 

@@ -2,6 +2,9 @@
 
 Free of I/O and time.
 
+A queue holds runs: consecutive records of one partition, as a fetch has returned them. A merge, the queue of a key, a retry
+or parking cuts a run into shorter ones.
+
 The records of a queue are handled one after another. With ordering "partition", each partition has a queue, and merged
 partitions (`merge.py`) share one. With "key", all keys share one queue until a call waits or fails; each key
 with records then gets its own. So no key waits for another, and a handler that never waits has long runs. Batches of
@@ -18,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import itertools
+import operator
 import zlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
@@ -32,20 +36,47 @@ from sixfold.invocation.outputs import Cause
 from sixfold.state.deduplication import Digests
 from sixfold.worker.partition import Partition, PartitionState, estimate_backlog_bytes
 
+Decoded = tuple[Any, Cause | None, Digests]
+"""A record's event or a `Skip`, and what its outputs and the search for duplicates need of its headers."""
+UNDECODED: Decoded = (None, None, ())
+
+
+class Run(msgspec.Struct, eq=False, gc=False):
+    """Records of one partition that wait for their handler, in their order. It has at least one, and owns its lists."""
+
+    partition: Partition
+    records: list[Record]
+    decoded: list[Decoded] = []
+    """For the first records, as far as `ReadAhead` has read them."""
+    arrived_s: float = 0.0
+    """The monotonic time at which it was queued; set for batches only."""
+
+    def cut(self, count: int) -> Run:
+        """Removes the first `count` records, and returns them as a run."""
+        first = Run(self.partition, self.records[:count], self.decoded[:count], self.arrived_s)
+        del self.records[:count], self.decoded[:count]
+        return first
+
 
 class QueuedRecord(msgspec.Struct, eq=False, gc=False):
-    """A record that waits for its handler, and the partition from which it was read."""
+    """One record of a run, for the decisions that concern only this record: in a batch, or after a failure."""
 
     record: Record
     partition: Partition
-    event: Any = None
-    """The decoded event or a `Skip`, if the record was decoded ahead of its next attempt."""
-    cause: Cause | None = None
-    """Set when it is decoded ahead, if the function needs it and the headers have it."""
+    arrived_s: float = 0.0
     digests: Digests = ()
     """Set when it is decoded, if the function deduplicates events."""
-    arrived_s: float = 0.0
-    """The monotonic time at which it was queued; set for batches only."""
+
+
+def iter_records(runs: Iterable[Run]) -> Iterator[QueuedRecord]:
+    for run in runs:
+        yield from map(QueuedRecord, run.records, itertools.repeat(run.partition), itertools.repeat(run.arrived_s))
+
+
+def to_runs(items: Iterable[QueuedRecord]) -> list[Run]:
+    """The inverse of `iter_records`."""
+    groups = itertools.groupby(items, operator.attrgetter("partition", "arrived_s"))
+    return [Run(partition, [item.record for item in group], [], arrived_s) for (partition, arrived_s), group in groups]
 
 
 class WaitingKey(NamedTuple):
@@ -63,13 +94,8 @@ class WaitingKey(NamedTuple):
         return cls(item.record, records, item.partition.attempts.get(item.record.offset, 0), is_parked)
 
 
-Submit = Callable[[Sequence[QueuedRecord]], None]
-"""Takes the next records to handle: one or more of one partition, or of merged partitions with one number."""
-
-
-def to_queued(partition: Partition, records: Sequence[Record]) -> list[QueuedRecord]:
-    """Pairs each of `records` with the `partition` from which it was read."""
-    return list(map(QueuedRecord, records, itertools.repeat(partition)))
+Submit = Callable[[Sequence[Run]], None]
+"""Takes the next runs to handle: one or more of one partition, or of merged partitions with one number."""
 
 
 class QueueState(enum.Enum):
@@ -87,9 +113,21 @@ class QueueState(enum.Enum):
 
 
 class RecordQueue:
-    """Records to be handled one after another."""
+    """Runs whose records are handled one after another."""
 
-    __slots__ = ("bytes", "chunks", "due_s", "is_closed", "items", "key_hash", "running", "sources", "state")
+    __slots__ = (
+        "bytes",
+        "chunks",
+        "count",
+        "due_s",
+        "is_closed",
+        "key_hash",
+        "running",
+        "runs",
+        "sources",
+        "started_count",
+        "state",
+    )
 
     def __init__(self, key_hash: int | None = None, *, is_closed: bool = False) -> None:
         self.is_closed = is_closed
@@ -97,8 +135,12 @@ class RecordQueue:
         self.key_hash = key_hash
         """The CRC-32 of its records' key, if a single key has its own queue. It is negative for a record without one."""
         self.running: QueuedRecord | None = None
-        """The record that was taken from it, and is in an attempt. Not set for batches."""
-        self.items: deque[QueuedRecord] = deque()
+        """The record that was taken from it, and whose attempt waits. Not set for batches."""
+        self.runs: deque[Run] = deque()
+        self.count = 0
+        """The number of records in `runs`."""
+        self.started_count = 0
+        """How many records of the first run have had their call since `remove_started`. Other tasks see only 0."""
         self.bytes = 0
         """Size of its records; counted for batches only."""
         self.chunks: deque[int] = deque()
@@ -111,15 +153,58 @@ class RecordQueue:
 
     def __iter__(self) -> Iterator[QueuedRecord]:
         """Yields its unfinished records, the running one first."""
-        return itertools.chain(filter(None, [self.running]), self.items)
+        return itertools.chain(filter(None, [self.running]), iter_records(self.runs))
+
+    @property
+    def first(self) -> QueuedRecord:
+        """The first record that waits. There must be one."""
+        run = self.runs[0]
+        return QueuedRecord(run.records[0], run.partition, run.arrived_s)
 
     @property
     def starts_with_suspect(self) -> bool:
         """Whether an earlier process died while it was handling the record that is now first in this queue."""
-        if not self.items:
-            return False
-        first = self.items[0]
-        return first.record.offset in first.partition.suspects
+        return bool(self.runs) and self.runs[0].records[0].offset in self.runs[0].partition.suspects
+
+    def extend(self, runs: Iterable[Run]) -> None:
+        for run in runs:
+            self.runs.append(run)
+            self.count += len(run.records)
+
+    def append(self, source: Run, index: int) -> None:
+        """Adds the record at `index` of `source`. It continues the last run if it can."""
+        run = self.runs[-1] if self.runs else None
+        if run is None or run.partition is not source.partition or run.arrived_s != source.arrived_s:
+            run = Run(source.partition, [], [], source.arrived_s)
+            self.runs.append(run)
+        if len(run.decoded) == len(run.records):
+            run.decoded += source.decoded[index : index + 1]
+        run.records.append(source.records[index])
+        self.count += 1
+
+    def pop_run(self, count: int) -> Run:
+        """Removes at most `count` records of the first run, and returns them."""
+        run = self.runs[0].cut(count) if count < len(self.runs[0].records) else self.runs.popleft()
+        self.count -= len(run.records)
+        return run
+
+    def pop_record(self) -> QueuedRecord:
+        first = self.first
+        self.pop_run(1)
+        return first
+
+    def pop_all(self) -> list[Run]:
+        runs = list(self.runs)
+        self.runs.clear()
+        self.count = 0
+        return runs
+
+    def remove_started(self) -> None:
+        """Removes the records of `started_count`. The last of them is now `running`."""
+        if self.started_count:
+            run = self.pop_run(self.started_count)
+            self.running = QueuedRecord(run.records[-1], run.partition)
+            self.started_count = 0
 
 
 class QueueSet:
@@ -167,31 +252,34 @@ class QueueSet:
         self._by_partition: dict[Partition | PartitionState, RecordQueue] = defaultdict(RecordQueue)
         self.ready: deque[RecordQueue] = deque()
 
-    def add(self, items: Sequence[QueuedRecord]) -> None:
-        """Adds `items` to their queues. See `Submit`."""
-        if self._ordering == "key":
-            changed_queues: dict[RecordQueue, None] = {}
-            for item in items:
-                if self._batch_queues:
-                    queue = self._batch_queues[self._hash_key(item) % len(self._batch_queues)]
-                    queue.bytes += estimate_backlog_bytes(item.record)
-                else:
-                    queue = (
-                        self._by_key.get(self._hash_key(item), self._other_keys) if self._by_key else self._other_keys
-                    )
-                queue.items.append(item)
-                changed_queues[queue] = None
-            for queue in changed_queues:
+    def add(self, runs: Sequence[Run]) -> None:
+        """Adds `runs` to their queues. See `Submit`."""
+        if self._batch_queues or self._by_key:
+            for queue in self._spread_over_keys(runs):
                 self._wake(queue)
             return
-        queue = self._shared
+        queue = self._other_keys if self._ordering == "key" else self._shared
         if self._ordering == "partition":
-            partition = items[0].partition
+            partition = runs[0].partition
             queue = self._by_partition[partition.state if self._tables or partition.is_merged else partition]
-        queue.items.extend(items)
+        queue.extend(runs)
         if self._batch is not None:
-            queue.bytes += sum(estimate_backlog_bytes(item.record) for item in items)
+            queue.bytes += sum(estimate_backlog_bytes(record) for run in runs for record in run.records)
         self._wake(queue)
+
+    def _spread_over_keys(self, runs: Sequence[Run]) -> Iterable[RecordQueue]:
+        """Adds each record to the queue of its key. Returns these queues."""
+        changed_queues: dict[RecordQueue, None] = {}
+        for run in runs:
+            for index, record in enumerate(run.records):
+                if self._batch_queues:
+                    queue = self._batch_queues[self._hash_key(record) % len(self._batch_queues)]
+                    queue.bytes += estimate_backlog_bytes(record)
+                else:
+                    queue = self._by_key.get(self._hash_key(record), self._other_keys)
+                queue.append(run, index)
+                changed_queues[queue] = None
+        return changed_queues
 
     def get_partition_records(self, state: PartitionState) -> Iterable[QueuedRecord]:
         """Returns the unfinished records of a partition number, for ordering "partition" with tables."""
@@ -202,7 +290,7 @@ class QueueSet:
         """An upper limit for the number of handler calls that could start now with the waiting records."""
         if self._shared.state is QueueState.BATCHING:
             return len(self.ready)
-        return len(self.ready) + len(self._shared.items) + len(self._pool)
+        return len(self.ready) + self._shared.count + len(self._pool)
 
     def list_members(self, queue: RecordQueue) -> Sequence[RecordQueue]:
         """Returns the queues that have the records for which `queue` stands. Usually that is `queue` itself."""
@@ -229,25 +317,22 @@ class QueueSet:
             self._wake(queue)
             return batch_queue
         # The shared queue stays ready for other slots if it has more than one record, and for records added later.
-        if len(queue.items) > 1:
+        if queue.count > 1:
             self._wake(queue)
         return queue
 
     def _fill_from_pool(self, batch_queue: RecordQueue, batch: Batch) -> None:
         """Moves one batch to `batch_queue`, from the queues that have waited longest."""
-        self._pool.sort(key=lambda queue: queue.items[0].arrived_s)
-        while self._pool and len(batch_queue.items) < batch.size:
+        self._pool.sort(key=lambda queue: queue.runs[0].arrived_s)
+        while self._pool and batch_queue.count < batch.size:
             source = self._pool[0]
-            if (
-                batch_queue.items
-                and batch_queue.bytes + estimate_backlog_bytes(source.items[0].record) > batch.bytes_max
-            ):
+            if batch_queue.count and batch_queue.bytes + estimate_backlog_bytes(source.first.record) > batch.bytes_max:
                 break
             del self._pool[0]
             source.state = QueueState.RUNNING
             source_bytes = source.bytes
-            items = self.take(source, batch.size - len(batch_queue.items), used_bytes=batch_queue.bytes)
-            batch_queue.items.extend(items)
+            items = self.take(source, batch.size - batch_queue.count, used_bytes=batch_queue.bytes)
+            batch_queue.extend(to_runs(items))
             batch_queue.bytes += source_bytes - source.bytes
             batch_queue.sources.update({item.partition: source for item in items})
 
@@ -257,13 +342,13 @@ class QueueSet:
         Pass each source to `delay`, or to `put_back` and `resume`. Its share of each chunk becomes a chunk of its own.
         """
         sources = batch_queue.sources
-        remaining = iter(batch_queue.items)
+        remaining = iter(batch_queue)
         for chunk in batch_queue.chunks:
             counts = Counter(sources[item.partition] for item in itertools.islice(remaining, chunk))
             for source, count in counts.items():
                 source.chunks.append(count)
         unfinished: dict[RecordQueue, list[QueuedRecord]] = {source: [] for source in sources.values()}
-        for item in batch_queue.items:
+        for item in batch_queue:
             unfinished[sources[item.partition]].append(item)
         return unfinished
 
@@ -275,14 +360,16 @@ class QueueSet:
         assert self._batch is not None
         batch: list[QueuedRecord] = []
         size = 0
-        items = queue.items
         bytes_max = self._batch.bytes_max - used_bytes
-        while items and len(batch) < count:
-            record_bytes = estimate_backlog_bytes(items[0].record)
+        for item in itertools.islice(queue, count):
+            record_bytes = estimate_backlog_bytes(item.record)
             if batch and size + record_bytes > bytes_max:
                 break
             size += record_bytes
-            batch.append(items.popleft())
+            batch.append(item)
+        remaining_count = queue.count - len(batch)
+        while queue.count > remaining_count:
+            queue.pop_run(queue.count - remaining_count)
         queue.bytes -= size
         return batch
 
@@ -296,7 +383,7 @@ class QueueSet:
             return
         if queue is not self._shared:
             queue.state = QueueState.IDLE
-        if queue.items:
+        if queue.count:
             self._wake(queue)
         elif queue.key_hash is not None:
             self._by_key.pop(queue.key_hash, None)
@@ -306,19 +393,18 @@ class QueueSet:
         if queue is not self._other_keys:
             return
         self._other_keys = RecordQueue()
-        items = list(queue.items)
-        queue.items.clear()
-        queue.key_hash = self._hash_key(first)
+        queue.key_hash = self._hash_key(first.record)
         self._by_key[queue.key_hash] = queue
-        for item in items:
-            key_hash = self._hash_key(item)
-            if key_hash not in self._by_key:
-                self._by_key[key_hash] = RecordQueue(key_hash)
-                self._mark_ready(self._by_key[key_hash])
-            self._by_key[key_hash].items.append(item)
+        for run in queue.pop_all():
+            for index, record in enumerate(run.records):
+                key_hash = self._hash_key(record)
+                if key_hash not in self._by_key:
+                    self._by_key[key_hash] = RecordQueue(key_hash)
+                    self._mark_ready(self._by_key[key_hash])
+                self._by_key[key_hash].append(run, index)
 
-    def _hash_key(self, item: QueuedRecord) -> int:
-        return next(self._keyless) if item.record.key is None else zlib.crc32(item.record.key)
+    def _hash_key(self, record: Record) -> int:
+        return next(self._keyless) if record.key is None else zlib.crc32(record.key)
 
     def list_key_queues(self, state: PartitionState, *, excluded: Container[int]) -> list[RecordQueue]:
         """Returns the queues of the keys whose first record belongs to `state`, unless their hash is `excluded`."""
@@ -334,9 +420,9 @@ class QueueSet:
         """Returns the first record of each queue that has others behind it, if that record runs or waits for a retry."""
         waiting_keys = []
         for queue in (*self._by_key.values(), *self._by_partition.values()):
-            count = len(queue.items) - (queue.running is None)
+            count = queue.count - (queue.running is None)
             if count > 0 and (queue.running is not None or queue.state is QueueState.WAITING):
-                waiting_keys.append(WaitingKey.from_first(queue.running or queue.items[0], count))
+                waiting_keys.append(WaitingKey.from_first(queue.running or queue.first, count))
         return waiting_keys
 
     def delay(self, queue: RecordQueue, items: Sequence[QueuedRecord]) -> RecordQueue:
@@ -352,7 +438,8 @@ class QueueSet:
 
     def put_back(self, queue: RecordQueue, items: Sequence[QueuedRecord]) -> None:
         """Puts `items`, which were taken from a queue, back at the front of `queue`."""
-        queue.items.extendleft(reversed(items))
+        queue.runs.extendleft(reversed(to_runs(items)))
+        queue.count += len(items)
         if self._batch is not None:
             queue.bytes += sum(estimate_backlog_bytes(item.record) for item in items)
 
@@ -366,7 +453,7 @@ class QueueSet:
         if self._pools_partitions and queue is not self._shared:
             self._wake_partition(queue)
         elif queue.state is QueueState.IDLE:
-            if not (queue.items or self._pool):
+            if not (queue.count or self._pool):
                 return
             if self._is_complete(queue) or self._has_leaving_record(queue):
                 self._mark_ready(queue)
@@ -379,7 +466,7 @@ class QueueSet:
 
     def _wake_partition(self, queue: RecordQueue) -> None:
         """Makes `queue` ready if it has a batch of its own, and lets it fill the pool's batch otherwise."""
-        if queue.state is QueueState.IDLE and queue.items:
+        if queue.state is QueueState.IDLE and queue.count:
             if self._starts_with_retry(queue) or self._is_full(queue):
                 self._mark_ready(queue)
                 return
@@ -401,17 +488,17 @@ class QueueSet:
         """No new record joins those of a failed or interrupted call."""
         if queue.chunks or queue.starts_with_suspect:
             return True
-        return bool(queue.items) and queue.items[0].record.offset in queue.items[0].partition.attempts
+        return bool(queue.count) and queue.first.record.offset in queue.first.partition.attempts
 
     def _is_full(self, queue: RecordQueue) -> bool:
         assert self._batch is not None
         members = self.list_members(queue)
-        count = sum(len(member.items) for member in members)
+        count = sum(member.count for member in members)
         return count >= self._batch.size or sum(member.bytes for member in members) >= self._batch.bytes_max
 
     def _has_leaving_record(self, queue: RecordQueue) -> bool:
         """Its partition gets no more records, and a rebalance may wait for it."""
-        return any(not item.partition.accepting for item in queue.items)
+        return any(not run.partition.accepting for run in queue.runs)
 
     def _mark_ready(self, queue: RecordQueue) -> None:
         queue.state = QueueState.READY
@@ -456,7 +543,7 @@ class DelayedQueues:
     def skip_rejected(self) -> None:
         """Ends all windows, and the delay of each queue that is empty, or whose first record's partition is leaving."""
         for queue, (_, task) in list(self._waits.items()):
-            if queue.state is QueueState.BATCHING or not queue.items or not queue.items[0].partition.accepting:
+            if queue.state is QueueState.BATCHING or not queue.runs or not queue.runs[0].partition.accepting:
                 task.cancel()
                 del self._waits[queue]
                 self._release(queue)

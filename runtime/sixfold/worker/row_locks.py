@@ -19,7 +19,7 @@ from collections.abc import Sequence
 
 from sixfold.bus.base import Record
 from sixfold.worker.partition import Partition, PartitionState
-from sixfold.worker.queues import QueuedRecord, Submit
+from sixfold.worker.queues import Run, Submit
 
 DISTANCE_MAX = 1_000_000
 """Offsets between a record and the first unfinished one. Compaction can leave so many between few records. With this
@@ -34,15 +34,15 @@ class RowLocks:
         self._is_submitting = False
         self._submit = submit
         self.unfinished_max = unfinished_max
-        self._waiting: deque[QueuedRecord] = deque()
+        self._waiting: deque[Run] = deque()
         self._unfinished: Counter[Partition] = Counter()
         """Number of submitted, unfinished records."""
         self._is_last_keyless = False
         """Whether the record that was submitted last has no key."""
 
-    def add(self, items: Sequence[QueuedRecord]) -> None:
+    def add(self, runs: Sequence[Run]) -> None:
         """Takes the next records. See `Submit`."""
-        self._waiting.extend(items)
+        self._waiting.extend(runs)
         self._submit_waiting()
 
     def release(self, partition: Partition, records: Sequence[Record]) -> None:
@@ -54,30 +54,36 @@ class RowLocks:
         if self._is_submitting:  # a record of a parked key is released as soon as it is submitted
             return
         self._is_submitting = True
-        while items := self._pop_unlocked():
-            self._submit(items)
+        while runs := self._pop_unlocked():
+            self._submit(runs)
         self._is_submitting = False
 
-    def _pop_unlocked(self) -> list[QueuedRecord]:
-        items = []
-        while self._waiting:
-            item = self._waiting[0]
-            if self._is_locked(item.record) or self._is_too_far_ahead(item):
-                break
-            self._is_last_keyless = item.record.key is None
-            self._unfinished[item.partition] += 1
-            items.append(self._waiting.popleft())
-        return items
+    def _pop_unlocked(self) -> list[Run]:
+        runs = []
+        while self._waiting and (count := self._lock_first_records(self._waiting[0])):
+            runs.append(self._waiting[0].cut(count))
+            if not self._waiting[0].records:
+                self._waiting.popleft()
+        return runs
+
+    def _lock_first_records(self, run: Run) -> int:
+        """Counts those as unfinished that may be handled now, and returns their number."""
+        for count, record in enumerate(run.records):
+            if self._is_locked(record) or self._is_too_far_ahead(run.partition, record):
+                return count
+            self._is_last_keyless = record.key is None
+            self._unfinished[run.partition] += 1
+        return len(run.records)
 
     def _is_locked(self, record: Record) -> bool:
         if record.key is None and self._state.has_parked_keys:
             return True
         return (record.key is None or self._is_last_keyless) and self._unfinished.total() > 0
 
-    def _is_too_far_ahead(self, item: QueuedRecord) -> bool:
-        lowest = item.partition.offset_tracker.lowest
+    def _is_too_far_ahead(self, partition: Partition, record: Record) -> bool:
+        lowest = partition.offset_tracker.lowest
         assert lowest is not None
-        return self._unfinished[item.partition] >= self.unfinished_max or item.record.offset - lowest > DISTANCE_MAX
+        return self._unfinished[partition] >= self.unfinished_max or record.offset - lowest > DISTANCE_MAX
 
 
 class LockingPartition(Partition):

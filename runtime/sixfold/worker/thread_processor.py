@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import itertools
+import operator
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -17,7 +18,6 @@ from typing import Any
 from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.tasks import discard_error
 from sixfold.declaration.functions import AnyFunction, is_async
-from sixfold.invocation.effects import Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal
 from sixfold.outcomes import DELETION, Skip
@@ -26,8 +26,8 @@ from sixfold.state.row_cache import Tables
 from sixfold.worker import call_limits, django_connections, handler_call, retry
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.queues import QueuedRecord, RecordQueue
-from sixfold.worker.record_processor import CreateEffects, RecordProcessor, TimeSlice
-from sixfold.worker.run import RUN_BYTES_MAX
+from sixfold.worker.record_processor import RecordProcessor, TimeSlice
+from sixfold.worker.run import RUN_BYTES_MAX, Attempt
 
 
 def takes_runs(function: AnyFunction, process: Process) -> bool:
@@ -39,51 +39,43 @@ def takes_runs(function: AnyFunction, process: Process) -> bool:
 class _Calls:
     """What the thread and the event loop share during one run."""
 
-    def __init__(self, slot: WorkerSlot, portal: Portal, rows: Tables, create_effects: CreateEffects) -> None:
+    def __init__(self, slot: WorkerSlot, portal: Portal, rows: Tables) -> None:
         self.slot = slot
         self.portal = portal
         self.rows = rows
         """Has the writes of the finished calls, on top of the partition's rows."""
-        self.create_effects = create_effects
         self.lock = threading.Lock()
         self.is_stopped = False
-        """Whether the last of `items` stays the last. The lock protects it, and the lists."""
-        self.items: list[QueuedRecord] = []
-        self.effects: list[Effects] = []
+        """Whether the last of `attempts` stays the last. The lock protects it, and the lists."""
+        self.attempts: list[Attempt] = []
         self.starts_s: list[float] = []
 
 
 class ThreadProcessor(RecordProcessor):
     """Calls a plain handler with the records of a run, in one visit of its thread."""
 
-    async def _attempt_ordinary(
-        self, slot: WorkerSlot, queue: RecordQueue, items: list[QueuedRecord], time_slice: TimeSlice
-    ) -> None:
-        before_deletion = itertools.takewhile(lambda item: item.event is not DELETION, items)
-        called = [item for item in before_deletion if type(item.event) is not Skip]
-        if len(called) > 1:
-            count = await self._attempt_in_thread(slot, queue, called, time_slice)
+    async def _attempt_ordinary(self, slot: WorkerSlot, queue: RecordQueue, count: int, time_slice: TimeSlice) -> None:
+        events = [event for event, _, _ in queue.runs[0].decoded[:count]]
+        before_deletion = list(itertools.takewhile(functools.partial(operator.is_not, DELETION), events))
+        if len([event for event in before_deletion if type(event) is not Skip]) > 1:
+            count = await self._attempt_in_thread(slot, queue, len(before_deletion), time_slice)
         else:
-            count = len(items)
-            await super()._attempt_ordinary(slot, queue, items, time_slice)
+            await super()._attempt_ordinary(slot, queue, count, time_slice)
         self._run_records_max = 2 * count
 
-    async def _attempt_in_thread(
-        self, slot: WorkerSlot, queue: RecordQueue, items: list[QueuedRecord], time_slice: TimeSlice
-    ) -> int:
-        """Handles the first of `items`, and as many others as the thread gets to. Returns the length of that run."""
-        partition = items[0].partition
-        slot.partitions = (partition,)
+    async def _attempt_in_thread(self, slot: WorkerSlot, queue: RecordQueue, count: int, time_slice: TimeSlice) -> int:
+        """Handles as many of the first `count` records as the thread gets to. Returns the length of that run."""
+        run = queue.runs[0]
+        slot.partitions = (run.partition,)
         portal = Portal(await self._process.resources.get(FunctionResources))
-        rows = Tables(partition.tables)
-        calls = _Calls(slot, portal, rows, self._prepare_effects(slot, partition, rows))
-        self._begin(calls, items[0])
+        calls = _Calls(slot, portal, Tables(run.partition.tables))
+        attempts = self._create_attempts(slot, run, count, calls.rows)
+        waiting = (attempt for attempt in attempts if type(attempt.event) is not Skip)
+        self._begin(calls, next(waiting))
         # A call that has timed out is always the last.
         deadline_s = min(time_slice.deadline_s, calls.starts_s[0] + self._function.timeout_s)
         submit = functools.partial(self._executor.submit, slot)
-        thread = asyncio.create_task(
-            handler_call.run_in_thread(submit, self._call_each, calls, iter(items[1:]), deadline_s)
-        )
+        thread = asyncio.create_task(handler_call.run_in_thread(submit, self._call_each, calls, waiting, deadline_s))
         thread.add_done_callback(discard_error)
         cancellation: asyncio.CancelledError | None = None
 
@@ -103,59 +95,60 @@ class ThreadProcessor(RecordProcessor):
             await asyncio.wait([thread], timeout=self._settings.time_slice_s)
         except asyncio.CancelledError as error:
             cancellation = error
-        count = self._add_finished(queue, calls)
-        time_slice.records_left -= count
-        await self._attempt_each(slot, queue, 1, lambda _: calls.effects[-1], wait_for_last, time_slice)
-        return count + 1
+        finished_count = self._add_finished(queue, calls)
+        time_slice.records_left -= finished_count
+        await self._attempt_each(slot, queue, calls.attempts[-1:], wait_for_last, time_slice)
+        return finished_count + 1
 
-    def _begin(self, calls: _Calls, item: QueuedRecord) -> None:
-        """Makes `item` the last record of the run."""
+    def _begin(self, calls: _Calls, attempt: Attempt) -> None:
+        """Makes `attempt` the last of the run."""
         calls.slot.started_s = started_s = self._monotonic()
-        calls.items.append(item)
-        calls.effects.append(calls.create_effects(item))
+        calls.attempts.append(attempt)
         calls.starts_s.append(started_s)
         if self._journal is not None:
-            self._journal.begin_one(calls.slot.number, item.record, item.partition.journal_number, 1)
+            self._journal.begin_one(calls.slot.number, attempt.record, attempt.partition.journal_number, 1)
 
-    def _call_each(self, calls: _Calls, waiting: Iterator[QueuedRecord], deadline_s: float) -> Any:
+    def _call_each(self, calls: _Calls, waiting: Iterator[Attempt], deadline_s: float) -> Any:
         """Runs in the thread. Returns the result of the last call, or raises its error."""
+        function = self._function
+        attempt = calls.attempts[-1]
         size_bytes = 0
         while True:
-            item, effects = calls.items[-1], calls.effects[-1]
             if self._executor.remember is not None:
-                self._executor.remember(effects, item.event)
-            argument = handler_call.to_argument(self._function, item.event)
-            call = functools.partial(handler_call.call_plain, self._function.around, argument, effects, calls.portal)
+                self._executor.remember(attempt, attempt.event)
+            argument = handler_call.to_argument(function, attempt.event)
             try:
-                result = copy_context().run(django_connections.call_as_request, call)
+                result = copy_context().run(handler_call.call_plain, function.around, argument, attempt, calls.portal)
             except SystemExit as error:  # it would leave the task that awaits this thread, and end the event loop
                 raise retry.to_handler_exited_error(error) from None
             following = next(waiting, None)
             if result is not None or following is None:
                 return result
+            django_connections.close_old_connections()
             with calls.lock:
-                is_leaving = calls.is_stopped or self.stopped() or not item.partition.accepting
+                is_leaving = calls.is_stopped or self.stopped() or not attempt.partition.accepting
                 if is_leaving or size_bytes >= RUN_BYTES_MAX or self._monotonic() >= deadline_s:
                     return None
-                if not self._end_call(effects, None):
+                if not self._end_call(attempt, None):
                     return None
-                size_bytes += effects.size_bytes
-                for table_partition, overlay in effects.writes.items():
-                    calls.rows.stage_rows(table_partition, overlay.rows)
+                size_bytes += attempt.size_bytes
+                attempt.stage_rows(calls.rows)
                 self._begin(calls, following)
+            attempt = following
 
     def _add_finished(self, queue: RecordQueue, calls: _Calls) -> int:
         """Lets no further call start, and adds the records before the last one to the run. Returns their number."""
         with calls.lock:
             calls.is_stopped = True
-        finished = iter(calls.effects)
-        count = 0
-        while queue.items[0] is not calls.items[-1]:
-            item = queue.items.popleft()
-            if type(item.event) is Skip:
-                self._leave_out(item, item.event)
-            else:
-                self._run.add_draft(item, next(finished))
-            count += 1
+        last = calls.attempts[-1].record
+        count = next(index for index, record in enumerate(queue.runs[0].records) if record is last)
+        if count:
+            run = queue.pop_run(count)
+            finished = iter(calls.attempts)
+            for record, (event, _, digests) in zip(run.records, run.decoded, strict=True):
+                if type(event) is Skip:
+                    self._leave_out(QueuedRecord(record, run.partition), event)
+                else:
+                    self._run.add_draft(run.partition, record, next(finished), digests)
         self._run.durations_s += [end_s - start_s for start_s, end_s in itertools.pairwise(calls.starts_s)]
         return count

@@ -23,6 +23,7 @@ from tests.support.handler_messages import FILE, read_messages
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import Batch, Context, Event, Publisher, TableSpec, function
+from sixfold import clock as clocks
 from sixfold.aws_lambda import lambda_function
 from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec, reader, record_format
 from sixfold.bus.base import EncodedRecord
@@ -323,7 +324,7 @@ async def test_a_record_that_cannot_be_read_is_a_dead_letter_and_a_huge_batch_is
     }[kind]
     data = record_format.encode(b"c", b'{"number": 0}', [("gr__e", b"1")])
     with_latin_header = data.replace(b"__", b"\xf6\xdf")  # no client's interface takes it
-    await kafka.publish([EncodedRecord(ORDERS, b"c", with_latin_header, 0, round(time.time() * 1000))])
+    await kafka.publish([EncodedRecord(ORDERS, b"c", with_latin_header, 0, clocks.now_ms(clocks.SystemClock()))])
     sizes = [0, *[900_000] * 20, 70_000_000, 0]
     settings = {"compression.type": "zstd", "batch.size": 10**8, "message.max.bytes": 10**8, "linger.ms": 60_000}
     producer = confluent_kafka.Producer({"bootstrap.servers": kafka.url.removeprefix("kafka://"), **settings})

@@ -33,7 +33,7 @@ from sixfold.declaration.functions import Ordering
 from sixfold.testing import LIMITS, Harness, simulation
 from sixfold.worker.decoder import EventDecoder
 from sixfold.worker.partition import Partition
-from sixfold.worker.queues import QueueSet, to_queued
+from sixfold.worker.queues import QueueSet, Run
 
 QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)
 
@@ -164,10 +164,10 @@ def test_the_records_of_a_leaving_partition_wait_for_no_window() -> None:
     """A rebalance waits for them if a later record is finished."""
     queues = QueueSet("key", 1, Batch(size=2, window_s=5))
     staying, leaving = (mock.Mock(accepting=True, attempts={}, suspects=set()) for _ in range(2))
-    queues.add(to_queued(staying, [Record("t", 0, offset, 0, b"a", b"", ()) for offset in range(2)]))
+    queues.add([Run(staying, [Record("t", 0, offset, 0, b"a", b"", ()) for offset in range(2)])])
     queue = queues.next()
     queues.take(queue, 2)
-    queues.add(to_queued(leaving, [Record("t", 1, 0, 0, b"a", b"", ())]))
+    queues.add([Run(leaving, [Record("t", 1, 0, 0, b"a", b"", ())])])
     leaving.accepting = False
     queues.resume(queue)
     assert list(queues.ready) == [queue]

@@ -20,8 +20,8 @@ from sixfold.errors import UsageError
 from sixfold.invocation.context import UndeclaredTableError
 from sixfold.invocation.plain_outputs import UndeclaredEmitError
 from sixfold.worker import retry
-from sixfold.worker.partition import OffsetTracker, Partition, PartitionState
-from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue, to_queued
+from sixfold.worker.partition import OffsetTracker, Partition, PartitionState, to_ranges
+from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue, Run
 from sixfold.worker.worker import JOINING_CHECKS, STUCK_CHECKS, ProgressSnapshot, Watchdog
 from sixfold_events import DecodeError
 
@@ -139,11 +139,11 @@ def test_every_record_runs_once_and_in_order(
         choice = rng.randrange(4)
         if choice == 0 and arriving:
             owner, queued_record = arriving.pop(0)
-            queues.add(to_queued(owner, [queued_record]))
+            queues.add([Run(owner, [queued_record])])
         elif choice == 1 and queues.ready and len(running) < concurrency:
             queue = queues.next()
-            if queue.items:
-                running.append((queue, queue.items.popleft()))
+            if queue.count:
+                running.append((queue, queue.pop_record()))
             else:
                 queues.resume(queue)
         elif choice == 2 and waiting:
@@ -169,21 +169,21 @@ def test_every_record_runs_once_and_in_order(
 def test_a_waiting_key_delays_no_other() -> None:
     queues = QueueSet("key", 1)
     owner = partition(0)
-    queues.add(to_queued(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)]))
+    queues.add([Run(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)])])
     queue = queues.next()
-    first = queue.items.popleft()
+    first = queue.pop_record()
     key = first.record.key
     waiting = queues.delay(queue, [first])
-    queues.add(to_queued(owner, [record(0, 100, key), record(0, 101, b"another")]))
-    assert [item.record.key for item in waiting.items] == [key] * 3
-    assert sum(len(ready_queue.items) for ready_queue in queues.ready) == 99
-    waiting.items.clear()
+    queues.add([Run(owner, [record(0, 100, key), record(0, 101, b"another")])])
+    assert [item.record.key for item in waiting] == [key] * 3
+    assert sum(ready_queue.count for ready_queue in queues.ready) == 99
+    waiting.pop_all()
     queues.resume(waiting)
-    queues.add(to_queued(owner, [record(0, 102, key)]))
-    assert not waiting.items
+    queues.add([Run(owner, [record(0, 102, key)])])
+    assert not waiting.count
 
 
-@given(offsets=st.lists(st.integers(0, 10_000), min_size=1, max_size=60, unique=True).map(sorted), seed=st.integers())
+@given(offsets=st.lists(st.integers(0, 100), min_size=1, max_size=60, unique=True).map(sorted), seed=st.integers())
 def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[int], seed: int) -> None:
     rng = random.Random(seed)
     tracker = OffsetTracker()
@@ -193,12 +193,21 @@ def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[in
     while len(started) < len(offsets) or unfinished:
         if len(started) < len(offsets) and (not unfinished or rng.random() < 0.3):
             batch = offsets[len(started) :][: rng.randint(1, 20)]
-            tracker.start(batch)
+            for consecutive in to_ranges([record(0, offset) for offset in batch]):
+                tracker.start(consecutive)
             started += batch
             unfinished += batch
             continue
-        offset = unfinished.pop(rng.randrange(len(unfinished)))
-        moved = tracker.finish(offset)
+        first = rng.randrange(len(unfinished))
+        finished = rng.sample(part := unfinished[first : first + rng.choice([1, 1, 5])], len(part))
+        finished = rng.choice([finished, sorted(finished)])
+        unfinished = [offset for offset in unfinished if offset not in finished]
+        moved = sum(map(tracker.finish, to_ranges([record(0, offset) for offset in finished]))) > 0
+        listed = [offset for offset in started if any(start <= offset < stop for start, stop in tracker.list_ranges())]
+        assert listed == [
+            offset for offset in started if offset not in unfinished and offset > min(unfinished, default=offset)
+        ]
+        assert len(tracker.list_ranges()) <= len(unfinished), "only an unfinished record splits a range"
         passed = [
             started_offset for started_offset in started if started_offset < min(unfinished, default=started[-1] + 1)
         ]
@@ -211,9 +220,9 @@ def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[in
     assert not tracker.read_to(offsets[-1] + 1)
     assert tracker.read_to(offsets[-1] + 3), "what lies there holds no record"
     assert tracker.position == offsets[-1] + 3
-    tracker.start([20_000])
+    tracker.start(range(20_000, 20_001))
     assert not tracker.read_to(20_005), "an unfinished record comes first"
-    assert (tracker.finish(20_000), tracker.position) == (True, 20_005)
+    assert (tracker.finish(range(20_000, 20_001)), tracker.position) == (True, 20_005)
 
 
 def test_each_commit_notes_the_finished_records_of_earlier_owners_too() -> None:

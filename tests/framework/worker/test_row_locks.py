@@ -18,7 +18,7 @@ from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.declaration.topology import Topology
 from sixfold.operations import rewind
 from sixfold.testing import Harness
-from sixfold.worker.queues import QueuedRecord, to_queued
+from sixfold.worker.queues import QueuedRecord, Run, iter_records
 from sixfold.worker.row_locks import DISTANCE_MAX, LockingPartition
 from sixfold.worker.settings import DEFAULT
 
@@ -30,9 +30,9 @@ def submit_records(keys: dict[int, bytes | None]) -> tuple[LockingPartition, deq
     """Returns a partition with the `keys` at their offsets, and the queue to which it submits them."""
     submitted: deque[QueuedRecord] = deque()
     partition = LockingPartition(FIRST, mock.Mock())
-    partition.attach(submitted.extend, DEFAULT.unfinished_records_max)
+    partition.attach(lambda runs: submitted.extend(iter_records(runs)), DEFAULT.unfinished_records_max)
     records = [Record(*FIRST, offset, 0, key, b"", []) for offset, key in keys.items()]
-    partition.locks.add(to_queued(partition, partition.track(records)))
+    partition.locks.add([Run(partition, list(partition.track(records)))])
     return partition, submitted
 
 

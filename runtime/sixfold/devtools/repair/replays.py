@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import itertools
 import math
+import operator
 import random
 import sys
 from collections.abc import Callable, Sequence
@@ -30,9 +32,9 @@ from sixfold.worker import handler_call, retry, settings
 from sixfold.worker.committer import Committer
 from sixfold.worker.executor import HandlerExecutor, WorkerSlot
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
-from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue
+from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue, Run
 from sixfold.worker.record_processor import Call, RecordProcessor
-from sixfold.worker.run import NO_RESULTS
+from sixfold.worker.run import NO_RESULTS, Attempt
 
 _SETTINGS = dataclasses.replace(settings.DEFAULT, time_slice_s=math.inf, time_slice_records=settings.LONG_SLICE_RECORDS)
 
@@ -143,21 +145,16 @@ class PartitionReplay(RecordProcessor):
         for store in self._window_stores:
             await store.load_progress()
 
-    async def handle(self, items: Sequence[QueuedRecord]) -> list[NewRecord]:
-        """Returns the outputs. Raises UsageError if the code fails.
-
-        The other replay can take the same `items`. They keep what was read from their headers, but not their events.
-        """
-        for item in items:
-            item.partition = self.partition
-            item.event = None
+    async def handle(self, records: Sequence[Record]) -> list[NewRecord]:
+        """Returns the outputs. Raises UsageError if the code fails."""
         queue = RecordQueue()
-        queue.items.extend(items)
+        by_topic = itertools.groupby(records, operator.attrgetter("topic", "partition"))
+        queue.extend(Run(self.partition, list(group)) for _, group in by_topic)
         slot = WorkerSlot()
         slot.is_closed = True  # so a cancellation is no failure of the handler
         try:
             async with asyncio.timeout(None) as self._timeout:
-                while queue.items:
+                while queue.runs:
                     await self.process_queue(slot, queue)
         except TimeoutError as error:
             assert queue.running is not None
@@ -219,9 +216,9 @@ class PartitionReplay(RecordProcessor):
             self._timed_item = queue.running
             self._timeout.reschedule(asyncio.get_running_loop().time() + self._function.timeout_s)
 
-    def _select_ordinary(self, queue: RecordQueue, count_max: int) -> list[QueuedRecord]:
-        self._advance_to(replayer.get_time_ms(queue.items[0].record))
-        return super()._select_ordinary(queue, count_max)
+    def _count_ordinary(self, run: Run, count_max: int) -> int:
+        self._advance_to(replayer.get_time_ms(run.records[0]))
+        return super()._count_ordinary(run, count_max)
 
     def _advance_to(self, time_ms: int) -> None:
         """A run stores the ids of its events with one time, so it must be short beside their period."""
@@ -231,21 +228,22 @@ class PartitionReplay(RecordProcessor):
         self._state.time_ms = time_ms
         self._clock.advance_to(time_ms)
 
-    def _handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects) -> Call:
-        time_ms = replayer.get_time_ms(item.record)
-        self._advance_to(item.record.arrival_ms or time_ms)
+    def _handle(self, slot: WorkerSlot, attempt: Attempt) -> Call:
+        record = attempt.retry_record or attempt.record
+        time_ms = replayer.get_time_ms(record)
+        self._advance_to(record.arrival_ms or time_ms)
         # The outputs of a duplicate's original may be older than the export.
-        is_duplicate = item.event is DUPLICATE
+        is_duplicate = attempt.event is DUPLICATE
         if self._calls is None and self._function.emits and not is_duplicate:
-            self._causes.append((item.cause.id, item.cause.source_key) if item.cause else _identify(effects))
+            self._causes.append((cause.id, cause.source_key) if (cause := attempt.cause) else _identify(attempt))
         for store in self._window_stores:
             if store.due_ms is not None and store.due_ms <= time_ms:
-                return self._close_and_handle(slot, item, effects, time_ms)
-        return super()._handle(slot, item, effects)
+                return self._close_and_handle(slot, attempt, time_ms)
+        return super()._handle(slot, attempt)
 
-    async def _close_and_handle(self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, time_ms: int) -> Any:
+    async def _close_and_handle(self, slot: WorkerSlot, attempt: Attempt, time_ms: int) -> Any:
         await self._close_windows(time_ms)
-        return await super()._handle(slot, item, effects)
+        return await super()._handle(slot, attempt)
 
     def _call_handler(self, slot: WorkerSlot, event: Any, effects: Effects | BatchEffects) -> Any:
         """The plain executor calls an async handler without the watching hook, unless the function has own hooks."""
@@ -267,16 +265,14 @@ class PartitionReplay(RecordProcessor):
     async def _ensure_topics(self, names: set[str]) -> None:
         pass
 
-    async def _fail(
-        self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, effects: Effects, error: BaseException
-    ) -> bool:
+    async def _fail(self, slot: WorkerSlot, queue: RecordQueue, attempt: Attempt, error: BaseException) -> bool:
         if isinstance(error, ConflictError | DeletionError):  # no handler has seen it, also if it is no dead letter
             self._end_run(slot, queue, None)
-            self._run.add(item.partition, item.record, NO_RESULTS)
+            self._run.add(attempt.partition, attempt.item.record, NO_RESULTS)
             return True
         if isinstance(error, _CodeError) or not isinstance(error, Exception):
             raise error
-        raise _code_error(_format_position(item.record), error) from error
+        raise _code_error(_format_position(attempt.item.record), error) from error
 
     async def _close_windows(self, time_ms: int) -> None:
         self._run.complete()

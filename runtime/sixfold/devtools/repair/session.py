@@ -52,7 +52,6 @@ from sixfold.state.partitioners import Partitioners
 from sixfold.worker import pause, retry, settings
 from sixfold.worker.event_time import arrivals
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW
-from sixfold.worker.queues import to_queued
 from sixfold_events import plain
 
 CATCH_UP_S = 2.0
@@ -454,9 +453,9 @@ class _Session:
         async with contextlib.aclosing(self._inputs.read(number, has_handled)) as pages:
             async for records in pages:
                 self._note_imported(records)
-                items = to_queued(first.partition, arrival_reader.restore(records))
-                watched_outputs = await second.handle(items)  # before the other replay can fill a cache
-                self._spool.add_replayed(await first.handle(items), watched_outputs)
+                restored = arrival_reader.restore(records)
+                watched_outputs = await second.handle(restored)  # before the other replay can fill a cache
+                self._spool.add_replayed(await first.handle(restored), watched_outputs)
                 self._spool.add_causes(first.pop_causes())
         end = read_checkpoint(live, number).frontier, live, self._snapshot_ms
         self._spool.add_replayed(await first.finish(*end), await second.finish(*end))

@@ -23,7 +23,7 @@ from sixfold.worker.event_time.sequencer import RELEASED_RECORDS, Checkpoint, Ro
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.origins import OriginReader
 from sixfold.worker.partition import Partition, PartitionState
-from sixfold.worker.queues import Submit, to_queued
+from sixfold.worker.queues import Run, Submit
 from sixfold.worker.settings import WorkerSettings
 
 IDLE_AFTER_S = 5.0
@@ -400,5 +400,5 @@ class TimeCoordinator:
     def _release(self, sequencer: Sequencer, limit: bytes) -> None:
         for partition, records in sequencer.release(limit, 1 if self._has_feedback else RELEASED_RECORDS):
             self._active_s = self._bus_clock.monotonic()
-            self._submit(to_queued(partition, records))
+            self._submit([Run(partition, list(records))])
         self._limit_buffers()  # the buffer may have read pages of its file

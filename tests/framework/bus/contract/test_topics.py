@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections import Counter
 from collections.abc import Awaitable
 from typing import Any
@@ -407,7 +406,7 @@ async def test_keys_values_and_headers_are_stored_unchanged(
     topic = await create_topic(bus, names("t"))
     records = [NewRecord(topic, value, key, headers) for key, value, headers in RECORDS]
     if is_encoded:
-        now_ms = round(time.time() * 1000)
+        now_ms = clocks.now_ms(clocks.SystemClock())
         records = [EncodedRecord(topic, fields[0], record_format.encode(*fields), None, now_ms) for fields in RECORDS]
     if atomic is not None:
         async with waiting.member(bus, names("g"), [topic], 1) as consumer:
