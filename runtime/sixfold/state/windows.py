@@ -51,7 +51,14 @@ from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner, to_key_text
 from sixfold.state.table import RowTooLargeError, Table
-from sixfold.state.window_store import CLOSING_END_MS, DUE_RANGE, Progress, WindowChanges, parse_index_key
+from sixfold.state.window_store import (
+    CLOSING_END_MS,
+    DUE_RANGE,
+    Progress,
+    UnreadRowError,
+    WindowChanges,
+    parse_index_key,
+)
 from sixfold_events.event import NULL_KEY_NAME, KeyValue
 
 __all__ = [
@@ -190,21 +197,6 @@ def _format_spans(first_end_ms: int, last_start_ms: int, size_ms: int, step_ms: 
     return tuple((_SPAN_SUFFIX % (start_ms, start_ms + size_ms), start_ms + size_ms) for start_ms in starts_ms)
 
 
-@functools.lru_cache(maxsize=32)
-def _needs_closing(data: bytes, end_ms: int, *, is_closing: bool) -> bool:
-    """Whether the encoded `_Ends` needs a request to close its windows up to `end_ms`. Most keys have the same row.
-
-    `is_closing` tells whether the partition has requests that `close_due` will see.
-    """
-    ends = _decode_ends(data)
-    return ends.has_ended(end_ms) and not (is_closing and ends.closing_ms >= end_ms)
-
-
-@functools.lru_cache(maxsize=32)
-def _get_received_ms(data: bytes) -> int:
-    return _decode_ends(data).received_ms
-
-
 def is_value_row(key: bytes) -> bool:
     """Whether a row has the handler's values. The others are indexes and times."""
     return key.startswith((_WINDOW_PREFIX, _VALUES.encode()))
@@ -315,34 +307,49 @@ class Window:
         return self._add(key, at_ms, value)
 
     async def _add(self, key: KeyValue, at_ms: Time, value: Any) -> Any:
-        spec = self._spec
         changes = self._changes
-        store = changes.store
-        has_lock = False
         try:
-            encoded_key = self._encode_key(key)
-            if type(at_ms) is not int or not _UNIX_SECONDS.stop <= at_ms <= _AT_MAX_MS:
-                at_ms = _to_unix_ms(spec, at_ms)
-            if store.lock_users or not store.has_all_rows:  # a call that reads nothing never waits
-                await store.acquire()
-                has_lock = True
-            previous = changes.progress or store.progress or await store.load_progress()
-            if changes.is_closed:
-                raise errors.AttemptEndedError
-            progress = previous.observe(self._now_ms, at_ms)
-            closing_ms = (at_ms if at_ms < progress.now_ms else progress.now_ms) - spec.grace_ms
-            if isinstance(spec, (Tumbling, Hopping)):
-                aggregate = await self._add_to_fixed(spec, encoded_key, at_ms, value, closing_ms, progress)
-            elif isinstance(spec, Session):
-                aggregate = await self._add_to_session(spec, encoded_key, at_ms, value, closing_ms, progress)
-            else:
-                aggregate = await self._add_to_sliding(spec, encoded_key, at_ms, value, closing_ms, progress)
-            changes.progress = progress
+            if not changes.store.lock_users:
+                try:
+                    return self.add_nowait(key, at_ms, value)
+                except UnreadRowError:
+                    pass
+            return await self._read_and_add(key, at_ms, value)
         finally:
             if not changes.is_closed:
                 changes.pending_adds -= 1
-            if has_lock:
-                store.release()
+
+    async def _read_and_add(self, key: KeyValue, at_ms: Time, value: Any) -> Any:
+        async with self._changes.store.lock():
+            await self._changes.store.load_progress()
+            while True:
+                try:
+                    return self.add_nowait(key, at_ms, value)
+                except UnreadRowError as error:
+                    (row,) = error.args
+                await self._changes.get(row)
+
+    def add_nowait(self, key: KeyValue, at_ms: Time, value: Any) -> Any:
+        """Does the work of `add`. If that needs a read, raises UnreadRowError before it calls any code of the user."""
+        spec = self._spec
+        changes = self._changes
+        encoded_key = self._encode_key(key)
+        if type(at_ms) is not int or not _UNIX_SECONDS.stop <= at_ms <= _AT_MAX_MS:
+            at_ms = _to_unix_ms(spec, at_ms)
+        if changes.is_closed:
+            raise errors.AttemptEndedError
+        previous = changes.progress or changes.store.progress
+        if previous is None:
+            raise UnreadRowError
+        progress = previous.observe(self._now_ms, at_ms)
+        closing_ms = (at_ms if at_ms < progress.now_ms else progress.now_ms) - spec.grace_ms
+        if isinstance(spec, (Tumbling, Hopping)):
+            aggregate = self._add_to_fixed(spec, encoded_key, at_ms, value, closing_ms, progress)
+        elif isinstance(spec, Session):
+            aggregate = self._add_to_session(spec, encoded_key, at_ms, value, closing_ms, progress)
+        else:
+            aggregate = self._add_to_sliding(spec, encoded_key, at_ms, value, closing_ms, progress)
+        changes.progress = progress
         return aggregate
 
     async def get(self, key: KeyValue) -> list[OpenWindow]:
@@ -367,23 +374,26 @@ class Window:
             raise _row_too_large_error(self._spec, encoded_key, len(encoded_key) + ROW_BYTES_MAX - _KEY_BYTES_MAX)
         return encoded_key
 
-    async def _add_to_fixed(
+    def _add_to_fixed(
         self, spec: Tumbling | Hopping, key: bytes, at_ms: int, value: Any, closing_ms: int, progress: Progress
     ) -> Any:
         changes = self._changes
         codec = spec.aggregate_codec
+        ends_row = _ENDS_PREFIX + key
+        stored_ends = changes.get_nowait(ends_row)
         prefix = _WINDOW_PREFIX + key
-        aggregates = []
-        rows = {}
-        new_windows = []
+        stored = []
         size_ms = spec.size_ms
         step_ms = spec.step_ms
         first_end_ms = at_ms + step_ms - (at_ms - size_ms) % step_ms
         for suffix, end_ms in _format_spans(first_end_ms, at_ms - at_ms % step_ms, size_ms, step_ms):
             row = prefix + suffix
-            data = changes.find(row)
-            if data is msgspec.UNSET:
-                data = await changes.get(row)
+            stored.append((row, end_ms, changes.get_nowait(row)))
+
+        aggregates = []
+        rows = {}
+        new_windows = []
+        for row, end_ms, data in stored:
             if data is None:
                 new_windows.append((row, end_ms))
                 aggregate = spec.add(copy.deepcopy(spec.initial), value)
@@ -392,41 +402,35 @@ class Window:
             rows[row] = _encode(spec, codec, row, aggregate)
             aggregates.append(aggregate)
 
-        received_ms = self._clock_ms + -self._clock_ms % _RECEIVED_STEP_MS if spec.closes_quiet_keys else 0
-        if new_windows or received_ms or (progress.first_end_ms or 0) <= closing_ms:
-            ends_row = _ENDS_PREFIX + key
-            data = changes.find(ends_row)
-            if data is msgspec.UNSET:
-                data = await changes.get(ends_row)
-            if new_windows or (data is not None and _get_received_ms(data) < received_ms):
-                ends = _Ends() if data is None else _decode_ends(data)
-                if new_windows and (first_end_ms <= ends.closed_end_ms or first_end_ms <= progress.closed_ms):
-                    raise _late_event_error(spec, key, at_ms, first_end_ms, ends.closed_end_ms, progress)
-                for _, end_ms in new_windows:
-                    ends.insert(end_ms)
-                ends.received_ms = received_ms
-                _write_key_row(changes, ends_row, ends, is_new=data is None)
-                if received_ms:
-                    progress.include_sweep(received_ms + QUIET_MS)
-                for row, end_ms in new_windows:
-                    changes.create(row, rows[row])
-                    _create_due(changes, row, end_ms, progress)
+        ends = _parse_ends(stored_ends)
+        if new_windows or (ends.received_ms < self._clock_ms and spec.closes_quiet_keys and stored_ends):
+            if new_windows and (first_end_ms <= ends.closed_end_ms or first_end_ms <= progress.closed_ms):
+                raise _late_event_error(spec, key, at_ms, first_end_ms, ends.closed_end_ms, progress)
+            for _, end_ms in new_windows:
+                ends.insert(end_ms)
+            ends.received_ms = self._clock_ms + -self._clock_ms % _RECEIVED_STEP_MS if spec.closes_quiet_keys else 0
+            _write_key_row(changes, ends_row, ends, is_new=stored_ends is None)
+            if ends.received_ms:
+                progress.include_sweep(ends.received_ms + QUIET_MS)
+            for row, end_ms in new_windows:
+                changes.create(row, rows[row])
+                _create_due(changes, row, end_ms, progress)
+        if ends.has_ended(closing_ms):
             last_end_ms = closing_ms - (closing_ms - size_ms) % step_ms
-            is_closing = progress.first_end_ms == CLOSING_END_MS
-            if data is not None and _needs_closing(data, last_end_ms, is_closing=is_closing):
-                _request_closing(changes, ends_row, await _get_ends(changes, ends_row), last_end_ms, progress)
+            if ends.closing_ms < last_end_ms or progress.first_end_ms != CLOSING_END_MS:
+                _request_closing(changes, ends_row, ends, last_end_ms, progress)
         changes.rows.update(rows)
         return aggregates[0]
 
-    async def _add_to_session(
+    def _add_to_session(
         self, spec: Session, key: bytes, at_ms: int, value: Any, closing_ms: int, progress: Progress
     ) -> Any:
         changes = self._changes
         codec = spec.aggregate_codec
         own = _Span(at_ms, at_ms + spec.gap_ms)
         sessions_row = _SESSIONS_PREFIX + key
-        stored = await changes.get(sessions_row)
-        sessions = _Sessions() if stored is None else _SESSIONS_CODEC.decode(stored)
+        stored = changes.get_nowait(sessions_row)
+        sessions = _parse_sessions(stored)
         if at_ms < sessions.closed_end_ms:
             raise _late_event_error(spec, key, at_ms, sessions.closed_end_ms, sessions.closed_end_ms, progress)
         joined = [span for span in sessions.open_spans if span.start_ms < own.end_ms and at_ms < span.end_ms]
@@ -436,7 +440,7 @@ class Window:
         prefix = _WINDOW_PREFIX + key
         joined_rows = [prefix + _SPAN_SUFFIX % span for span in joined]
         if joined:
-            parts = [_decode(spec, codec, row, await changes.get(row)) for row in joined_rows]
+            parts = [_decode(spec, codec, row, changes.get_nowait(row)) for row in joined_rows]
             aggregate = spec.add(functools.reduce(spec.merge, parts), value)
             merged = _Span(min(at_ms, joined[0].start_ms), max(own.end_ms, joined[-1].end_ms))
         else:
@@ -459,12 +463,12 @@ class Window:
             _request_closing(changes, sessions_row, sessions, closing_ms, progress)
         return aggregate
 
-    async def _add_to_sliding(
+    def _add_to_sliding(
         self, spec: Sliding, key: bytes, at_ms: int, value: Any, closing_ms: int, progress: Progress
     ) -> Any:
         changes = self._changes
         ends_row = _ENDS_PREFIX + key
-        ends = await _get_ends(changes, ends_row)
+        ends = _parse_ends(changes.get_nowait(ends_row))
         closed_ms = max(ends.closed_end_ms, progress.closed_ms)
         if at_ms + spec.size_ms <= closed_ms:
             raise _late_event_error(spec, key, at_ms, at_ms + spec.size_ms, ends.closed_end_ms, progress)
@@ -472,7 +476,7 @@ class Window:
         codec = get_codec(_build_values_type(spec))
         retention_ms = 2 * spec.size_ms  # an event may be one size old, and its window reaches back another
         row = _VALUES.encode() + key
-        data = await changes.get(row)
+        data = changes.get_nowait(row)
         stored = [] if data is None else [_TimedValue(*pair) for pair in _decode(spec, codec, row, data)]
         retained = [earlier for earlier in stored if earlier.at_ms + retention_ms > closed_ms]
         values = sorted([*retained, _TimedValue(at_ms, value)], key=lambda entry: entry.at_ms)
@@ -619,8 +623,8 @@ class QuietKeySweep:
 
 async def follow_quiet_keys(changes: WindowChanges, row: bytes, live: bytes | None, now_ms: int) -> None:
     """Gives the `row` of a replayed key what the clock has done to its `live` row until `now_ms`."""
-    ends = await _get_ends(changes, row)
-    live_ends = _Ends() if live is None else _decode_ends(live)
+    ends = _parse_ends(await changes.get(row))
+    live_ends = _parse_ends(live)
     progress = changes.progress = msgspec.structs.replace(await changes.store.load_progress())
     ends.received_ms = live_ends.received_ms
     _write_key_row(changes, row, ends)
@@ -633,7 +637,7 @@ async def _close_fixed(changes: WindowChanges, row: bytes, limit: int, progress:
     spec = changes.store.spec
     assert not isinstance(spec, Session)
     key = row.removeprefix(_ENDS_PREFIX)
-    ends = await _get_ends(changes, row)
+    ends = _parse_ends(await changes.get(row))
     closed: list[ClosedWindow] = []
     while ends.has_ended(ends.closing_ms):
         if len(closed) == limit:
@@ -651,7 +655,7 @@ async def _close_fixed(changes: WindowChanges, row: bytes, limit: int, progress:
 async def _close_sessions(changes: WindowChanges, row: bytes, limit: int, progress: Progress) -> list[ClosedWindow]:
     """Does the same as `_close_fixed` for sessions."""
     key = row.removeprefix(_SESSIONS_PREFIX)
-    sessions = await _get_sessions(changes, row)
+    sessions = _parse_sessions(await changes.get(row))
     ended = [span for span in sessions.open_spans if span.end_ms <= sessions.closing_ms]
     closed = [await _pop_window(changes, key, *span) for span in ended[:limit]]
     if closed:
@@ -674,7 +678,7 @@ async def _close_idle(changes: WindowChanges, row: bytes, end_ms: int, progress:
         changes.rows[_ENDS_PREFIX + row.removeprefix(_VALUES.encode())] = None
         return []
     if row.startswith(_SESSIONS_PREFIX):
-        sessions = await _get_sessions(changes, row)
+        sessions = _parse_sessions(await changes.get(row))
         if not sessions.open_spans and sessions.closed_end_ms < end_ms:  # no later session needs the row
             changes.rows[row] = None
         return []
@@ -682,13 +686,13 @@ async def _close_idle(changes: WindowChanges, row: bytes, end_ms: int, progress:
     key, start_ms, _ = _parse_window_row(row.decode())
     if isinstance(spec, Session):
         key_row = _SESSIONS_PREFIX + key.encode()
-        sessions = await _get_sessions(changes, key_row)
+        sessions = _parse_sessions(await changes.get(key_row))
         open_spans = [span for span in sessions.open_spans if span != (start_ms, end_ms)]
         _write_key_row(changes, key_row, _Sessions(open_spans, closed_end_ms=end_ms))
         _create_due(changes, key_row, end_ms + spec.gap_ms, progress)
     else:
         key_row = _ENDS_PREFIX + key.encode()
-        ends = await _get_ends(changes, key_row)
+        ends = _parse_ends(await changes.get(key_row))
         while ends.has_ended(end_ms):
             ends.close_first()
         changes.rows[key_row] = msgspec.msgpack.encode(ends) if ends.open_ends else None
@@ -705,13 +709,11 @@ async def _pop_window(changes: WindowChanges, key: bytes, start_ms: int, end_ms:
     return ClosedWindow(key.decode(), start_ms, end_ms, aggregate)
 
 
-async def _get_ends(changes: WindowChanges, row: bytes) -> _Ends:
-    data = await changes.get(row)
+def _parse_ends(data: bytes | None) -> _Ends:
     return _Ends() if data is None else _decode_ends(data)
 
 
-async def _get_sessions(changes: WindowChanges, row: bytes) -> _Sessions:
-    data = await changes.get(row)
+def _parse_sessions(data: bytes | None) -> _Sessions:
     return _Sessions() if data is None else _SESSIONS_CODEC.decode(data)
 
 
