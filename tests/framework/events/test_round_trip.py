@@ -31,12 +31,30 @@ class Shape(enum.Enum):
     ROUND = "round"
 
 
+class Level(enum.IntEnum):
+    LOW = 1
+
+
+class Rank(enum.Enum):
+    FIRST = 1
+
+
+class Access(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
 class Part(BaseModel):
     name: str = ""
 
 
 class WiderPart(Part):
     size: int = 0
+
+
+class Tagged(BaseModel):
+    tags: set[str]
+    level: Level
 
 
 ZONED_TIMES = st.datetimes(timezones=st.timezones())
@@ -56,6 +74,9 @@ KINDS: list[tuple[Any, st.SearchStrategy[Any]]] = [
     (Literal["red"], st.sampled_from(["red", "blue"])),
     (Color, st.just(Color.RED)),
     (Shape, st.just(Shape.ROUND)),
+    (Level, st.just(Level.LOW)),
+    (Rank, st.just(Rank.FIRST)),
+    (Access, st.sampled_from([Access.READ, Access.READ | Access.WRITE])),
     (Decimal, st.decimals() | st.sampled_from([Decimal("1E+3"), Decimal("-0.0")])),
     (uuid.UUID, st.uuids()),
     (datetime.date, st.dates()),
@@ -63,6 +84,16 @@ KINDS: list[tuple[Any, st.SearchStrategy[Any]]] = [
     (pydantic.AwareDatetime, TIMES),
     (Part, st.sampled_from([Part(), WiderPart(), Part().model_copy(update={"other": 1})])),
 ]
+
+
+def wrap_in_sets(hint: Any, value: Any) -> list[tuple[Any, Any]]:
+    """Returns each kind of set of `hint`, with a value. The last value has the other kind."""
+    try:
+        elements = {value}
+    except TypeError:
+        return []
+    kinds = [(set, set), (frozenset, frozenset), (set, frozenset)]
+    return [(GenericAlias(declared, hint), actual(elements)) for declared, actual in kinds]
 
 
 def encode(value: BaseModel) -> tuple[bytes, bytes]:
@@ -81,6 +112,7 @@ def test_a_proof_never_changes_the_result(hint: Any, values: st.SearchStrategy[A
             (hint | None, value),
             (GenericAlias(list, hint), [value]),
             (GenericAlias(dict, (str, hint)), {key: value}),
+            *wrap_in_sets(hint, value),
         ]
         hint, value = data.draw(st.sampled_from(wrapped))
     config = pydantic.ConfigDict(strict=data.draw(st.booleans()))
@@ -121,6 +153,12 @@ def wrap(hint: Any, value: Any, key: Any) -> list[tuple[Any, Any]]:
         (Optional[hint], value),  # noqa: UP045 (not every hint has `|`)
         (GenericAlias(list, hint), [value]),
         (GenericAlias(dict, (str, hint)), {key: value}),
+        (GenericAlias(tuple, (hint, ...)), (value, value)),
+        (GenericAlias(tuple, (hint, ...)), [value]),
+        (GenericAlias(tuple, (hint, Any)), (value, b"\xff")),
+        (GenericAlias(tuple, (str, hint)), (key, value)),
+        (GenericAlias(tuple, hint), (value, value)),
+        *wrap_in_sets(hint, value),
         (struct, struct(value)),
         (dataclass, dataclass(value)),
     ]
@@ -157,6 +195,12 @@ def test_a_proof_never_changes_a_row(hint: Any, values: st.SearchStrategy[Any], 
         (list[Entry], [Entry()]),
         (list[Line], [Line()]),
         (dict[str, list[Part]] | None, {"a": [Part()]}),
+        (list[tuple[int, Entry]], [(1, Entry())]),
+        (tuple[Part, ...], (Part(),)),
+        (dict[str, set[str]], {"a": {"b"}}),
+        (frozenset[Level], frozenset({Level.LOW})),
+        (tuple[Color, Shape, Rank, Literal["a"]], (Color.RED, Shape.ROUND, Rank.FIRST, "a")),
+        (Tagged, Tagged(tags={"a"}, level=Level.LOW)),
     ],
     ids=str,
 )
