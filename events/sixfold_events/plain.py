@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copyreg
 import functools
+import itertools
 import operator
 import typing
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -137,12 +138,13 @@ class Reader:
 
         The result raises the errors of msgspec. `read` explains them, or can cope with them.
         """
-        if self._hint not in _UNTYPED_HINTS or {value[:1] for value in values} != {b"{"}:
+        if self._hint not in _UNTYPED_HINTS or not all(map(bytes.startswith, values, itertools.repeat(b"{"))):
             return None
         names = {name for headers in all_headers for name, _ in headers}
         if names and (avro.HEADER in names or registry.checked_rules is not None):
             return None
-        return map(self.cls, map(_decode_json, values), values)
+        cls = self.cls
+        return (cls(_decode_json(value), value) for value in values)
 
     def read(self, value: bytes, headers: Sequence[cloudevents.Header], registry: TypeRegistry) -> PlainEvent:
         """Raises DecodeError; OtherTypeError if the discriminator or the Avro record names another class."""

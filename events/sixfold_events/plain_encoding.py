@@ -30,9 +30,6 @@ def encode(
     """
     try:
         is_handled = handled is not None and value is handled.value
-        is_new_dict = type(value) is dict and not (is_handled or read)
-        if is_new_dict and (_SCALARS.issuperset(map(type, value.values())) or _has_json_types(value.values())):
-            return _encode(value)  # the usual case, which needs no conversion
         if value is None or isinstance(value, bytes | bytearray | memoryview):
             return None if value is None else bytes(value)
         if isinstance(value, str):
@@ -47,6 +44,18 @@ def encode(
         raise EventDataError(
             f"cannot write a {type(value).__name__} as JSON: {error}; convert it, or emit bytes"
         ) from None
+
+
+def encode_dict(value: dict[Any, Any]) -> bytes | None:
+    """Encodes a dict that has no part of an input. Returns None if it needs a conversion or is invalid; use `encode` then."""
+    try:
+        return (
+            _encode(value)
+            if _SCALARS.issuperset(map(type, value.values())) or _has_json_types(value.values())
+            else None
+        )
+    except msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError:
+        return None
 
 
 def _has_json_types(values: Iterable[Any]) -> bool:

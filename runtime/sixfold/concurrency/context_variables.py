@@ -25,6 +25,12 @@ def copy_context() -> contextvars.Context:
     return context
 
 
+def select_copy() -> Callable[[], contextvars.Context]:
+    """Returns the cheapest function that gives many calls their own copies of the current context."""
+    context = contextvars.copy_context()
+    return copy_context if _DECIMAL in context else context.copy
+
+
 def isolate[A, R](function: Callable[[A], R]) -> Callable[[A], R]:
     """Wraps `function` so that each call has its own `copy_context`."""
     return lambda argument: copy_context().run(function, argument)

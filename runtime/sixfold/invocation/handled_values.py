@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import functools
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -17,6 +18,7 @@ OPEN_FORMATS = ("json", "cloudevents")
 """The formats in which an event can have members that its schema lacks."""
 
 
+@functools.lru_cache(1024)
 def can_forward(function: AnyFunction) -> bool:
     """Whether an output of `function` can have undeclared fields or long numbers of its input."""
     return bool(function.plain_outputs) or any(
@@ -24,17 +26,20 @@ def can_forward(function: AnyFunction) -> bool:
     )
 
 
-def select_remember(function: AnyFunction) -> Callable[[Any, Any], None] | None:
-    """Returns the cheapest form of `remember` for the calls of `function`; None if they need none."""
-    if not can_forward(function):
-        return None
+@functools.lru_cache(1024)
+def _forwards_models(function: AnyFunction) -> bool:
     hints = [hint for cls in function.on for hint in (cls.hints if plain.is_plain(cls) else [cls])]
-    return remember if function.batch is not None or any(map(_has_models, hints)) else _remember_long_numbers
+    return any(map(_has_models, hints))
 
 
-def _remember_long_numbers(effects: Effects, event: Any) -> None:
-    if (effects.record.value or b"").translate(originals.NUMBER_MASK).find(originals.LONG_NUMBER) >= 0:
-        remember(effects, event)
+def needs_originals(function: AnyFunction, records: Iterable[Record]) -> bool:
+    """Whether an output could lack a part of one of `records`: a field that a model drops, or the digits of a number."""
+    if not can_forward(function):
+        return False
+    if function.batch is not None or _forwards_models(function):
+        return True
+    text = b" ".join([record.value or b"" for record in records])
+    return originals.LONG_NUMBER in text.translate(originals.NUMBER_MASK)
 
 
 def _has_models(hint: Any) -> bool:
@@ -43,11 +48,9 @@ def _has_models(hint: Any) -> bool:
 
 def remember(effects: Effects | BatchEffects, event: Any) -> None:
     """Sets `effects.originals` for the decoded `event`, or the list of a batch. Call it before the handler."""
-    if not can_forward(effects.function):
-        return
-    pairs = [(effects.record, event)] if isinstance(effects, Effects) else zip(effects.records, event, strict=True)
+    records, events = ([effects.record], [event]) if isinstance(effects, Effects) else (effects.records, event)
     effects.originals = {}
-    for record, decoded in pairs:
+    for record, decoded in zip(records, events, strict=True) if needs_originals(effects.function, records) else ():
         handled = to_plain_event(record, decoded)
         if handled is not None and handled.source is not None:
             effects.originals |= originals.collect(handled.value, handled.source)

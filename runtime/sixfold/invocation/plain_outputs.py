@@ -68,7 +68,9 @@ def _format_emits(function: AnyFunction) -> str:
 def encode(effects: Effects, cls: Any, value: Any) -> Payload:
     """Returns `value` as a payload of the `PlainType` `cls`. Raises EventDataError."""
     event = effects.event
-    is_handled = value is (event.value if isinstance(event, plain.PlainEvent) else event)
+    is_handled = value is (event.value if type(type(event)) is plain.PlainType else event)
+    if type(value) is dict and not (is_handled or effects.originals) and (data := plain_encoding.encode_dict(value)):
+        return Payload(cls, None, None, data, ())
     handled = handled_values.to_plain_event(effects.record, event) if is_handled else None
     data = plain_encoding.encode(None if isinstance(value, Tombstone) else value, handled, effects.originals)
     return Payload(cls, None, None, data, () if type(value) is dict else unset_fields.build_headers(value))

@@ -358,7 +358,7 @@ class Window:
         store = self._changes.store
         own_writes = Overlay()
         own_writes.update(self._changes.rows)
-        table: Table[Any] = Table(self._spec.name, store.partition, store, overlay=own_writes)
+        table: Table[Any] = Table(self._spec.name, store.partition, store, _overlay=own_writes)
         return await list_open(self._spec, table, text)
 
     def _encode_key(self, key: Any) -> bytes:

@@ -9,7 +9,7 @@ from typing import Any
 from sixfold import encryption
 from sixfold.bus import binding
 from sixfold.bus.base import Record
-from sixfold.bus.header_columns import read_columns
+from sixfold.bus.header_columns import HeaderColumns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation import outputs
 from sixfold.state import deduplication
@@ -90,9 +90,9 @@ class ReadAhead:
         digests: Sequence[deduplication.Digests] = [()] * len(records)
         if self._needs_causes or self._needs_digests:
             verified = binding.verify_all(records) if self._function.raw_topics else records
-            headers = read_columns(verified, _HEADERS)
+            headers = HeaderColumns(verified, _HEADERS)
             if self._needs_causes:
-                causes = outputs.read_causes(verified, headers, self._fixed_bytes)
+                causes = outputs.read_causes(headers, self._fixed_bytes)
             if self._needs_digests:
-                digests = deduplication.compute_all_digests(verified, headers, has_ciphertext=self._has_ciphertext)
+                digests = deduplication.compute_all_digests(headers, has_ciphertext=self._has_ciphertext)
         return causes, digests

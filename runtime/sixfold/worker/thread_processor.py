@@ -18,6 +18,7 @@ from typing import Any
 from sixfold.concurrency.context_variables import copy_context
 from sixfold.concurrency.tasks import discard_error
 from sixfold.declaration.functions import AnyFunction, is_async
+from sixfold.invocation import handled_values
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal
 from sixfold.outcomes import DELETION, Skip
@@ -114,8 +115,8 @@ class ThreadProcessor(RecordProcessor):
         attempt = calls.attempts[-1]
         size_bytes = 0
         while True:
-            if self._executor.remember is not None:
-                self._executor.remember(attempt, attempt.event)
+            if attempt.originals is None:
+                handled_values.remember(attempt, attempt.event)
             argument = handler_call.to_argument(function, attempt.event)
             try:
                 result = copy_context().run(handler_call.call_plain, function.around, argument, attempt, calls.portal)

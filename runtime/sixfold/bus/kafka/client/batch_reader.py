@@ -9,6 +9,7 @@ Source: https://kafka.apache.org/documentation/#recordbatch, and Java's `Complet
 from __future__ import annotations
 
 import io
+import itertools
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -24,6 +25,9 @@ from sixfold.bus.kafka.client.decompression import BLOCK_BYTES_MAX, PART_BYTES
 
 INFLATED_BYTES_MAX = 16 * 1024 * 1024
 """A batch that is larger after decompression is read in parts."""
+RUN_RECORDS = 300
+RUN_BYTES = 256 * 1024
+"""The records of a batch are decoded in runs of at most these sizes."""
 
 _START = struct.Struct(">qi")  # an offset, and the size of the rest
 _MAGIC_AT, _CODEC_AT, _LAST_OFFSET_AT, _COUNT_AT, _RECORDS_AT = 16, 22, 23, 57, 61
@@ -55,37 +59,51 @@ class FetchedRecords:
         self._partition = partition
         self._aborted = deque(sorted((first_offset, producer) for producer, first_offset in aborted))
         self._aborted_producers: set[int] = set()
-        self.next_fetch_offset = offset
-        """The offset after the last record that was returned or skipped."""
+        self._next_offset = offset
+        """The offset after the last record that was decoded or skipped."""
+        self._decoded: list[Record] = []
+        """Those that were not returned yet."""
         self.inflated_bytes = 0
         """How much was decompressed so far."""
         batches = _split(memoryview(data))
         self.end_offset = max(offset, _read_next_offset(batches[-1])) if batches else offset
-        self._records = self._decode(batches)
+        self._runs = self._decode(batches)
+
+    @property
+    def next_fetch_offset(self) -> int:
+        """The offset after the last record that was returned or skipped."""
+        return self._decoded[0].offset if self._decoded else self._next_offset
 
     def __iter__(self) -> Iterator[Record]:
-        return self._records
+        while self._decoded or self._decode_next():
+            yield self._decoded.pop(0)
 
-    def _decode(self, batches: deque[memoryview]) -> Iterator[Record]:
-        topic, number = self._partition
+    def take(self, count_max: int) -> list[Record]:
+        """Returns the next records of one batch, of about `RUN_BYTES` at most. The result is empty only at the end."""
+        if not self._decoded:
+            self._decode_next()
+        records = self._decoded[:count_max]
+        del self._decoded[:count_max]
+        return records
+
+    def _decode_next(self) -> bool:
+        self._decoded = next(filter(None, self._runs), [])
+        return bool(self._decoded)
+
+    def _decode(self, batches: deque[memoryview]) -> Iterator[list[Record]]:
         while batches:
             data = batches.popleft()
             batch = self._open(data)
             try:
                 records = batch
+                size_bytes = len(data) - self.inflated_bytes
                 if self._is_skipped(batch):
                     records = ()
                 elif data[_MAGIC_AT] < 2 or batch.compression_type:
                     records = self._inflate(batch, data)
                 try:
-                    for raw in records or ():
-                        offset = raw.offset
-                        if offset >= self.next_fetch_offset:
-                            time_ms = -1 if raw.timestamp is None else raw.timestamp
-                            has_append_time = raw.timestamp_type == _LOG_APPEND_TIME
-                            headers = tuple(raw.headers)
-                            self.next_fetch_offset = offset + 1
-                            yield Record(topic, number, offset, time_ms, raw.key, raw.value, headers, has_append_time)
+                    if records:
+                        yield from self._read_runs(records, data, size_bytes + self.inflated_bytes)
                 except UnicodeDecodeError, CorruptRecordException:
                     if data[_MAGIC_AT] < 2:
                         raise
@@ -95,7 +113,31 @@ class FetchedRecords:
             except Exception as error:  # each codec has errors of its own
                 raise UnreadableBatchError(self._describe(str(error) or repr(error), data)) from error
             # Compaction may have removed its last records.
-            self.next_fetch_offset = max(self.next_fetch_offset, batch.next_offset)
+            self._next_offset = max(self._next_offset, batch.next_offset)
+
+    def _read_runs(self, batch: Any, data: memoryview, size_bytes: int) -> Iterator[list[Record]]:
+        """Reads a `batch` of `size_bytes` with aiokafka's parser."""
+        topic, number = self._partition
+        count = int.from_bytes(data[_COUNT_AT:_RECORDS_AT]) if data[_MAGIC_AT] >= 2 else 1
+        for raws in itertools.batched(batch, max(1, min(RUN_RECORDS, count * RUN_BYTES // size_bytes)), strict=False):
+            first = self._next_offset
+            has_append_time = raws[0].timestamp_type == _LOG_APPEND_TIME
+            records = [
+                Record(
+                    topic,
+                    number,
+                    raw.offset,
+                    -1 if raw.timestamp is None else raw.timestamp,
+                    raw.key,
+                    raw.value,
+                    tuple(raw.headers),
+                    has_append_time,
+                )
+                for raw in raws
+                if raw.offset >= first
+            ]
+            self._next_offset = max(first, raws[-1].offset + 1)
+            yield records
 
     def _open(self, data: memoryview) -> Any:
         magic = data[_MAGIC_AT]
@@ -143,15 +185,15 @@ class FetchedRecords:
         content[_CODEC_AT] &= ~_CODEC_MASK
         return DefaultRecordBatch(content)
 
-    def _read_in_parts(self, batch: Any, data: memoryview) -> Iterator[Record]:
+    def _read_in_parts(self, batch: Any, data: memoryview) -> Iterator[list[Record]]:
         stream = io.BufferedReader(decompression.Stream(batch.compression_type, data[_RECORDS_AT:]))
         for _ in range(int.from_bytes(data[_COUNT_AT:_RECORDS_AT])):
             size_bytes = _read_varint(stream)
             self.inflated_bytes += size_bytes
             record = _read_record(stream, size_bytes, self._partition, batch)
-            if record.offset >= self.next_fetch_offset:
-                self.next_fetch_offset = record.offset + 1
-                yield record
+            if record.offset >= self._next_offset:
+                self._next_offset = record.offset + 1
+                yield [record]
         if stream.read(1):
             raise ValueError("it continues after its last record")
 

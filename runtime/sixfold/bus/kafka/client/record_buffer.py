@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -117,9 +116,9 @@ class RecordBuffer:
             source = batches.records
             inflated_bytes_max = source.inflated_bytes + inflation_room_bytes
             try:
-                for record in itertools.islice(source, records_max):
-                    records.append(record)
-                    room_bytes -= len(record.value or b"")
+                while len(records) < records_max and (run := source.take(records_max - len(records))):
+                    records += run
+                    room_bytes -= sum(map(len, filter(None, [record.value for record in run])))
                     if room_bytes <= 0 or source.inflated_bytes >= inflated_bytes_max:
                         room_bytes = 0
                         break
