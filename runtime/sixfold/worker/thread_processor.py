@@ -15,12 +15,12 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-from sixfold.concurrency.context_variables import copy_context
+from sixfold.concurrency.context_variables import select_copy
 from sixfold.concurrency.tasks import discard_error
 from sixfold.declaration.functions import AnyFunction, is_async
 from sixfold.invocation import handled_values
 from sixfold.invocation.resources import FunctionResources
-from sixfold.invocation.sync_context import Portal
+from sixfold.invocation.sync_context import Portal, SyncContext
 from sixfold.outcomes import DELETION, Skip
 from sixfold.process import Process
 from sixfold.state.row_cache import Tables
@@ -113,24 +113,29 @@ class ThreadProcessor(RecordProcessor):
         """Runs in the thread. Returns the result of the last call, or raises its error."""
         function = self._function
         attempt = calls.attempts[-1]
+        copy_context = select_copy()
         size_bytes = 0
         while True:
             if attempt.originals is None:
                 handled_values.remember(attempt, attempt.event)
-            argument = handler_call.to_argument(function, attempt.event)
+            argument = self._executor.to_argument(attempt.event) if self._executor.to_argument else attempt.event
+            run = copy_context().run
             try:
-                result = copy_context().run(handler_call.call_plain, function.around, argument, attempt, calls.portal)
+                if function.around:
+                    result = run(handler_call.call_plain, function.around, argument, attempt, calls.portal)
+                else:
+                    result = run(function.call, argument, SyncContext(attempt, calls.portal))
             except SystemExit as error:  # it would leave the task that awaits this thread, and end the event loop
                 raise retry.to_handler_exited_error(error) from None
             following = next(waiting, None)
-            if result is not None or following is None:
+            if following is None or not (result is None or type(result) in self._output_types):
                 return result
             django_connections.close_old_connections()
             with calls.lock:
                 is_leaving = calls.is_stopped or self.stopped() or not attempt.partition.accepting
                 if is_leaving or size_bytes >= RUN_BYTES_MAX or self._monotonic() >= deadline_s:
-                    return None
-                if not self._end_call(attempt, None):
+                    return result
+                if not self._end_call(attempt, result):
                     return None
                 size_bytes += attempt.size_bytes
                 attempt.stage_rows(calls.rows)
