@@ -7,22 +7,18 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from sixfold import clock as clocks
-from sixfold import encryption, origin, outcomes
+from sixfold import origin, outcomes
 from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, decode_outputs
-from sixfold.concurrency.context_variables import copy_context
 from sixfold.declaration.functions import AnyFunction
-from sixfold.declaration.window_specs import WINDOW_END_HEADER
 from sixfold.devtools import dry_run, recording
-from sixfold.invocation.context import Context
-from sixfold.invocation.effects import Effects
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.process import Process
 from sixfold.state import deduplication, windows
 from sixfold.state.overlay import TableReader
 from sixfold.state.window_store import WindowChanges, WindowedTables, open_store
 from sixfold.worker import retry
-from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP, format_window_id
+from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP, encode_results, format_window_id
 
 
 class RecordClock:
@@ -127,28 +123,13 @@ class Replayer:
         changes = WindowChanges(open_store(spec, number, self._rows))
         results = []
         for window in await windows.close_due(changes, due_ms, WINDOWS_PER_STEP):
-            record = None
-            if (event := copy_context().run(spec.result, window)) is not None:
-                record = await self._encode_result(event, spec, window, number)
-            results.append(WindowResult(format_window_id(spec, number, window), record))
+            records = decode_outputs(await encode_results(self._function, self._process, changes.store, [window], None))
+            results.append(WindowResult(format_window_id(spec, number, window), records[0] if records else None))
         if isinstance(self._rows, WindowedTables):
             changes.store.apply(changes)
         else:
             self._rows.apply_writes(changes.encode())
         return results
-
-    async def _encode_result(
-        self, result: object, spec: windows.Spec, window: windows.ClosedWindow, number: int
-    ) -> NewRecord:
-        """Returns the record that a worker sends, with its id."""
-        headers = [("ce_id", format_window_id(spec, number, window).encode())]
-        cause = Record(spec.name, number, -1, 0, window.key.encode(), None, headers)
-        effects = Effects(self._function, cause, self._process, self._rows)
-        Context(effects).emit(result, headers={WINDOW_END_HEADER: str(window.end_ms)})
-        if encryption.emits_encrypted_fields(self._function):
-            await effects.encrypt()
-        (record,) = decode_outputs(effects.encode_outputs())
-        return record
 
 
 async def find_next_due_ms(spec: windows.Spec, number: int, rows: TableReader) -> int | None:
