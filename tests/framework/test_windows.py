@@ -9,7 +9,10 @@ import dataclasses
 import datetime
 import operator
 import random
+import sys
+import threading
 from decimal import Decimal
+from types import FrameType
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -18,11 +21,14 @@ import pytest
 from tests.framework.sample_events import Bill, Order, StoredRows
 from tests.support.examples import seeds
 
-from sixfold import ClosedWindow, Context, Event, Hopping, LateEventError, Session, Sliding, Tumbling, function
+from sixfold import ClosedWindow, Context, Event, Hopping, LateEventError, Session, Sliding, Tumbling, function, origin
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import ROW_BYTES_MAX, Record, Rows, TopicPartition
 from sixfold.declaration.functions import FunctionDefinitionError
-from sixfold.declaration.window_specs import WindowError
+from sixfold.declaration.window_specs import WINDOW_END_HEADER, WindowError
+from sixfold.errors import AttemptEndedError
+from sixfold.invocation.effects import Effects
+from sixfold.invocation.sync_context import Portal, SyncWindow
 from sixfold.row_codec import RowValueError
 from sixfold.state import window_store, windows
 from sixfold.state.ownership import Owner, Ownership, RowKeyError
@@ -31,7 +37,9 @@ from sixfold.state.window_store import WindowBudget, WindowChanges, WindowedTabl
 from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import partition as worker_partition
+from sixfold.worker.event_time.triggers import encode_results, format_window_id
 from sixfold.worker.partition import OutputValidator, PartitionState
+from sixfold_events.type_registry import TypeRegistry
 
 NOW_MS = 1_700_000_000_000
 LATE = "late"
@@ -592,8 +600,107 @@ async def test_a_read_that_outlives_its_attempt_does_not_fill_the_cache() -> Non
         return outdated
 
     with mock.patch.object(partition.tables, "get_row", read_and_get_overtaken):
-        await partition.store.read(row)
+        await partition.store.get_row(partition.spec.name, 0, row)
     assert await partition.add(NOW_MS, "a", NOW_MS, Decimal(4)) == 7
+
+
+@each_kind
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_a_plain_handler_adds_in_its_thread_unless_a_read_must_wait(spec: Spec, *, is_local: bool) -> None:
+    threads = []
+
+    def add(total: Decimal, value: Decimal) -> Decimal:
+        threads.append(threading.current_thread())
+        return total + value
+
+    partition = Partition(dataclasses.replace(spec, add=add), stored=StoredRows(now=is_local))
+    await partition.add(NOW_MS, "a", NOW_MS, Decimal(1))
+    partition.reload()
+    await partition.store.load_progress()
+    portal = Portal(mock.Mock())
+    changes = WindowChanges(partition.store)
+    window = SyncWindow(Window(changes, NOW_MS), portal)
+    for total, is_in_loop in ((2, not is_local), (3, False)):
+        threads.clear()
+        assert await asyncio.to_thread(window.add, "a", NOW_MS, Decimal(1)) == total
+        assert {thread is threading.current_thread() for thread in threads} == {is_in_loop}
+    assert not changes.pending_adds
+    portal.close()
+    with pytest.raises(AttemptEndedError):
+        await asyncio.to_thread(window.add, "a", NOW_MS, Decimal(1))
+
+
+async def test_the_threads_of_one_handler_lose_no_value() -> None:
+    def add(total: int, value: int) -> int:
+        assert partition.store.thread_lock.locked()
+        return total + value
+
+    partition = Partition(Tumbling(name="w", size_s=1, grace_s=0, initial=0, add=add), stored=WaitingRows())
+    window = SyncWindow(Window(WindowChanges(partition.store), NOW_MS), Portal(mock.Mock()))
+    totals = await asyncio.gather(*(asyncio.to_thread(window.add, "a", NOW_MS, 1) for _ in range(20)))
+    assert sorted(totals) == list(range(1, 21))
+
+
+@pytest.mark.parametrize("budget_bytes", [0, 10**6])
+async def test_a_thread_reads_the_same_rows_at_each_line_of_a_commit_and_an_eviction(budget_bytes: int) -> None:
+    partition = Partition(SPECS["tumbling"], budget=WindowBudget(budget_bytes), stored=StoredRows(now=True))
+    await partition.add(NOW_MS, "a", NOW_MS, Decimal(1))
+    partition.commits_each_call = False
+    for key in "ab":
+        await partition.add(NOW_MS, key, NOW_MS, Decimal(2))
+    rows = [windows.format_window_key(key, NOW_MS, NOW_MS + 10) for key in "abc"]
+    seen = set()
+
+    def read(frame: FrameType, event: str, argument: Any) -> Any:
+        seen.add(tuple(map(WindowChanges(partition.store).get_nowait, rows)))
+        return read
+
+    previous = sys.gettrace()
+    sys.settrace(lambda frame, *_: read if frame.f_code.co_filename == window_store.__file__ else None)
+    try:
+        partition.commit()
+        partition.tables.evict_windows()
+    finally:
+        sys.settrace(previous)
+    assert seen == {(msgspec.msgpack.encode(Decimal(3)), msgspec.msgpack.encode(Decimal(2)), None)}
+
+
+class Total(Event, key="shop"):
+    shop: str | None
+
+
+class Unkeyed(Event):
+    shop: str
+
+
+class Structured(Event, format="cloudevents"):
+    shop: str
+
+
+@pytest.mark.parametrize("seed", seeds(10))
+async def test_the_results_of_windows_are_the_records_that_a_handler_would_emit(seed: int) -> None:
+    rng = random.Random(seed)
+    choices = [None, Total(shop="a"), Unkeyed(shop="a"), {"shop": "a"}, b"a", Total(shop=None), Structured(shop="a")]
+    choices = choices[: rng.randrange(2, len(choices) + 1)]
+    closed = [ClosedWindow(rng.choice(["a", "é/1", ""]), start, start + 1, rng.choice(choices)) for start in range(20)]
+    spec = Tumbling(name="w", size_s=1, grace_s=0, add=operator.add, result=lambda window: window.value)
+    declared = function(on=Order, windows=spec, emits=[Total, Unkeyed, Structured, "totals"])(ignore)
+    store = open_store(spec, rng.randrange(3), StoredRows())
+    has_origin = rng.random() < 0.5
+    process = mock.Mock(tracing=None, registry=TypeRegistry(), clock=ManualClock())
+    process.topology.forwards_origin.return_value = has_origin
+    records = await encode_results(declared, process, store, closed, NOW_MS)
+
+    process.clock = ManualClock()
+    expected = []
+    for window in (window for window in closed if window.value is not None):
+        headers = [("ce_id", format_window_id(spec, store.partition, window).encode())]
+        source = origin.create_for_window(NOW_MS, declared.name, "w", window.end_ms, window.key, store.partition)
+        cause = Record("w", store.partition, -1, 0, window.key.encode(), None, headers, origin=source * has_origin)
+        effects = Effects(declared, cause, process, store)
+        Context(effects).emit(window.value, headers={WINDOW_END_HEADER: str(window.end_ms)})
+        expected += effects.encode_outputs()
+    assert records == expected
 
 
 async def test_a_commit_has_the_windows_of_exactly_its_records() -> None:

@@ -26,6 +26,7 @@ from sixfold.invocation.resources import FunctionResources
 from sixfold.state import windows
 from sixfold.state.row_cache import Tables
 from sixfold.state.table import Table, TableReader, wrap_reader
+from sixfold.state.window_store import UnreadRowError
 from sixfold_events.event import KeyValue
 
 
@@ -135,15 +136,26 @@ class SyncWindow:
 
     def __init__(self, window: windows.Window, portal: Portal) -> None:
         self._window = window
+        self._changes = window._changes  # noqa: SLF001 (handlers must not see it)
         self._portal = portal
 
     def add(self, key: KeyValue, at_ms: windows.Time, value: Any) -> Any:
         """See `Window.add`."""
-        return self._portal.call(self._window.add, key, at_ms, value)
+        with self._changes.store.thread_lock:
+            self._portal.check_open()
+            self._changes.pending_adds += 1
+            try:
+                return self._window._add_nowait(key, at_ms, value)  # noqa: SLF001
+            except UnreadRowError:
+                pass
+            finally:
+                self._changes.pending_adds -= 1
+            return self._portal.call(self._window.add, key, at_ms, value)
 
     def get(self, key: KeyValue) -> list[windows.OpenWindow]:
         """See `Window.get`."""
-        return self._portal.call(self._window.get, key)
+        with self._changes.store.thread_lock:
+            return self._portal.call(self._window.get, key)
 
 
 class SyncResources:

@@ -40,7 +40,7 @@ import math
 import numbers
 import struct
 from collections.abc import Coroutine
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -131,6 +131,9 @@ class _Sessions(msgspec.Struct, array_like=True):
     closing_ms: int = 0
     """An event has closed the sessions up to this time, and `close_due` has yet to delete them; otherwise 0."""
 
+    def has_ended(self, time_ms: int) -> bool:
+        return bool(self.open_spans) and self.open_spans[0].end_ms <= time_ms
+
 
 class _Ends(msgspec.Struct, array_like=True, gc=False):
     """The ends of a key's tumbling or hopping windows. Sliding windows use only `closed_end_ms`."""
@@ -157,12 +160,10 @@ class _Ends(msgspec.Struct, array_like=True, gc=False):
             position = _END.size * bisect.bisect(positions, end, key=lambda start: ends[start : start + _END.size])
         self.open_ends = ends[:position] + end + ends[position:]
 
-    def close_first(self) -> int:
-        """Marks the first open window as closed, and returns its end."""
-        end_ms: int = _END.unpack_from(self.open_ends)[0]
-        self.closed_end_ms = end_ms
+    def close_first(self) -> None:
+        """Marks the first open window as closed."""
+        (self.closed_end_ms,) = _END.unpack_from(self.open_ends)
         self.open_ends = self.open_ends[_END.size :]
-        return end_ms
 
 
 class _TimedValue(NamedTuple):
@@ -309,9 +310,9 @@ class Window:
     async def _add(self, key: KeyValue, at_ms: Time, value: Any) -> Any:
         changes = self._changes
         try:
-            if not changes.store.lock_users:
+            if changes.pending_adds == 1:
                 try:
-                    return self.add_nowait(key, at_ms, value)
+                    return self._add_nowait(key, at_ms, value)
                 except UnreadRowError:
                     pass
             return await self._read_and_add(key, at_ms, value)
@@ -320,16 +321,16 @@ class Window:
                 changes.pending_adds -= 1
 
     async def _read_and_add(self, key: KeyValue, at_ms: Time, value: Any) -> Any:
-        async with self._changes.store.lock():
+        async with self._changes.store.lock:
             await self._changes.store.load_progress()
             while True:
                 try:
-                    return self.add_nowait(key, at_ms, value)
+                    return self._add_nowait(key, at_ms, value)
                 except UnreadRowError as error:
                     (row,) = error.args
-                await self._changes.get(row)
+                self._changes.read_rows[row] = await self._changes.get(row)
 
-    def add_nowait(self, key: KeyValue, at_ms: Time, value: Any) -> Any:
+    def _add_nowait(self, key: KeyValue, at_ms: Time, value: Any) -> Any:
         """Does the work of `add`. If that needs a read, raises UnreadRowError before it calls any code of the user."""
         spec = self._spec
         changes = self._changes
@@ -459,7 +460,7 @@ class Window:
                 changes.rows[_DUE_ROW % (span.end_ms, joined_row)] = None
             changes.create(row, data)
             _create_due(changes, row, merged.end_ms, progress)
-        if sessions.open_spans[0].end_ms <= closing_ms:
+        if sessions.has_ended(closing_ms):
             _request_closing(changes, sessions_row, sessions, closing_ms, progress)
         return aggregate
 
@@ -510,9 +511,8 @@ async def list_open(spec: Spec, table: Table[Any], key: str) -> list[OpenWindow]
         return [_compute_sliding_window(spec, key, values, values[-1].at_ms)] if values else []
     rows = await table.scan(f"{_WINDOW}{key}/")
     candidates = [OpenWindow(*_parse_window_row(row), aggregate) for row, aggregate in rows]
-    open_windows = [
-        window for window in candidates if window.key == key
-    ]  # the prefix of "a" also matches the key "a/b"
+    # The prefix of "a" also matches the key "a/b".
+    open_windows = [window for window in candidates if window.key == key]
     return sorted(open_windows, key=lambda window: window.start_ms)
 
 
@@ -562,8 +562,7 @@ async def close_due(changes: WindowChanges, due_ms: int, limit: int) -> list[Clo
             progress.include_end(end_ms)
             break
         if end_ms == CLOSING_END_MS:
-            close = _close_sessions if isinstance(spec, Session) else _close_fixed
-            closed += await close(changes, row, limit - len(closed), progress)
+            closed += await _close_requested(changes, row, limit - len(closed), progress)
         elif due_row not in changes.rows:  # otherwise an event of its key has just closed it
             changes.rows[due_row] = None
             progress.closed_ms = max(progress.closed_ms, end_ms)
@@ -632,41 +631,27 @@ async def follow_quiet_keys(changes: WindowChanges, row: bytes, live: bytes | No
         _request_closing(changes, row, ends, live_ends.closed_end_ms, progress)
 
 
-async def _close_fixed(changes: WindowChanges, row: bytes, limit: int, progress: Progress) -> list[ClosedWindow]:
+async def _close_requested(changes: WindowChanges, row: bytes, limit: int, progress: Progress) -> list[ClosedWindow]:
     """Closes up to `limit` of the windows for which `_request_closing` was called."""
     spec = changes.store.spec
-    assert not isinstance(spec, Session)
-    key = row.removeprefix(_ENDS_PREFIX)
-    ends = _parse_ends(await changes.get(row))
+    _, _, key = row.partition(b"/")
+    data = await changes.get(row)
+    state = _parse_sessions(data) if isinstance(spec, Session) else _parse_ends(data)
     closed: list[ClosedWindow] = []
-    while ends.has_ended(ends.closing_ms):
+    while state.has_ended(state.closing_ms):
         if len(closed) == limit:
             progress.include_end(CLOSING_END_MS)
             break
-        end_ms = ends.close_first()
-        closed.append(await _pop_window(changes, key, end_ms - spec.size_ms, end_ms))
+        if isinstance(state, _Sessions):
+            start_ms, state.closed_end_ms = state.open_spans.pop(0)
+        else:
+            state.close_first()
+            start_ms = state.closed_end_ms - cast("Tumbling | Hopping", spec).size_ms
+        closed.append(await _pop_window(changes, key, start_ms, state.closed_end_ms))
     else:
-        ends.closing_ms = 0
+        state.closing_ms = 0
         changes.rows[_DUE_ROW % (CLOSING_END_MS, row)] = None
-    _write_key_row(changes, row, ends)
-    return closed
-
-
-async def _close_sessions(changes: WindowChanges, row: bytes, limit: int, progress: Progress) -> list[ClosedWindow]:
-    """Does the same as `_close_fixed` for sessions."""
-    key = row.removeprefix(_SESSIONS_PREFIX)
-    sessions = _parse_sessions(await changes.get(row))
-    ended = [span for span in sessions.open_spans if span.end_ms <= sessions.closing_ms]
-    closed = [await _pop_window(changes, key, *span) for span in ended[:limit]]
-    if closed:
-        del sessions.open_spans[: len(closed)]
-        sessions.closed_end_ms = closed[-1].end_ms
-    if len(ended) > limit:
-        progress.include_end(CLOSING_END_MS)
-    else:
-        sessions.closing_ms = 0
-        changes.rows[_DUE_ROW % (CLOSING_END_MS, row)] = None
-    _write_key_row(changes, row, sessions)
+    _write_key_row(changes, row, state)
     return closed
 
 
