@@ -7,15 +7,16 @@ they had at that moment, and an open Kafka transaction stays open.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import random
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from unittest import mock
 
 from sixfold.bus.base import Bus, NewRecord, Position, State
-from sixfold.bus.kafka.bus import KafkaBus
+from sixfold.bus.kafka.client.transaction_manager import TransactionManager
 
 
 class Phase(enum.StrEnum):
@@ -128,9 +129,8 @@ class RepairBus(ObservedProxy):
 
     async def reset_offsets(self, *arguments: Any, state: Iterable[State], **options: Any) -> None:
         self._killer.step(self._phase, is_last=True)
-        if isinstance(self._bus, KafkaBus):
-            self._observe_transactions(self._bus)
-        await self._bus.reset_offsets(*arguments, state=self._iterate_pages(list(state)), **options)
+        with self._observe_transactions():
+            await self._bus.reset_offsets(*arguments, state=self._iterate_pages(list(state)), **options)
         self._phase = Phase.BEFORE_RESUME
 
     def _iterate_pages(self, pages: list[State]) -> Iterator[State]:
@@ -139,26 +139,20 @@ class RepairBus(ObservedProxy):
                 self._killer.step(Phase.BETWEEN_WRITES, is_last=index == len(pages) - 1)
             yield page
 
-    def _observe_transactions(self, bus: KafkaBus) -> None:
-        connector = cast("Any", bus.build_context().admin.connector)
-        start = connector.start
+    @contextlib.contextmanager
+    def _observe_transactions(self) -> Iterator[None]:
+        """Only those of the repair's task count. A killed repair leaves its transaction open."""
+        end = TransactionManager.end
+        task = asyncio.current_task()
 
-        async def start_client(client: Any, *arguments: Any, **options: Any) -> Any:
-            if hasattr(client, "commit_transaction"):
-                self._observe_producer(client)
-            return await start(client, *arguments, **options)
-
-        connector.start = start_client
-
-    def _observe_producer(self, producer: Any) -> None:
-        commit = producer.commit_transaction
-
-        async def commit_unless_killed() -> None:
+        async def end_unless_killed(manager: TransactionManager, *, commits: bool) -> None:
             try:
-                self._killer.step(Phase.IN_TRANSACTION)
+                if commits and asyncio.current_task() is task:
+                    self._killer.step(Phase.IN_TRANSACTION)
             except Killed:
-                producer.abort_transaction = mock.AsyncMock()
+                manager.is_open = False
                 raise
-            await commit()
+            await end(manager, commits=commits)
 
-        producer.commit_transaction = commit_unless_killed
+        with mock.patch.object(TransactionManager, "end", end_unless_killed):
+            yield

@@ -13,14 +13,15 @@ import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import structlog
 from aiokafka.consumer.group_coordinator import CoordinatorGroupRebalance
-from aiokafka.protocol.produce import ProduceRequest
 from tests.support import buses, waiting
 
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import Consumer, NewRecord, TopicPartition
+from sixfold.bus.kafka.client.raw_protocol import ProduceRequest
 
 ROOT = Path(__file__).parent.parent.parent
 LINE_BYTES_MAX = 64 * 1024 * 1024
@@ -152,15 +153,17 @@ class _Operations:
 
     async def stop_at_next_row(self) -> None:
         """Stop this process (SIGSTOP) just before its next row is sent to the broker."""
-        build = ProduceRequest.build  # called after the last check of ownership
+        encode = ProduceRequest.encode
 
-        def stopping(request: Any, struct_class: Any) -> Any:
-            if any(topic.endswith(changelog_topics.SUFFIX) for topic, _ in request._topics):
-                ProduceRequest.build = build
+        def stopping(request: ProduceRequest) -> list[bytes]:
+            parts = encode(request)  # includes the last check of ownership
+            if any(topic.endswith(changelog_topics.SUFFIX) for topic, _ in request.batches):
+                patch.stop()
                 signal.raise_signal(signal.SIGSTOP)  # after `os.kill`, this thread could run on for a while
-            return build(request, struct_class)
+            return parts
 
-        ProduceRequest.build = stopping
+        patch = mock.patch.object(ProduceRequest, "encode", stopping)
+        patch.start()
 
     async def never_rejoin(self) -> None:
         """Stay out of the group after losing the membership. A rebalance would fence the successor too."""

@@ -308,18 +308,7 @@ RETRIES_S = 15.0
 leader yet, or a broker restarts. They are logged as debug messages until a message has been repeated for this long."""
 _KAFKA_CLIENT = "aiokafka"
 _RETRYING = (_KAFKA_CLIENT, "sixfold.bus.kafka")
-_KAFKA_SENDER = "aiokafka.producer.sender"
 _NULL_HANDLER = logging.NullHandler()
-
-
-def is_unreported(record: logging.LogRecord) -> bool:
-    """False for the Kafka client's lines about a broker's error that it also raises. Its caller handles or reports that."""
-    if record.name != _KAFKA_SENDER:
-        return True
-    kafka = sys.modules[_BROKERS_ERRORS]  # only processes on Kafka import it
-    if record.exc_info:
-        return not isinstance(record.exc_info[1], kafka.BrokerResponseError)
-    return record.args != (kafka.InvalidTransactionTimeout,)
 
 
 class _StructlogHandler(logging.Handler):
@@ -327,7 +316,6 @@ class _StructlogHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self.addFilter(is_unreported)
         self._retries: dict[tuple[str, str], tuple[float, float]] = {}
         """First and last time of each message of the Kafka client, by logger and text without arguments."""
 
@@ -433,7 +421,6 @@ class _RetryFilter(logging.Filter):
 _RETRY_FILTER = _RetryFilter()
 _RETRY_LOGGERS = (
     _KAFKA_CLIENT,
-    _KAFKA_SENDER,
     *(f"aiokafka.{name}" for name in ("client", "cluster", "conn", "consumer.fetcher", "consumer.group_coordinator")),
     "sixfold.bus.kafka.rebalance",
 )

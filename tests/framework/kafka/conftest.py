@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tests.support import buses, naming
 
 from sixfold import Event
 from sixfold.bus.base import Bus
+from sixfold.bus.kafka.client.raw_protocol import ProduceRequest, ProduceResponse
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
@@ -32,6 +34,22 @@ async def working(
         process.stopping.set()
         with contextlib.suppress(DeclarationError):  # a test may wait for it
             await task
+
+
+@contextlib.contextmanager
+def lose_produce_responses(count: float) -> Iterator[list[ProduceResponse]]:
+    """Breaks the connection in place of each of the next `count` responses to Produce. Yields the lost ones."""
+    lost: list[ProduceResponse] = []
+    decode = ProduceRequest.decode_response
+
+    def lose(data: memoryview) -> ProduceResponse:
+        if len(lost) >= count:
+            return decode(data)
+        lost.append(decode(data))
+        raise ConnectionResetError
+
+    with mock.patch.object(ProduceRequest, "decode_response", staticmethod(lose)):
+        yield lost
 
 
 @pytest.fixture

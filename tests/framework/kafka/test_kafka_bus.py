@@ -18,8 +18,16 @@ import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.errors import GroupAuthorizationFailedError
+from tests.framework.kafka.conftest import lose_produce_responses
 from tests.support import brokers, buses, members, naming, waiting
-from tests.support.records import build_changelog_records, create_topic, publish_numbers, read_values, values
+from tests.support.records import (
+    build_changelog_records,
+    create_topic,
+    publish_numbers,
+    read_records,
+    read_values,
+    values,
+)
 from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold import clock as clocks
@@ -76,6 +84,20 @@ async def test_a_broker_that_accepts_connections_may_be_slow_to_respond(
 
 @pytest.mark.slow
 @pytest.mark.integrity
+@pytest.mark.integrity
+@pytest.mark.parametrize("atomic", [False, True])
+async def test_records_whose_response_is_lost_are_stored_once(kafka: Bus, names: naming.Names, *, atomic: bool) -> None:
+    source = TopicPartition(await create_topic(kafka, names("t")), 0)
+    output = await create_topic(kafka, names("out"))
+    async with waiting.member(kafka, names("g"), [source.topic], 1) as consumer:
+        for number in range(3):
+            with lose_produce_responses(2) as lost:
+                records = [NewRecord(output, b"%d" % number)] * 2
+                await consumer.commit(records=records, offsets={source: 0}, atomic=atomic)
+            assert len(lost) == 2
+    assert values(await read_records(kafka, output, 6)) == [0, 0, 1, 1, 2, 2]
+
+
 async def test_a_deleted_topic_can_cause_a_partial_write(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names
 ) -> None:

@@ -12,18 +12,18 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
-from aiokafka.conn import AIOKafkaConnection
 from tests.cloud.volume.in_process_cluster import InProcessVolume
 from tests.framework.kafka import pair_publisher
-from tests.framework.kafka.conftest import working
+from tests.framework.kafka.conftest import lose_produce_responses, working
 from tests.support import brokers, buses, naming, waiting
-from tests.support.records import create_topic, publish_numbers, read_records, read_values
+from tests.support.records import create_topic, publish_numbers, read_records, read_values, values
 
 from sixfold import Context, function
 from sixfold.bus import changelog_topics, open_bus
 from sixfold.bus.base import Bus, BusError, NewRecord, Offsets, TopicPartition
 from sixfold.bus.kafka import offsets
 from sixfold.bus.kafka.bus import KafkaBus
+from sixfold.bus.kafka.client.broker_connection import BrokerConnection
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state.tables import Tables
 from sixfold.declaration.functions import AnyFunction
@@ -56,14 +56,14 @@ async def test_a_consumer_reads_from_the_replica_in_its_zone(
     monkeypatch.setenv("SIXFOLD_ZONE", "b")
     ports = [int(address.rpartition(":")[2]) for address in cluster3.bootstrap.split(",")]
     fetch_ports: list[int] = []
-    send = AIOKafkaConnection.send
+    send = BrokerConnection.send
 
     def record_send(self: Any, request: Any, *arguments: Any, **kwargs: Any) -> Any:
         if type(request).__name__.startswith("FetchRequest"):
             fetch_ports.append(self.port)
         return send(self, request, *arguments, **kwargs)
 
-    monkeypatch.setattr(AIOKafkaConnection, "send", record_send)
+    monkeypatch.setattr(BrokerConnection, "send", record_send)
     async with open_bus(f"kafka://{cluster3.bootstrap}", data_dir=tmp_path) as bus:
         topic = await create_topic(bus, naming.Names()("t"), 3)  # each broker leads one
         async with bus.assign([TopicPartition(topic, number) for number in range(3)]) as consumer:
@@ -239,6 +239,28 @@ async def test_a_partition_without_replicas_is_away_with_its_zone_and_comes_back
         await waiting.eventually(lambda: is_stored(b"after"), "zone b stores records again", MOVED_S)
         values = await read_values(bus, "zoned")
     assert (values[0], values[-1]) == (b"before", b"after")
+
+
+@pytest.mark.integrity
+async def test_a_batch_whose_response_is_lost_is_stored_once_by_the_next_leader(
+    cluster3: Cluster, tmp_path: Path
+) -> None:
+    async with open_bus(f"kafka://{cluster3.bootstrap}", data_dir=tmp_path) as bus:
+        topic = await create_topic(bus, naming.Names()("t"))
+        await publish_numbers(bus, topic, 0, 1)
+        leader = (await bus.describe_topics([topic]))[topic].partitions[0].leader
+        assert leader is not None
+        async with bus.assign([TopicPartition(topic, 0)]) as consumer:
+            try:
+                with lose_produce_responses(math.inf):
+                    publishing = asyncio.create_task(bus.publish([NewRecord(topic, b"1"), NewRecord(topic, b"2")]))
+                    assert values(await waiting.collect(consumer, 3)) == [0, 1, 2]
+                    await asyncio.to_thread(brokers.stop_local, cluster3.directory, leader)
+                assert [position.offset for position in await publishing] == [1, 2]
+                await publish_numbers(bus, topic, 3, 1)
+                assert values(await waiting.collect(consumer, 1, MOVED_S)) == [3]
+            finally:
+                await asyncio.to_thread(brokers.start_local, cluster3.directory, 3)
 
 
 async def test_a_consumer_continues_when_the_broker_of_its_zone_returns(

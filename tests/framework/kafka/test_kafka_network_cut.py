@@ -94,7 +94,7 @@ async def test_a_worker_that_was_cut_off_publishes_no_old_result(
 @contextlib.asynccontextmanager
 async def _block_producer(bus: KafkaBus, stage: str) -> AsyncIterator[asyncio.Event]:
     """Keeps the producer of `bus` from sending during the block. The event is set when it has tried."""
-    network = cast("Any", bus)._publisher._sender.producer.client
+    network = cast("Any", bus)._publisher._sender.network
     has_tried = asyncio.Event()
     is_over = asyncio.Event()
     ready = network.ready

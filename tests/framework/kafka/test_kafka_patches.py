@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from aiokafka.conn import AIOKafkaConnection
 from tests.support import naming, waiting
 from tests.support.records import create_topic, read_values
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold.bus import Bus, NewRecord, TopicPartition
 from sixfold.bus.base import BusRejectedError
+from sixfold.bus.kafka.client.broker_connection import BrokerConnection
 
 pytestmark = pytest.mark.kafka
 
@@ -73,22 +73,25 @@ async def test_importing_and_using_sixfold_leaves_aiokafka_unchanged(
 
 def replace_codes(monkeypatch: pytest.MonkeyPatch, api: str, codes: Iterator[int]) -> None:
     """Gives the successful responses to the request `api` the error codes `codes`."""
-    send = AIOKafkaConnection.send
+    send = BrokerConnection.send
 
     async def replace(pending: Any) -> Any:
         response = await pending
         if hasattr(response, "error_code"):
             response.error_code = response.error_code or next(codes, 0)
+        elif api == "Produce":
+            for partition, result in response.partitions.items():
+                response.partitions[partition] = result._replace(error_code=result.error_code or next(codes, 0))
         else:
             for _, entries in response.errors if hasattr(response, "errors") else response.topics:
                 entries[:] = [(index, code or next(codes, 0), *rest) for index, code, *rest in entries]
         return response
 
-    def send_and_replace(connection: Any, request: Any, **options: Any) -> Any:
-        pending = send(connection, request, **options)
+    def send_and_replace(connection: Any, request: Any, *arguments: Any) -> Any:
+        pending = send(connection, request, *arguments)
         return replace(pending) if type(request).__name__ == f"{api}Request" else pending
 
-    monkeypatch.setattr(AIOKafkaConnection, "send", send_and_replace)
+    monkeypatch.setattr(BrokerConnection, "send", send_and_replace)
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,6 @@ from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.process import Process
 from sixfold.publisher import create_record
-from sixfold.telemetry.logs import is_unreported
 from sixfold.worker import runner
 from sixfold.worker.settings import WorkerSettings
 from sixfold_events.type_registry import TypeRegistry
@@ -200,9 +199,7 @@ async def test_closing_under_a_quota_leaves_no_traceback_and_no_open_transaction
         return not await bus.in_transaction(["parcels"])
 
     await waiting.eventually(is_aborted, "the transaction is aborted", 3)
-    assert [
-        record.getMessage() for record in filter(is_unreported, caplog.records) if record.levelno >= logging.WARNING
-    ] == []
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 @pytest.mark.integrity
@@ -280,4 +277,4 @@ async def test_an_expired_transactional_id_is_named_and_nothing_is_stored_twice(
             await wait_until_handled(bus, declared.name)
     assert await count_parcels(broker.bootstrap, "read_uncommitted") == Counter(range(40))
     assert "INVALID_PRODUCER_ID_MAPPING" in str(logs)
-    assert [record.getMessage() for record in filter(is_unreported, caplog.records) if record.exc_info] == []
+    assert [record.getMessage() for record in caplog.records if record.exc_info] == []

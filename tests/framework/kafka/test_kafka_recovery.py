@@ -20,6 +20,8 @@ from tests.support.records import create_topic, publish_numbers, values
 from sixfold import App, Event
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusError, NewRecord, TopicPartition
+from sixfold.bus.kafka.client.broker_connection import BrokerConnection
+from sixfold.bus.kafka.client.raw_protocol import FetchRequest, ProduceRequest
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
 ADMIN = {"TLS": "false", "MECHANISM": "PLAIN", "USER": secured.ADMIN, "PASSWORD": secured.PASSWORD}
@@ -191,6 +193,33 @@ async def test_a_function_outlives_its_tokens(broker: secured.SecuredBroker, tmp
         token_file.write_text(token())
         assert await read_totals(broker.admin, "token", 3) == [1, 2, 3]
         assert function.is_ready()
+
+
+@pytest.mark.integrity
+async def test_no_record_is_lost_or_repeated_when_the_broker_ends_the_sessions_of_busy_connections(
+    broker: secured.SecuredBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A broker closes a connection at its first request after `connections.max.reauth.ms`."""
+    token_file = tmp_path / "token"
+    token_file.write_text(token())
+    set_settings(monkeypatch, {"CA_FILE": broker.authority.certificate, "TOKEN_FILE": token_file})
+    interrupted = collections.Counter[type]()
+    connection_lost = BrokerConnection.connection_lost
+
+    def count_interrupted(connection: BrokerConnection, error: Exception | None) -> None:
+        interrupted.update(type(pending.request) for pending in connection._pending)
+        connection_lost(connection, error)
+
+    monkeypatch.setattr(BrokerConnection, "connection_lost", count_interrupted)
+    async with open_bus(f"kafka://{broker.get_bootstrap('TLS')}", data_dir=tmp_path) as bus:
+        topic = await create_topic(bus, "token-sessions")
+        async with bus.assign([TopicPartition(topic, 0)]) as consumer:
+            number = 0
+            while not (interrupted[ProduceRequest] and interrupted[FetchRequest]):
+                await publish_numbers(bus, topic, number, 1)
+                assert values(await waiting.collect(consumer, 1)) == [number]
+                number += 1
+        assert await bus.offsets(TopicPartition(topic, 0)) == (0, number)
 
 
 async def test_a_cached_token_that_the_broker_rejects_is_replaced(

@@ -15,7 +15,7 @@ from tests.support.records import create_topic, read_values
 from sixfold.bus.base import Bus, BusError, BusRejectedError, NewRecord, RecordTooLargeError
 from sixfold.bus.kafka import topic_config
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import aiokafka_internals
+from sixfold.bus.kafka.client import transaction_manager
 from sixfold.bus.kafka.client.settings import KafkaSettings
 
 pytestmark = pytest.mark.kafka
@@ -86,7 +86,7 @@ async def test_a_producer_continues_after_its_last_epoch(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each rejection costs one of 32,767 epochs."""
-    monkeypatch.setattr(aiokafka_internals, "EPOCH_MAX", 1)
+    monkeypatch.setattr(transaction_manager, "EPOCH_MAX", 1)
     topic = await create_topic(kafka, names("t"))
     expected: list[Any] = [b"first"]
     async with open_outdated_bus(cluster, topic) as bus:

@@ -48,7 +48,7 @@ async def test_a_silent_connection_to_the_coordinator_is_replaced_before_its_req
         virtual = client._client._conns[client._coordinator.coordinator_id, ConnectionGroup.COORDINATION]
         virtual._lease = await virtual._pool.acquire(pool.RequestKind.FOREGROUND)  # for the next heartbeat
         silent = virtual._lease.connection
-        silent._writer.transport.pause_reading()
+        silent.transport.pause_reading()
         await waiting.eventually(lambda: not silent.connected(), "the silent connection is closed")
         closed_s = waiting.CLOCK.monotonic()
         await waiting.eventually(lambda: member._last_heartbeat_s > closed_s, "a heartbeat succeeds")

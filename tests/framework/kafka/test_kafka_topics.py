@@ -21,7 +21,6 @@ from aiokafka import AIOKafkaClient
 from aiokafka import TopicPartition as KafkaPartition
 from aiokafka.admin import NewTopic, RecordsToDelete
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
-from aiokafka.conn import AIOKafkaConnection
 from aiokafka.protocol.metadata import MetadataRequest
 from tests.framework.cli import commands
 from tests.support import brokers, buses, naming, waiting
@@ -30,6 +29,7 @@ from tests.support.waiting import eventually_sync
 
 from sixfold import Context, Event, TableSpec, function
 from sixfold.bus import Bus, NewRecord, TopicPartition, open_bus, reader
+from sixfold.bus.kafka.client.broker_connection import BrokerConnection
 from sixfold.bus.kafka.client.topic_versions import TopicVersionsRequest
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
@@ -357,7 +357,7 @@ async def test_a_function_requests_nothing_about_foreign_topics(
     """K9: in its start, takeover, standby, timers, dead letters and idle time. A pattern needs all names, but no more."""
     foreign = await create_topic(kafka, names("foreign"))
     requests: list[Any] = []
-    send = AIOKafkaConnection.send
+    send = BrokerConnection.send
     create_client = AIOKafkaClient.__init__
 
     def record_request(connection: Any, request: Any, *arguments: Any, **options: Any) -> Any:
@@ -367,7 +367,7 @@ async def test_a_function_requests_nothing_about_foreign_topics(
     def refresh_often(client: Any, **options: Any) -> None:
         create_client(client, **{**options, "metadata_max_age_ms": 100})
 
-    monkeypatch.setattr(AIOKafkaConnection, "send", record_request)
+    monkeypatch.setattr(BrokerConnection, "send", record_request)
     monkeypatch.setattr(AIOKafkaClient, "__init__", refresh_often)
     async with buses.open_bus(cluster) as bus:
         patterns = [f"{names('in')}*"] if has_pattern else []

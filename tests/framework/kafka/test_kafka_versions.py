@@ -25,6 +25,7 @@ from tests.support.records import create_topic, publish_numbers, read_values, va
 
 from sixfold import Context, Event, TableSpec, function
 from sixfold.bus.base import Bus, NewRecord, TopicPartition, UnsupportedBrokerError
+from sixfold.bus.kafka.client.broker_connection import BrokerConnection
 
 pytestmark = pytest.mark.kafka
 WORKFLOW = """
@@ -167,7 +168,7 @@ async def test_a_member_joins_if_the_broker_lacks_the_new_group_protocol(
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({1: (0, 3)}, "Fetch in versions 4 to 11, found versions 0 to 3"),
+        ({1: (0, 3)}, "Fetch in version 11, found versions 0 to 3"),
         ({11: None}, "JoinGroup in versions 0 to 5, found none"),
         ({22: None}, "InitProducerId in version 0, found none"),
         ({26: (4, 5)}, "EndTxn in version 0, found versions 4 to 5"),
@@ -202,7 +203,7 @@ async def test_a_function_stops_with_the_name_of_the_request_that_the_broker_lac
 @contextlib.asynccontextmanager
 async def _open_with_group_errors(cluster: buses.BusLocation, codes: Iterator[int]) -> AsyncIterator[Bus]:
     """Opens a bus whose requests for a group's offsets or members fail with the next of `codes`, while there is one."""
-    send = AIOKafkaConnection.send
+    send = BrokerConnection.send
 
     async def replace(request: Any, responding: Any) -> Any:
         response = await responding
@@ -213,10 +214,10 @@ async def _open_with_group_errors(cluster: buses.BusLocation, codes: Iterator[in
             response.groups = [(code, *group[1:]) for group in response.groups]
         return response
 
-    def send_and_replace(connection: Any, request: Any, **options: Any) -> Any:
-        return replace(request, send(connection, request, **options))
+    def send_and_replace(connection: Any, request: Any, *arguments: Any) -> Any:
+        return replace(request, send(connection, request, *arguments))
 
-    with mock.patch.object(AIOKafkaConnection, "send", send_and_replace):
+    with mock.patch.object(BrokerConnection, "send", send_and_replace):
         async with buses.open_bus(cluster) as bus:
             yield bus
 

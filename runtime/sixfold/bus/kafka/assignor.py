@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -31,10 +31,8 @@ class Assignor:
     name = group_check.PROTOCOL
     version = 0
 
-    def __init__(self, subscription: Subscription, on_assignment: Callable[[], None]) -> None:
-        """`on_assignment` is called at each assignment, before anything is fetched."""
+    def __init__(self, subscription: Subscription) -> None:
         self._subscription = subscription
-        self._on_assignment = on_assignment
         self._rejections = 0
         self._assigned_counts: Mapping[str, int] = {}
         self._rejected_counts: Mapping[str, int] = {}
@@ -95,10 +93,9 @@ class Assignor:
         return False
 
     def on_assignment(self, assignment: Any) -> None:
-        """aiokafka calls this right after an assignment, before any other task can fetch."""
+        """aiokafka calls this right after an assignment."""
         _, _, encoded_counts = (assignment.user_data or b"").partition(_encode(self._subscription))
         self._assigned_counts = msgspec.msgpack.decode(encoded_counts, type=dict[str, int]) if encoded_counts else {}
-        self._on_assignment()
 
 
 def _encode(value: object) -> bytes:

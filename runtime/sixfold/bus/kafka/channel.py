@@ -1,4 +1,4 @@
-"""Implements `Channel` for Kafka. For speed, it sends raw protocol requests over its own connections to the brokers."""
+"""Implements `Channel` for Kafka. For speed, it has its own connections to the brokers."""
 
 from __future__ import annotations
 
@@ -14,21 +14,18 @@ from aiokafka import errors as kafka
 from sixfold import clock as clocks
 from sixfold.bus import validation
 from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLargeError, TopicPartition
-from sixfold.bus.kafka import admin, leader_epochs, offsets, positions
-from sixfold.bus.kafka.client import (
-    aiokafka_internals,
-    api_versions,
-    batch_reader,
-    connection,
-    error_codes,
-    raw_connection,
-    raw_protocol,
-)
+from sixfold.bus.kafka import admin, leader_epochs, offsets, positions, producer
+from sixfold.bus.kafka.client import aiokafka_internals, api_versions, batch_reader, connection, error_codes
+from sixfold.bus.kafka.client.broker_connection import BrokerConnection
+from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, ProduceRequest
+from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency.backoff import Backoff
 
 # Connections to the leaders of partitions.
 
+CLIENT_ID = "sixfold-channel"
+"""Not that of the other connections, so that they do not use up a quota for this client id."""
 TRANSIENT_ERRORS = (kafka.KafkaError, OSError, TimeoutError)
 """Errors of brokers that stop or start. A retry helps."""
 
@@ -50,14 +47,14 @@ class LeaderConnections:
         self._admin = admin
         self._settings = settings
         self._on_disconnect = on_disconnect
-        self._connections: dict[int, raw_connection.RawConnection] = {}
+        self._connections: dict[int, BrokerConnection] = {}
         self._leaders: dict[TopicPartition, int] = {}
         self._closed = False
 
-    def get_connection(self, partition: TopicPartition) -> raw_connection.RawConnection | None:
+    def get_connection(self, partition: TopicPartition) -> BrokerConnection | None:
         """Returns the open connection to the partition's leader, or None. If None, call the method `open`."""
         leader = self._connections.get(self._leaders.get(partition, -1))
-        return leader if leader is not None and leader.is_open else None
+        return leader if leader is not None and leader.connected() else None
 
     async def open(self, partitions: Collection[TopicPartition]) -> str:
         """Finds the leaders of these partitions and connects to them, without retries.
@@ -86,19 +83,17 @@ class LeaderConnections:
         if broker is None:
             return "a partition has no leader"
         existing = self._connections.get(leader)
-        if existing is not None and existing.is_open:
-            if existing.address == (broker.host, broker.port):
+        if existing is not None and existing.connected():
+            if (existing.host, existing.port) == (broker.host, broker.port):
                 return ""
             del self._connections[leader]
             existing.close()  # its address may belong to another broker now
         try:
-            new_connection = await raw_connection.open_connection(
-                self._admin.connector, broker.host, broker.port, self._on_connection_lost
-            )
+            new_connection = await self._admin.connector.connect(broker.host, broker.port, self._on_closed, CLIENT_ID)
         except TRANSIENT_ERRORS as error:
             return f"{broker.host}:{broker.port}: {str(error) or type(error).__name__}"
         existing = self._connections.get(leader)
-        if self._closed or (existing is not None and existing.is_open):  # another task was faster
+        if self._closed or (existing is not None and existing.connected()):  # another task was faster
             new_connection.close()
         else:
             self._connections[leader] = new_connection
@@ -108,7 +103,10 @@ class LeaderConnections:
         """Forgets which broker leads the partition, because the leader may have changed."""
         self._leaders.pop(partition, None)
 
-    def _on_connection_lost(self) -> None:
+    def _on_closed(self, *_: object) -> None:
+        asyncio.get_running_loop().call_soon(self._report_disconnect)  # not in the middle of the write that has failed
+
+    def _report_disconnect(self) -> None:
         if not self._closed:
             self._on_disconnect()
 
@@ -202,32 +200,31 @@ class Inbox:
             leader = self._brokers.get_connection(self._partition)
             if leader is None:
                 return None
-        request = raw_protocol.encode_fetch_request(
-            self._partition,
-            self._offset,
-            wait_ms=int(wait_s * 1000),
-            bytes_min=max(1, int((count - 0.5) * self._record_bytes)) if count > 1 else 1,
+        request = FetchRequest(
+            {self._partition: FetchPosition(self._offset, self._epochs.get_epoch(self._partition))},
+            wait_ms=int(min(wait_s, self._settings.request_timeout_s / 3) * 1000),
             bytes_max=self._settings.fetch_partition_bytes,
-            leader_epoch=self._epochs.get_epoch(self._partition),
+            partition_bytes_max=self._settings.fetch_partition_bytes,
+            bytes_min=max(1, int((count - 0.5) * self._record_bytes)) if count > 1 else 1,
+            is_read_committed=False,
         )
         try:
-            timeout_s = wait_s + self._settings.request_timeout_s
-            response = raw_protocol.decode_fetch_response(
-                await leader.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, request, timeout_s)
-            )
-            if response.error == raw_protocol.NO_ERROR:
-                self._epochs.unconfirmed.clear()
-                fetched = batch_reader.FetchedRecords(self._partition, response.records, self._offset)
-                records = list(fetched)
-                self._offset = fetched.next_fetch_offset
-                if records:
-                    self._record_bytes = len(response.records) / len(records)
-                return records
-        except OSError, raw_protocol.ProtocolError, batch_reader.DamagedBatchError:
+            response = await leader.send(request)
+            result = response.partitions.get(self._partition)
+            if code := response.error_code if result is None else result.error_code:
+                await self._handle_error_code(code)
+                return None
+            self._epochs.unconfirmed.clear()
+            data = b"" if result is None else result.records
+            fetched = batch_reader.FetchedRecords(self._partition, data, self._offset)
+            records = list(fetched)
+        except (*TRANSIENT_ERRORS, batch_reader.DamagedBatchError):
             leader.close()
             return None
-        await self._handle_error_code(response.error)
-        return None
+        self._offset = fetched.next_fetch_offset
+        if records:
+            self._record_bytes = len(data) / len(records)
+        return records
 
     async def _handle_error_code(self, code: int) -> None:
         error = error_codes.get_class(code)
@@ -297,22 +294,16 @@ class Outbox:
             await self._check(record)
         start = 0
         while start < len(records):
-            data, count = raw_protocol.encode_batch(
-                records[start:], clocks.now_ms(self._clock), self._settings.batch_bytes
-            )
-            await self._deliver(topic, partitions, data)
-            start += count
+            batch = RecordBatch(self._settings.batch_bytes)
+            start += batch.add(records[start:], clocks.now_ms(self._clock))
+            await self._deliver(topic, partitions, batch.build())
 
     async def _check(self, record: NewRecord) -> None:
         topic = self._admin.get_cached(record.topic) or await self._admin.find(record.topic)
         size = validation.compute_size_bytes(record.key, record.value, record.headers)
         if size > topic.record_bytes_max:
             topic = await self._admin.refresh(record.topic)  # its limit may have been raised meanwhile
-        if size > topic.record_bytes_max:
-            raise RecordTooLargeError(
-                f"a record for topic {record.topic!r} has {size} bytes, the topic allows "
-                f"{topic.record_bytes_max}; make it smaller, or raise the topic's record_bytes_max"
-            )
+        producer.check_size(record.topic, size, topic.record_bytes_max)
 
     async def _deliver(self, topic: str, partitions: Collection[int], data: bytes) -> None:
         deadline_s = self._clock.monotonic() + self._settings.publish_timeout_s
@@ -337,37 +328,25 @@ class Outbox:
 
         Returns the partitions that stored it.
         """
-        partitions_by_leader: dict[raw_connection.RawConnection, list[TopicPartition]] = {}
+        partitions_by_leader: dict[BrokerConnection, list[TopicPartition]] = {}
         for partition in partitions:
             leader = self._brokers.get_connection(partition)
             assert leader is not None
             partitions_by_leader.setdefault(leader, []).append(partition)
-        timeout_s = self._settings.request_timeout_s
+        timeout_ms = int(self._settings.request_timeout_s * 1000)
         responses = []
-        for leader, leader_partitions in partitions_by_leader.items():
-            request = raw_protocol.encode_produce_request(
-                leader_partitions[0].topic,
-                [(partition.partition, data) for partition in leader_partitions],
-                acks=1,
-                timeout_ms=int(timeout_s * 1000),
-            )
-            response = leader.request(raw_protocol.PRODUCE, raw_protocol.PRODUCE_VERSION, request, timeout_s)
-            responses.append((leader, leader_partitions[0].topic, response))
-        stored: set[TopicPartition] = set()
-        for leader, topic, response in responses:
-            try:
-                codes = raw_protocol.decode_produce_response(await response)
-            except OSError, raw_protocol.ProtocolError:
-                leader.close()
-                continue
-            for index, code in codes.items():
-                partition = TopicPartition(topic, index)
-                if code == raw_protocol.NO_ERROR:
-                    stored.add(partition)
-                else:
-                    self._brokers.forget(partition)
-                    await self._handle_error_code(partition, code)
-        return stored
+        for leader, own in partitions_by_leader.items():
+            with contextlib.suppress(*TRANSIENT_ERRORS):
+                responses.append(leader.send(ProduceRequest(dict.fromkeys(own, data), acks=1, timeout_ms=timeout_ms)))
+        codes: dict[TopicPartition, int] = {}
+        for response in responses:
+            with contextlib.suppress(*TRANSIENT_ERRORS):
+                codes |= {partition: result.error_code for partition, result in (await response).partitions.items()}
+        for partition, code in codes.items():
+            if code:
+                self._brokers.forget(partition)
+                await self._handle_error_code(partition, code)
+        return {partition for partition, code in codes.items() if not code}
 
     async def _handle_error_code(self, partition: TopicPartition, code: int) -> None:
         """Handles the Kafka error `code` of a rejected write. Raises an error unless a retry may help."""
@@ -388,16 +367,15 @@ class Outbox:
         """
         self._last_sent = record
         assert record.partition is not None
-        leader = self._brokers.get_connection(TopicPartition(record.topic, record.partition))
+        partition = TopicPartition(record.topic, record.partition)
+        leader = self._brokers.get_connection(partition)
         if leader is None:
             self._schedule_resend()
             return
-        data, _ = raw_protocol.encode_batch([record], clocks.now_ms(self._clock), self._settings.batch_bytes)
-        leader.send(
-            raw_protocol.PRODUCE,
-            raw_protocol.PRODUCE_VERSION,
-            raw_protocol.encode_produce_request(record.topic, [(record.partition, data)], acks=0, timeout_ms=0),
-        )
+        batch = RecordBatch(self._settings.batch_bytes)
+        batch.add([record], clocks.now_ms(self._clock))
+        with contextlib.suppress(kafka.KafkaConnectionError):  # the end of the connection causes a resend
+            leader.write(ProduceRequest({partition: batch.build()}, acks=0, timeout_ms=0))
         self._sent_at = self._clock.monotonic()
 
     def _schedule_resend(self) -> None:

@@ -174,10 +174,9 @@ class EpochTracker:
         return NO_EPOCH if log is None else log.leader_epoch
 
     def check_response(self, partition: TopicPartition, epoch: int, code: int) -> int:
-        """Returns the error code as which aiokafka must treat the response to a fetch with `epoch`.
+        """Returns the error code as which the fetcher must treat the response to a fetch with `epoch`.
 
-        aiokafka knows no epochs. After OFFSET_OUT_OF_RANGE it stops fetching the partition and tells its caller. After
-        NOT_LEADER_OR_FOLLOWER it discards the response and fetches again.
+        After OFFSET_OUT_OF_RANGE it tells its consumer. After NOT_LEADER_OR_FOLLOWER it fetches again.
         """
         if epoch != self.get_epoch(partition):
             return int(kafka.NotLeaderForPartitionError.errno)

@@ -19,8 +19,8 @@ from aiokafka import ConsumerRebalanceListener
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Listener, TopicPartition
-from sixfold.bus.kafka import admin
 from sixfold.bus.kafka.client import aiokafka_internals, connection, topic_versions
+from sixfold.bus.kafka.fetcher import Fetcher
 from sixfold.bus.kafka.topic_listing import TopicLister
 
 _log = logging.getLogger(__name__)
@@ -80,6 +80,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         self,
         clock: clocks.Clock,
         listener: Listener | None,
+        fetcher: Fetcher,
         *,
         prepare: Callable[[Sequence[TopicPartition]], Awaitable[Sequence[TopicPartition]]],
         release: Callable[[], Awaitable[None]],
@@ -88,6 +89,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         """`prepare` gets the partitions that are not prepared yet, and returns those that it has prepared."""
         self._clock = clock
         self._listener = listener
+        self._fetcher = fetcher
         self._prepare = prepare
         self._release = release
         self._revoke_timeout_s = revoke_timeout_s
@@ -128,24 +130,18 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
 
     def _on_rejected(self, error: BusError) -> None:
         """Handles an error with which the brokers reject this member. After the first join, a fetch raises it."""
+        self._fetcher.wake()
         if not self.changed.is_set():
             self._fail(error)
         elif isinstance(error, BusUnavailableError):
             aiokafka_internals.request_rejoin(self._client)  # the error may have ended aiokafka's heartbeats
 
-    def pause_assigned(self) -> None:
-        """Pauses newly assigned partitions, so that nothing is fetched until they are prepared for reading.
-
-        Call it right after the assignment, with no `await` in between.
-        """
-        for partition in self._client.assignment():
-            self._client.pause(partition)
-            self._client.seek(partition, 0)  # any position, so that aiokafka does not search for one
-
     def start_prepare(self, partitions: Iterable[TopicPartition]) -> None:
         """Starts a task that prepares newly assigned partitions for reading."""
         self.prepared_numbers = frozenset()
-        self.owned = frozenset(partitions)
+        owned = frozenset(partitions)
+        self._fetcher.assign(owned)  # first, because another thread may ask for the position of an owned partition
+        self.owned = owned
         self._is_revoking = False
         self._takeover_task = asyncio.create_task(self._take_over(sorted(self.owned)))
 
@@ -190,7 +186,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
     def start_fetching(self) -> None:
         """Resumes the partitions, except for those that the consumer has paused."""
         self.is_prefetching = True
-        self._client.resume(*(admin.to_kafka_partition(p) for p in self.active - self.paused))
+        self._fetcher.resume(self.active - self.paused)
 
     def _fail(self, error: BaseException) -> None:
         self.failure = error
@@ -221,6 +217,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
     async def _notify_and_release(self, *, lost: bool) -> None:
         partitions = sorted(partition for partition in self.owned if partition.partition in self.prepared_numbers)
         self.ready.clear()
+        self._fetcher.pause(self.owned)
         self.active = frozenset()
         try:
             if partitions and self._listener is not None and not self._leaving:

@@ -28,6 +28,7 @@ from sixfold.bus.base import (
     Bus,
     BusError,
     BusUnavailableError,
+    EncodedRecord,
     FencedError,
     NewRecord,
     Output,
@@ -36,7 +37,7 @@ from sixfold.bus.base import (
     State,
     TopicPartition,
 )
-from sixfold.bus.kafka import admin, leader_epochs, offsets, positions, producer, rebalance, start_positions
+from sixfold.bus.kafka import leader_epochs, offsets, positions, producer, rebalance, start_positions
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing, topic_versions
 from sixfold.bus.kafka.client.connector import Connector
@@ -45,7 +46,6 @@ from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client.transaction_timeout import TransactionTimeout
 from sixfold.bus.kafka.long_polling import SharedFetcher
 from sixfold.bus.kafka.outbox import Outbox
-from sixfold.bus.kafka.producer import STOP_TIMEOUT_S, close_sender, create_producer, stop
 from sixfold.bus.kafka.state import changelog, tables
 
 ATOMIC_MARKER = "atomic"
@@ -62,7 +62,7 @@ MARKER_POLL_S = 0.002
 OMITTED_OFFSETS_S_MAX = 1.0
 """An offset's metadata names the last commit of rows, which reveals their loss. It lags by at most this time."""
 TOPIC_DELETED_CHECK_S = 1.0
-"""If committing offsets takes longer, their topic may have been deleted. aiokafka would retry forever, but there is
+"""If committing offsets takes longer, their topic may have been deleted. The request would be retried forever, but there is
 nothing to commit."""
 
 
@@ -121,29 +121,18 @@ class Transactions:
     async def _open(self, partition: TopicPartition) -> None:
         requested_s = self._timeout.select_s(self._next_bytes.pop(partition, 0), _now_s())
         for timeout_s in self._timeout.list_candidates_s(requested_s):
+            settings = dataclasses.replace(self._settings, transaction_timeout_s=timeout_s)
+            sender = Sender(settings, format_transactional_id(self._group, partition))
             try:
-                producer = await self._start_producer(partition, timeout_s)
+                with connection.translate_errors(self._bootstrap, f"opening the transactions of {partition}"):
+                    await sender.start(self._connector, self._settings.request_timeout_s)
             except BusError as error:
                 is_too_long = isinstance(error.__cause__, kafka.InvalidTransactionTimeout)
                 if not is_too_long or timeout_s <= self._settings.transaction_timeout_s:
                     raise
             else:
-                self._producers[partition] = _Producer(Sender(producer, self._settings), requested_s, timeout_s)
+                self._producers[partition] = _Producer(sender, requested_s, timeout_s)
                 return
-
-    async def _start_producer(self, partition: TopicPartition, timeout_s: float) -> Any:
-        producer = create_producer(
-            dataclasses.replace(self._settings, transaction_timeout_s=timeout_s),
-            transactional_id=format_transactional_id(self._group, partition),
-        )
-        try:
-            with connection.translate_errors(self._bootstrap, f"opening the transactions of {partition}"):
-                await self._connector.start(producer, self._settings.request_timeout_s)
-        except BaseException:
-            await stop(producer)
-            raise
-        aiokafka_internals.retry_concurrent_transactions(producer)
-        return producer
 
     async def fit_timeout(self, partition: TopicPartition, size_bytes: int) -> None:
         """Closes the partition's producer if its timeout does not suit a transaction of `size_bytes` now.
@@ -155,26 +144,13 @@ class Transactions:
         if producer is not None and producer.requested_s != self._timeout.select_s(size_bytes, _now_s()):
             async with self._locks.setdefault(partition.partition, asyncio.Lock()):
                 if self._producers.get(partition) is producer:
-                    await self._discard(self._producers.pop(partition))
+                    await self._producers.pop(partition).sender.close()
 
     async def close(self) -> None:
         """Aborts running transactions and closes the producers."""
         producers, self._producers = list(self._producers.values()), {}
         self._next_bytes.clear()
-        await asyncio.gather(*(self._discard(producer) for producer in producers))
-
-    async def _discard(self, producer: _Producer) -> None:
-        await connection.run_shielded(self._abort(producer.sender))
-
-    async def _abort(self, sender: Sender) -> None:
-        sender.fail(kafka.ProducerClosed())  # the abort would wait for records that a quota holds back
-        if aiokafka_internals.has_open_transaction(sender.producer):
-            try:
-                async with asyncio.timeout(STOP_TIMEOUT_S):
-                    await sender.producer.abort_transaction()
-            except Exception:  # noqa: S110 - the broker aborts it when it times out, or when the next owner opens its id
-                pass
-        await close_sender(sender)
+        await asyncio.gather(*(producer.sender.close() for producer in producers))
 
     async def run(
         self,
@@ -204,24 +180,26 @@ class Transactions:
             _check_appended(writes, last_offsets)
             if before_commit is not None:
                 await before_commit()
-            async with pacing.timeout(sender.producer, self._settings.publish_timeout_s):
+            async with pacing.timeout(sender.network, self._settings.publish_timeout_s):
                 if offsets:
-                    committing = {
-                        admin.to_kafka_partition(partition): OffsetAndMetadata(
-                            offset, f"{ATOMIC_MARKER} {metadata.get(partition, '')}".rstrip()
-                        )
-                        for partition, offset in offsets.items()
-                    }
-                    await self._send_offsets(sender.producer, committing, context.admin)
-                await sender.producer.commit_transaction()
+                    await self._add_offsets(sender, offsets, metadata, context.admin)
+                await sender.transactions.end(commits=True)
             return last_offsets
 
-    async def _send_offsets(self, producer: Any, committing: dict[Any, Any], topic_admin: TopicAdmin) -> None:
-        """Adds offsets to the open transaction of `producer`. Raises InputDeletedError."""
-        request = producer.send_offsets_to_transaction(committing, self._group)
-        deleted = await _commit_unless_deleted(request, committing, topic_admin)
-        if deleted:
-            aiokafka_internals.drop_pending_offsets(producer)
+    async def _add_offsets(
+        self,
+        sender: Sender,
+        offsets: Mapping[TopicPartition, int],
+        metadata: Mapping[TopicPartition, str],
+        topic_admin: TopicAdmin,
+    ) -> None:
+        """Adds offsets to the open transaction of `sender`. Raises InputDeletedError."""
+        entries = {
+            partition: OffsetAndMetadata(offset, f"{ATOMIC_MARKER} {metadata.get(partition, '')}".rstrip())
+            for partition, offset in offsets.items()
+        }
+        request = sender.transactions.add_offsets(self._group, entries)
+        if deleted := await _commit_unless_deleted(request, offsets, topic_admin):
             raise InputDeletedError(f"the topic {min(deleted)!r} was deleted; nothing was committed")
 
     async def probe(self, partition: TopicPartition, logs: Sequence[TopicPartition], now_ms: int) -> list[int]:
@@ -234,8 +212,8 @@ class Transactions:
         probes = [Append(log, [NewRecord(log.topic, None, _PROBE)], self._settings.batch_bytes, now_ms) for log in logs]
         async with self._begin([partition], 0) as sender:
             await sender.append(probes)
-            async with pacing.timeout(sender.producer, self._settings.publish_timeout_s):
-                await sender.producer.abort_transaction()
+            async with pacing.timeout(sender.network, self._settings.publish_timeout_s):
+                await sender.transactions.end(commits=False)
             return [probe.offsets[-1] for probe in probes]
 
     @contextlib.asynccontextmanager
@@ -250,28 +228,26 @@ class Transactions:
             producer = await self._wait_for_quota(first)
             started_s = _now_s()
             try:
-                await producer.sender.producer.begin_transaction()
                 yield producer.sender
             except BaseException as error:  # the next commit opens it again, which also reveals the result of this one
                 elapsed_s = _now_s() - started_s
                 was_released = self._producers.get(first) is not producer
-                cause = aiokafka_internals.get_sender_error(producer.sender.producer) or error
                 if not was_released:
                     del self._producers[first]
-                    await self._discard(producer)
-                if not isinstance(error, kafka.KafkaError | OSError | AssertionError):
+                    await producer.sender.close()
+                if not isinstance(error, kafka.KafkaError | OSError):
                     raise
                 if was_released:
                     raise connection.fenced_error(first, "released during its transaction") from error
                 self._timeout.observe(0, elapsed_s, _now_s())
-                raise self._transaction_error(first, producer, cause, elapsed_s) from cause
-            delay_s = pacing.compute_delay_s(producer.sender.producer)
+                raise self._transaction_error(first, producer, error, elapsed_s) from error
+            delay_s = pacing.compute_delay_s(producer.sender.network)
             self._timeout.observe(size_bytes, _now_s() - started_s + delay_s, _now_s())
 
     async def _wait_for_quota(self, partition: TopicPartition) -> _Producer:
         """Returns the partition's producer once it is not throttled. An open transaction would block its readers."""
         while (producer := self._producers.get(partition)) is not None:
-            if not (delay_s := pacing.compute_delay_s(producer.sender.producer)):
+            if not (delay_s := pacing.compute_delay_s(producer.sender.network)):
                 return producer
             await asyncio.sleep(min(delay_s, pacing.CHECK_INTERVAL_S))
         raise connection.fenced_error(partition, "released while it waited")
@@ -293,7 +269,11 @@ class Transactions:
 
 def _count_bytes(outputs: Sequence[Append], writes: Sequence[changelog.ChangelogWrite]) -> int:
     """Returns the size of the values of outputs and rows, and an estimate for the rest of each record."""
-    values = [record.value for append in outputs for record in append.records]
+    values = [
+        record.data if isinstance(record, EncodedRecord) else record.value
+        for append in outputs
+        for record in append.records
+    ]
     for write in writes:
         values += write.rows.values()
     return sum(map(len, filter(None, values))) + _FRAME_BYTES * len(values)
@@ -681,7 +661,7 @@ class CommitCoordinator:
         publisher = self._context.publisher
         # otherwise the publish would wait for a deleted topic
         await self._context.admin.confirm({record.topic for record in records})
-        outputs = publisher.to_appends(records, await publisher.assign_partitions(records), check_owned)
+        outputs, _ = await publisher.assign_partitions(records, check_owned)
         await self._transactions.fit_timeout(min(offsets), _count_bytes(outputs, writes))
         await self._fence(client, offsets, writes)
         check_owned()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import struct
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -28,7 +26,7 @@ from sixfold.bus.kafka import channel, positions
 from sixfold.bus.kafka.admin import TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.channel import KafkaChannel
-from sixfold.bus.kafka.client import auth, raw_connection, raw_protocol, settings
+from sixfold.bus.kafka.client import auth, settings
 from sixfold.bus.kafka.client.record_buffer import FetchedBatches, RecordBuffer
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
@@ -39,7 +37,7 @@ def disconnect(side: channel.LeaderConnections) -> None:
     """Close all connections, like a broker that restarts."""
     assert side._connections
     for leader in side._connections.values():
-        leader._transport.abort()
+        leader.transport.abort()
 
 
 @pytest.mark.kafka
@@ -56,7 +54,7 @@ async def test_the_last_sent_record_is_sent_again_after_a_disconnect(
             assert values(await channel.receive(wait_s=20)) == [1]
             waits = asyncio.create_task(channel.receive(wait_s=20))
             await eventually(
-                lambda: any(leader._waiting for leader in channel._inbox._brokers._connections.values()), "it asks"
+                lambda: any(leader._pending for leader in channel._inbox._brokers._connections.values()), "it asks"
             )
             disconnect(channel._inbox._brokers)
             disconnect(channel._outbox._brokers)
@@ -81,12 +79,12 @@ async def test_a_connection_to_the_former_address_of_a_leader_is_replaced(
             await bus.offsets(partition)
             await leaders.open([partition])
             node_id = leaders._leaders[partition]
-            advertised = leaders._connections[node_id].address
+            advertised = leaders._connections[node_id].port
             leaders._connections.pop(node_id).close()
             host, _, port = former_address.rpartition(":")
             await leaders._connect(node_id, SimpleNamespace(host=host, port=int(port)))
             await leaders.open([partition])
-            assert leaders._connections[node_id].address == advertised
+            assert leaders._connections[node_id].port == advertised
         await bus.delete_topic(partition.topic)
 
 
@@ -121,36 +119,6 @@ async def test_an_error_of_the_coordinator_is_not_mistaken_for_a_group_without_o
         await admin.committed("ship")
 
 
-async def test_a_broker_that_does_not_respond_in_time_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raw_connection, "POLL_INTERVAL_S", 0.05)
-    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
-    server = await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", 0)
-    _, port_number = server.sockets[0].getsockname()
-    kafka_connection = mock.Mock()
-    _, kafka_connection._writer = await asyncio.open_connection("127.0.0.1", port_number)
-    broker = await accepted.get()
-    lost = mock.Mock()
-    connection = raw_connection.RawConnection(kafka_connection, lost)
-    first = connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 30.0)
-    broker.write(struct.pack(">ii", 7, 1) + b"yes")
-    assert await first == b"yes"
-    with pytest.raises(ConnectionResetError):
-        await connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 0.01)
-    assert (connection.is_open, lost.call_count) == (False, 1)
-    broker.close()
-    server.close()
-    await server.wait_closed()
-
-
-def test_an_invalid_response_is_an_error() -> None:
-    for response in (b"", b"\0" * 9, b"\0\0\0\1\0\5topic\0\0\0\2"):
-        with pytest.raises(raw_protocol.ProtocolError):
-            raw_protocol.decode_produce_response(response)
-    for response in (b"", b"\0" * 13, b"\0" * 10 + b"\0\0\0\1\0\5topic"):
-        with pytest.raises(raw_protocol.ProtocolError):
-            raw_protocol.decode_fetch_response(response)
-
-
 PARTITION = TopicPartition("orders", 0)
 OWNED = frozenset({PARTITION})
 
@@ -161,11 +129,11 @@ class Batches:
     next_fetch_offset = 10
     inflated_bytes = 0
 
-    def __iter__(self) -> Iterator[Record]:
-        for offset in (10, 11):
-            self.next_fetch_offset = offset + 1
-            yield Record(PARTITION.topic, PARTITION.partition, offset, 0, None, b"", ())
-        raise ValueError("cannot be decompressed")
+    def take(self, count_max: int) -> list[Record]:
+        if self.next_fetch_offset == 12:
+            raise ValueError("cannot be decompressed")
+        self.next_fetch_offset = 12
+        return [Record(PARTITION.topic, PARTITION.partition, offset, 0, None, b"", ()) for offset in (10, 11)]
 
 
 async def test_the_position_stays_at_an_undecodable_record() -> None:

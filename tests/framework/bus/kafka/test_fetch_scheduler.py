@@ -7,7 +7,6 @@ import statistics
 from collections import deque
 from collections.abc import Iterable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +17,7 @@ from sixfold.bus import open_bus
 from sixfold.bus.base import LATEST, NewRecord, TopicPartition
 from sixfold.bus.kafka.client import fetch_scheduler
 from sixfold.bus.kafka.client.fetch_scheduler import FetchScheduler
+from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, FetchResponse, FetchResult
 from sixfold.testing import simulation
 from sixfold.worker.settings import WorkerSettings
 
@@ -26,6 +26,10 @@ ROUND_TRIP_S = 0.002
 FETCH_WAIT_S = 0.25
 BATCH = bytes(12)
 """Only an offset and a length."""
+
+
+def create_response(partition: TopicPartition, records: bytes) -> FetchResponse:
+    return FetchResponse({partition: FetchResult(0, 0, 0, (), -1, records)})
 
 
 class Broker:
@@ -41,12 +45,12 @@ class Broker:
 
     async def read_all(self) -> None:
         self.start_s = asyncio.get_running_loop().time()
-        scheduler = fetch_scheduler.FetchScheduler(lambda: 1)
+        scheduler = fetch_scheduler.FetchScheduler()
         scheduler.interval_s = INTERVAL_S
         while self.arrivals_s:
-            await scheduler.fetch(1, SimpleNamespace(topics=[]), self.respond)
+            await scheduler.fetch(self.respond, 1, FetchRequest({}, 0, 1, 1))
 
-    async def respond(self, request: Any) -> Any:
+    async def respond(self, broker: int, request: FetchRequest) -> FetchResponse:
         loop = asyncio.get_running_loop()
         self.fetch_count += 1
         wait_s = max(0.0, self.start_s + self.arrivals_s[0] - loop.time())
@@ -58,7 +62,7 @@ class Broker:
             records += self.batch
         if self.fetch_count <= self.follow_ups:
             self.arrivals_s.append(now_s)
-        return SimpleNamespace(topics=[("in", [(0, 0, records)])])
+        return create_response(TopicPartition("in", 0), records)
 
 
 def test_a_hundred_events_a_second_take_twenty_fetches_and_wait_at_most_one_interval() -> None:
@@ -94,15 +98,14 @@ async def test_each_partition_with_a_backlog_gets_a_turn_before_any_gets_a_secon
     """A response has room for one partition. Partition 0 of each topic is empty."""
     served = []
 
-    async def respond(request: Any) -> Any:
-        topic, index = next((topic, index) for topic, entries in request.topics for index, _, _ in entries if index)
-        served.append((topic, index))
-        return SimpleNamespace(topics=[(topic, [(index, 0, BATCH)])])
+    async def respond(broker: int, request: FetchRequest) -> FetchResponse:
+        served.append(next(partition for partition in request.positions if partition.partition))
+        return create_response(served[-1], BATCH)
 
-    scheduler = fetch_scheduler.FetchScheduler(lambda: 8)
+    scheduler = fetch_scheduler.FetchScheduler()
     for _ in range(12):
-        topics = [(topic, [(index, 0, 1) for index in range(4)]) for topic in "ab"]
-        await scheduler.fetch(1, SimpleNamespace(topics=topics), respond)
+        positions = {TopicPartition(topic, index): FetchPosition(0) for topic in "ab" for index in range(4)}
+        await scheduler.fetch(respond, 1, FetchRequest(positions, 0, 1, 1))
     assert len(set(served[:6])) == len(set(served[6:])) == 6
 
 
@@ -113,9 +116,9 @@ async def test_a_consumer_of_fixed_partitions_fetches_nothing_before_its_seek(
     offsets: list[int] = []
     fetch = FetchScheduler.fetch
 
-    async def record_offsets(scheduler: FetchScheduler, broker: int, request: Any, send: Any) -> Any:
-        offsets.extend(offset for _, entries in request.topics for _, offset, _ in entries)
-        return await fetch(scheduler, broker, request, send)
+    async def record_offsets(scheduler: FetchScheduler, send: Any, broker: int, request: FetchRequest) -> Any:
+        offsets.extend(position.offset for position in request.positions.values())
+        return await fetch(scheduler, send, broker, request)
 
     monkeypatch.setattr(FetchScheduler, "fetch", record_offsets)
     async with open_bus(f"kafka://{kafka_bootstrap}", data_dir=tmp_path) as bus:

@@ -7,13 +7,10 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
 import pytest
-from aiokafka import errors as kafka
-from aiokafka.protocol.metadata import MetadataRequest
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
@@ -21,8 +18,9 @@ from sixfold.bus.base import FencedError, Record, TopicPartition
 from sixfold.bus.kafka import admin, consumer, offsets, rebalance
 from sixfold.bus.kafka import producer as producers
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client import connection, sender
 from sixfold.bus.kafka.client.record_buffer import FetchedBatches
+from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client_thread import ClientThread, ThreadedConsumer, _ThreadedListener, _ThreadProxy
 
 NEVER_S = 3600.0
@@ -38,14 +36,8 @@ class Stuck:
         self.connection = mock.Mock()
         self._sync_task = None
         self._conns = {0: self.connection}
-        self._client = self.client = self._sender = self
-        self._coordinator = self._fetcher = None
-        self._message_accumulator = self
-        self._txn_manager = mock.Mock()
-        self._batches: dict[object, object] = {}
-        self._pending_batches: set[object] = set()
-
-    def fail_all(self, error: Exception) -> None: ...
+        self._client = self
+        self._coordinator = None
 
     async def stop(self) -> None:
         while not self.over.is_set():
@@ -61,14 +53,15 @@ class Stuck:
 async def test_a_client_that_does_not_close_is_abandoned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, part: str
 ) -> None:
-    for module in (admin, offsets, consumer, producers):
+    for module in (admin, offsets, consumer, sender, producers):
         monkeypatch.setattr(module, "STOP_TIMEOUT_S", 0.01)
     monkeypatch.setattr(connection, "CANCEL_WAIT_S", 0.01)
     bus = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock())
     stuck = Stuck()
     user: Any = bus.assign([ORDERS]) if part == "consumer" else getattr(bus, part)
     user._client = stuck
-    bus._publisher._sender = mock.Mock(producer=stuck, flush=mock.AsyncMock())
+    bus._publisher._sender = sender.Sender(KafkaSettings())
+    bus._publisher._sender.network = stuck
     try:
         await (user.__aexit__(None, None, None) if part == "consumer" else user.close())
     finally:
@@ -96,31 +89,6 @@ async def test_a_takeover_that_is_fenced_requests_a_rebalance(tmp_path: Path) ->
     member._membership.watch(client := mock.Mock(), mock.Mock())
     await member._membership._take_over([ORDERS])
     client._coordinator.request_rejoin.assert_called_once()
-
-
-async def open_guarded_connection(send: Callable[..., Any]) -> Any:
-    """A connection of a started client, whose own method `send` returns the result of the argument."""
-    kafka_connection = SimpleNamespace(close=mock.Mock(), _writer=None, _request_timeout=NEVER_S, _versions={})
-    kafka_connection.send = lambda request: asyncio.sleep(0, send(request))
-    connection.prepare_connection(kafka_connection)
-    return kafka_connection
-
-
-async def test_a_request_for_metadata_creates_no_topic() -> None:
-    """By default, brokers would create it with one partition and a retention of seven days."""
-    kafka_connection = await open_guarded_connection(lambda request: request.prepare({MetadataRequest.API_KEY: (4, 5)}))
-    assert (await kafka_connection.send(MetadataRequest(["orders"]))).allow_auto_topic_creation is False
-
-
-async def test_a_write_to_a_broken_connection_is_a_kafka_error() -> None:
-    """Any other error ends the task of aiokafka that sent the request."""
-    kafka_connection = await open_guarded_connection(
-        mock.Mock(side_effect=[NotImplementedError(), RuntimeError("the handler is closed")])
-    )
-    for expected in (kafka.IncompatibleBrokerVersion, kafka.KafkaConnectionError):
-        with pytest.raises(expected):
-            kafka_connection.send(MetadataRequest([]))
-    kafka_connection.close.assert_called_once()
 
 
 async def test_a_cancelled_close_completes() -> None:
@@ -176,16 +144,15 @@ async def test_all_reachable_brokers_are_used_or_all_if_none_is_reachable(
     assert sorted(reachable.split(",")) == sorted(expected.format(*both).split(","))
 
 
-class FetchedOnce:
-    """Decoded records in the place of `FetchedRecords`."""
+class FetchedOnce(list[Record]):
+    """Stands for `FetchedRecords`."""
 
     inflated_bytes = 0
 
-    def __init__(self, records: list[Record]) -> None:
-        self._records = iter(records)
-
-    def __iter__(self) -> Any:
-        return self._records
+    def take(self, count_max: int) -> list[Record]:
+        records = self[:count_max]
+        del self[:count_max]
+        return records
 
 
 class Member:

@@ -9,17 +9,18 @@ import gc
 import math
 import random
 import weakref
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 from aiokafka import errors as kafka
 from aiokafka.conn import CloseReason
-from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.group import HeartbeatRequest
-from aiokafka.protocol.produce import ProduceRequest
 
-from sixfold.bus.kafka.client import pacing, pool
+from sixfold.bus.kafka.client import broker_connection, pool
+from sixfold.bus.kafka.client.broker_connection import BrokerConnection
+from sixfold.bus.kafka.client.raw_protocol import FetchRequest, ProduceRequest
 from sixfold.testing import simulation
 
 TIMEOUT_S = 15.0
@@ -29,57 +30,42 @@ CONNECT_S = 0.01
 @dataclasses.dataclass(eq=False)
 class Response:
     throttle_time_ms: int
-    topics = ()
+    partitions = ()
 
 
-class Connection:
-    """Handles one request at a time, each in its `duration_s`."""
-
-    host = "broker"
-    port = 9092
-    _request_timeout = TIMEOUT_S
-    _reader = None
+class Connection(BrokerConnection):
+    """Its broker handles one request at a time, each in its `duration_s`."""
 
     def __init__(self, broker: Broker, on_close: Callable[[Any, Any], None]) -> None:
-        self.broker = broker
+        opened = mock.Mock(host="broker", port=9092, _versions={HeartbeatRequest.API_KEY: (0, 1)})
+        opened._writer.is_closing.return_value = False
+        super().__init__(opened, "test", TIMEOUT_S)
+        self.transport = mock.Mock(writelines=lambda parts: None, abort=self.on_abort)
         self.on_close = on_close
-        self.pending: dict[asyncio.Future[Any], Any] = {}
+        self.broker = broker
         self.busy_until_s = 0.0
         self.client = None
-        pacing.pace(self)
 
-    def connected(self) -> bool:
-        return self in self.broker.connections
-
-    def send(self, request: Any) -> asyncio.Future[Any]:
-        if not self.connected():
-            raise kafka.KafkaConnectionError
-        loop = asyncio.get_running_loop()
-        assert not self.pending or self.client is request.client, "a request waits behind another client"
+    def send(self, request: Any, on_done: Any = None) -> Awaitable[Any]:
+        assert not self._pending or self.client is request.client, "a request waits behind another client"
         self.client = request.client
-        response = loop.create_future()
-        self.pending[response] = request
-        duration_s = min(request.duration_s, getattr(request, "_max_wait_ms", math.inf) / 1000)
-        self.busy_until_s = max(self.busy_until_s, loop.time()) + duration_s
-        loop.call_at(self.busy_until_s, self.respond, response)
-        return response
+        responding = super().send(request, on_done)
+        duration_s = min(request.duration_s, getattr(request, "wait_ms", math.inf) / 1000)
+        self.busy_until_s = max(self.busy_until_s, self._loop.time()) + duration_s
+        self._loop.call_at(self.busy_until_s, self.respond, request)
+        return responding
 
-    def respond(self, response: asyncio.Future[Any]) -> None:
-        if (request := self.pending.pop(response, None)) is not None:
-            self.broker.handled.append(request)
-            if not response.done():
-                response.set_result(Response(request.throttle_ms))
-                self.broker.responses.add(response.result())
-
-    def close(self, reason: CloseReason | None = None) -> asyncio.Future[Any]:
+    def respond(self, request: Any) -> None:
         if self.connected():
-            self.broker.connections.remove(self)
-            for response in self.pending:
-                if not response.done():
-                    response.set_exception(kafka.KafkaConnectionError())
-            self.pending.clear()
-            self.on_close(self, reason)
-        return asyncio.gather()
+            self.broker.handled.append(request)
+            response = Response(request.throttle_ms)
+            self.broker.responses.add(response)
+            with mock.patch.object(broker_connection, "_decode_response", lambda *_: response):  # noqa: PT008 (a mock would keep it)
+                self.data_received(bytes(4))
+
+    def on_abort(self) -> None:
+        self.broker.connections.remove(self)
+        self._loop.call_soon(self.connection_lost, None)
 
 
 class Broker:
@@ -108,8 +94,8 @@ class Broker:
 async def send(client: pool.VirtualConnection, kind: str, duration_s: float = 0.002, throttle_ms: int = 0) -> float:
     """Returns how long the request has waited for its turn."""
     request = {
-        "fetch": FetchRequest(5000, 1, 1, 1, []),
-        "produce": ProduceRequest(None, -1, 0, []),
+        "fetch": FetchRequest({}, 5000, 1, 1),
+        "produce": ProduceRequest({}, -1, 0),
         "heartbeat": HeartbeatRequest("group", 1, "member"),
     }[kind]
     sent_s = asyncio.get_running_loop().time()

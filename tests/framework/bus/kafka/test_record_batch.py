@@ -10,7 +10,7 @@ from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
 from sixfold.bus import record_format
 from sixfold.bus.base import EncodedRecord, Header, NewRecord, Output
-from sixfold.bus.kafka.client.record_batch import RecordBatch
+from sixfold.bus.kafka.client.record_batch import BatchId, RecordBatch
 
 NOW_MS = 1_767_225_600_000
 
@@ -32,8 +32,7 @@ def test_a_batch_equals_that_of_aiokafka() -> None:
         rng = random.Random(seed)
         records = [draw_record(rng) for _ in range(rng.choice([1, 5, 80]))]
         bytes_max = rng.choice([1, 20_000, 2**24])
-        batch = RecordBatch(bytes_max, is_transactional=seed % 2 == 1)
-        batch.set_producer_state(7, 8, 9)
+        batch = RecordBatch(bytes_max)
         count = batch.add(records[:2], NOW_MS)
         if count == 2:
             count += batch.add(records[2:], NOW_MS)
@@ -41,10 +40,10 @@ def test_a_batch_equals_that_of_aiokafka() -> None:
         for index, record in enumerate(records[:count]):
             time_ms = NOW_MS if record.timestamp_ms is None else record.timestamp_ms
             builder.append(index, time_ms, record.key, record.value, list(record.headers))
-        assert batch.size() == builder.size()
-        assert batch.size() <= bytes_max or count == 1
+        assert batch.size_bytes == builder.size()
+        assert batch.size_bytes <= bytes_max or count == 1
         assert count == len(records) or bytes_max < 2**24
-        assert batch.build() == builder.build()
+        assert batch.build(BatchId(7, 8, 9), is_transactional=seed % 2 == 1) == builder.build()
 
 
 @pytest.mark.parametrize(
@@ -52,7 +51,7 @@ def test_a_batch_equals_that_of_aiokafka() -> None:
 )
 def test_a_wrong_type_fails_when_its_record_is_added(field: dict[str, Any]) -> None:
     """An error in `build` would stop the producer for all callers."""
-    batch = RecordBatch(2**20, is_transactional=False)
+    batch = RecordBatch(2**20)
     with pytest.raises((TypeError, OverflowError)):
         batch.add([NewRecord("t", **{"value": b"", **field})], NOW_MS)
 

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from sixfold.bus.kafka.client import aiokafka_internals, connection
+from sixfold.bus.kafka.client import connection
 from sixfold.bus.kafka.client.silent_brokers import SilentBrokerDetector
 from sixfold.testing import simulation
 
@@ -50,9 +50,8 @@ def test_only_the_connections_to_a_lost_machine_are_closed(
         await asyncio.sleep(5)
         await detector.close()
 
-    with mock.patch.object(aiokafka_internals, "abort_connection") as abort:
-        simulation.run(simulate())
-    assert abort.called == is_silent
+    simulation.run(simulate())
+    assert stalled.close.called == is_silent
 
 
 def test_only_the_first_connection_waits_for_a_silent_broker(round_trips_s: dict[str, float]) -> None:

@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
+from aiokafka import AIOKafkaConsumer
 
 from sixfold.bus.base import UnsupportedBrokerError
-from sixfold.bus.kafka.client import aiokafka_internals, error_codes, raw_protocol
+from sixfold.bus.kafka.client import aiokafka_internals, error_codes
+from sixfold.bus.kafka.client.raw_protocol import FetchRequest, ProduceRequest
 
 
 class Api(NamedTuple):
@@ -27,15 +28,18 @@ class Api(NamedTuple):
 
 
 _FIND_COORDINATOR = Api("FindCoordinator", 10, 1, 1)
-PRODUCER = (Api("Produce", 0, 3, 7), Api("InitProducerId", 22, 0, 0))
+_PRODUCE = Api("Produce", ProduceRequest.API_KEY, ProduceRequest.API_VERSION, ProduceRequest.API_VERSION)
+_FETCH = Api("Fetch", FetchRequest.API_KEY, FetchRequest.API_VERSION, FetchRequest.API_VERSION)
+PRODUCER = (_PRODUCE, Api("InitProducerId", 22, 0, 0))
 TRANSACTIONS = (
+    *PRODUCER,
     _FIND_COORDINATOR,
     Api("AddPartitionsToTxn", 24, 0, 0),
     Api("AddOffsetsToTxn", 25, 0, 0),
     Api("EndTxn", 26, 0, 0),
     Api("TxnOffsetCommit", 28, 0, 0),
 )
-CONSUMER = (Api("Fetch", 1, 4, 11), Api("ListOffsets", 2, 2, 3))
+CONSUMER = (_FETCH, Api("ListOffsets", 2, 2, 3))
 GROUP = (
     _FIND_COORDINATOR,
     Api("OffsetCommit", 8, 2, 3),
@@ -44,16 +48,11 @@ GROUP = (
     Api("Heartbeat", 12, 0, 1),
     Api("SyncGroup", 14, 0, 3),
 )
-CHANNEL = (
-    Api("Produce", raw_protocol.PRODUCE, raw_protocol.PRODUCE_VERSION, raw_protocol.PRODUCE_VERSION),
-    Api("Fetch", raw_protocol.FETCH, raw_protocol.FETCH_VERSION, raw_protocol.FETCH_VERSION),
-)
+CHANNEL = (_PRODUCE, _FETCH)
 
 
 def list_required(client: Any) -> tuple[Api, ...]:
     """Returns what an aiokafka client needs. An admin client needs nothing in advance: each call reports its error."""
-    if isinstance(client, AIOKafkaProducer):
-        return PRODUCER + TRANSACTIONS if aiokafka_internals.is_transactional(client) else PRODUCER
     if isinstance(client, AIOKafkaConsumer):
         return CONSUMER + GROUP if aiokafka_internals.has_group(client) else CONSUMER
     return ()

@@ -17,7 +17,7 @@ from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from aiokafka import AIOKafkaConsumer, conn
+from aiokafka import AIOKafkaClient, AIOKafkaConsumer, conn
 from aiokafka import errors as kafka
 
 from sixfold import clock as clocks
@@ -30,7 +30,7 @@ from sixfold.bus.base import (
     UnknownTopicError,
     UnsupportedBrokerError,
 )
-from sixfold.bus.kafka.client import aiokafka_internals, error_codes, pacing
+from sixfold.bus.kafka.client import aiokafka_internals, error_codes
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency import tasks
 from sixfold.concurrency.tasks import shield
@@ -237,6 +237,8 @@ def to_bus_error(bootstrap: str, operation: str, error: BaseException) -> BusErr
 
 
 _log = logging.getLogger(__name__)
+RETRY_LOG = logging.getLogger("aiokafka.client")
+"""For failed attempts that are repeated. `telemetry/logs.py` reports the lines of this logger only if they persist."""
 
 OPEN_GRACE_S = 5.0
 """How long a client may continue to open after its user was cancelled. Brokers normally respond in milliseconds."""
@@ -268,30 +270,23 @@ TCP_USER_TIMEOUT_S = 10
 `request_timeout_s`, so that the request can still go to another broker."""
 
 
-def set_tcp_timeouts(connection: Any) -> None:
-    """Sets TCP timeouts on an aiokafka connection, so that the kernel closes it soon if the broker is unreachable.
+def set_tcp_timeouts(transport: asyncio.BaseTransport) -> None:
+    """Sets TCP timeouts on a connection, so that the kernel closes it soon if the broker is unreachable.
 
     This also works while the connection is idle. By default, the kernel needs a quarter of an hour. Meanwhile, aiokafka
     would keep using that broker: it keeps a connection whose request was cancelled, and a write that expects no
     response sees no error. A busy broker is not affected, because its kernel acknowledges the packets. Source: tcp(7).
     """
     with contextlib.suppress(OSError, AttributeError):  # it was just closed
-        if (tcp_socket := aiokafka_internals.get_socket(connection)) is not None:
+        if (tcp_socket := transport.get_extra_info("socket")) is not None:
             platform.set_keepalive(tcp_socket, idle_s=TCP_USER_TIMEOUT_S // 2, timeout_s=TCP_USER_TIMEOUT_S)
-
-
-def prepare_connection(connection: Any) -> None:
-    """Sets up a new aiokafka connection."""
-    set_tcp_timeouts(connection)
-    aiokafka_internals.guard_requests(connection)
-    pacing.pace(connection)
 
 
 async def start(client: Any, timeout_s: float) -> None:
     """Starts an aiokafka client within `timeout_s`. Only `Connector.start` calls this."""
     aiokafka_internals.limit_metadata_to_own_topics(aiokafka_internals.get_network_client(client))
     aiokafka_internals.name_newer_errors(client)
-    task = asyncio.create_task(client.start())
+    task = asyncio.create_task(client.bootstrap() if isinstance(client, AIOKafkaClient) else client.start())
     try:
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
@@ -386,7 +381,7 @@ IDLE_HEARTBEATS_PER_SESSION = 6
 FULL_FETCH_CONSUMERS_MAX = 4
 """Up to this number of consumers, each fetches the configured size per partition. More consumers share this total."""
 FULL_PARTITIONS_PER_FETCH = 2
-"""A response has room for this many partitions of the full size. aiokafka's default is 50 MiB."""
+"""A response has room for this many partitions of the full size."""
 
 
 class FetchTuner:
@@ -398,42 +393,29 @@ class FetchTuner:
     def __init__(self, settings: KafkaSettings) -> None:
         """Creates the tuner. `settings` has the wait time and size of a fetch for a process with few consumers."""
         self._settings = settings
-        self._consumers: list[Any] = []
+        self.consumers: set[object] = set()
+        """Each open consumer adds itself."""
 
-    def add(self, consumer: Any) -> None:
-        """Registers a started aiokafka consumer, and adjusts the fetch limits of all consumers."""
-        self._consumers.append(consumer)
-        self._apply_limits()
+    @property
+    def wait_ms(self) -> int:
+        """How long a broker may delay the response to a fetch, unless `long_polling.py` extends that."""
+        scaled_wait_ms = min(FETCH_WAIT_PER_CONSUMER_MS * len(self.consumers), FETCH_WAIT_MAX_MS)
+        return max(self._settings.fetch_wait_ms, scaled_wait_ms)
 
-    def remove(self, consumer: Any) -> None:
-        """Unregisters an aiokafka consumer, if it is registered, and adjusts the other consumers' limits."""
-        if consumer in self._consumers:
-            self._consumers.remove(consumer)
-            self._apply_limits()
+    @property
+    def partition_bytes(self) -> int:
+        """How much a fetch may return of one partition."""
+        total_bytes = self._settings.fetch_partition_bytes * FULL_FETCH_CONSUMERS_MAX
+        share_bytes = total_bytes // max(FULL_FETCH_CONSUMERS_MAX, len(self.consumers))
+        # Brokers return a larger batch only for the first partition of a request, so those of our producer should fit.
+        return max(share_bytes, self._settings.batch_bytes)
 
     def compute_heartbeat_delay_s(self, now_s: float, *, is_idle: bool) -> float:
         """Time until a consumer sends its next heartbeat. An idle one sends fewer, so it learns of a rebalance later."""
         interval_s = max(
-            self._settings.heartbeat_s, min(HEARTBEAT_PER_CONSUMER_S * len(self._consumers), HEARTBEAT_MAX_S)
+            self._settings.heartbeat_s, min(HEARTBEAT_PER_CONSUMER_S * len(self.consumers), HEARTBEAT_MAX_S)
         )
         if is_idle:
             idle_interval_s = self._settings.session_timeout_s / IDLE_HEARTBEATS_PER_SESSION
             interval_s = max(interval_s, min(idle_interval_s, HEARTBEAT_MAX_S))
         return clocks.compute_tick_delay_s(now_s, interval_s)
-
-    def _apply_limits(self) -> None:
-        scaled_wait_ms = min(FETCH_WAIT_PER_CONSUMER_MS * len(self._consumers), FETCH_WAIT_MAX_MS)
-        partition_bytes = (
-            self._settings.fetch_partition_bytes
-            * FULL_FETCH_CONSUMERS_MAX
-            // max(FULL_FETCH_CONSUMERS_MAX, len(self._consumers))
-        )
-        # Brokers return a larger batch only for the first partition of a request, so those of our producer should fit.
-        partition_bytes = max(partition_bytes, self._settings.batch_bytes)
-        for consumer in self._consumers:
-            aiokafka_internals.set_fetch_limits(
-                consumer,
-                wait_ms=max(self._settings.fetch_wait_ms, scaled_wait_ms),
-                response_bytes=FULL_PARTITIONS_PER_FETCH * partition_bytes,
-                partition_bytes=partition_bytes,
-            )

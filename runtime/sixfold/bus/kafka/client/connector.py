@@ -21,6 +21,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, ClusterChangedError
 from sixfold.bus.kafka.client import aiokafka_internals, api_versions, auth, connection
+from sixfold.bus.kafka.client.broker_connection import BrokerConnection, OnClose
 from sixfold.bus.kafka.client.pool import ConnectionPool, VirtualConnection
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client.silent_brokers import SilentBrokerDetector
@@ -35,8 +36,6 @@ OUTAGE_AFTER_S = 5.0
 SHARED_BOOTSTRAP_TIMEOUT_S = 2.0
 """A new client asks the bootstrap servers for the brokers, if an open connection has not named them within this time."""
 CLIENT_ID = "sixfold"
-CONNECTION_IDLE_MS_MAX = 540_000
-"""A minute less than the brokers' default of `connections.max.idle.ms`."""
 CONNECTION_ERRORS = (kafka.KafkaError, OSError, TimeoutError)
 
 
@@ -47,7 +46,7 @@ class _OtherClusterError(kafka.KafkaConnectionError):  # type: ignore[misc]  # a
 class _Opened(NamedTuple):
     """A new connection, and the broker's Metadata response without topics."""
 
-    connection: Any
+    connection: BrokerConnection
     metadata: Any
 
 
@@ -123,7 +122,7 @@ class Connector:
         """Returns a client's share of the connections to a broker. Raises KafkaConnectionError."""
         self._pools = {address: pool for address, pool in self._pools.items() if pool.clients}
         if (host, port) not in self._pools:
-            connect = functools.partial(self.connect, host, port, max_idle_ms=CONNECTION_IDLE_MS_MAX)
+            connect = functools.partial(self.connect, host, port)
             self._pools[host, port] = ConnectionPool(connect, self._settings.request_timeout_s)
         virtual = VirtualConnection(self._pools[host, port], host, port, on_failure)
         await virtual.connect()
@@ -143,18 +142,18 @@ class Connector:
                     return metadata
         return await self.fetch_metadata(servers or await self._find_servers())
 
-    async def connect(self, host: str, port: int, **options: Any) -> Any:
-        """Returns a new aiokafka connection to a broker. Raises `CONNECTION_ERRORS`.
-
-        `options` are arguments of aiokafka's `create_conn`.
-        """
+    async def connect(
+        self, host: str, port: int, on_close: OnClose | None = None, client_id: str = CLIENT_ID
+    ) -> BrokerConnection:
+        """Returns a new connection to a broker. Raises `CONNECTION_ERRORS`."""
         try:
-            opened = await self._open(host, port, options)
+            opened = await self._open(host, port, client_id)
         except CONNECTION_ERRORS:
             if self._rejection:
                 await asyncio.sleep(RECONNECT_BACKOFF_S)
             raise
         self.on_reachable()
+        opened.connection.on_close = on_close
         return opened.connection
 
     async def fetch_metadata(self, servers: str) -> Any:
@@ -166,7 +165,7 @@ class Connector:
         other_cluster = ""
         for host, port, _ in conn.collect_hosts(servers):
             try:
-                opened = await self._open(host, port, {})
+                opened = await self._open(host, port, CLIENT_ID)
             except _OtherClusterError as error:
                 other_cluster = error.args[0]
             except CONNECTION_ERRORS:
@@ -184,31 +183,29 @@ class Connector:
             self.check_cluster()
         raise kafka.KafkaConnectionError(self._rejection or self._failure or "no broker is known there yet")
 
-    async def _open(self, host: str, port: int, options: dict[str, Any]) -> _Opened:
-        options = {
-            "client_id": CLIENT_ID,
-            "request_timeout_ms": int(self._settings.request_timeout_s * 1000),
-            **options,
-        }
+    async def _open(self, host: str, port: int, client_id: str) -> _Opened:
+        timeout_s = self._settings.request_timeout_s
+        options = {"client_id": client_id, "request_timeout_ms": int(timeout_s * 1000)}
         address = f"{host}:{port}"
         try:
             async with self._detector.watch_attempt(host, port), contextlib.AsyncExitStack() as on_failure:
                 auth_options = self._credentials.read_options()
                 kafka_connection = await aiokafka_internals.create_connection(host, port, **options, **auth_options)
-                on_failure.callback(kafka_connection.close)
-                connection.prepare_connection(kafka_connection)
-                metadata = await kafka_connection.send(MetadataRequest([]))
+                opened = BrokerConnection(kafka_connection, client_id, timeout_s)
+                on_failure.callback(opened.close)
+                connection.set_tcp_timeouts(opened.transport)
+                metadata = await opened.send(MetadataRequest([]))
                 self._check_cluster_id(address, metadata.cluster_id)
                 on_failure.pop_all()
         except CONNECTION_ERRORS as error:
             self._on_failure(address, error)
             raise
-        self._detector.watch(kafka_connection)
-        self._api_versions = aiokafka_internals.get_api_versions(kafka_connection)
+        self._detector.watch(opened)
+        self._api_versions = opened.api_versions
         self._rejection = ""
         self._logged.clear()
         self._check_brokers(set(metadata.brokers))
-        return _Opened(kafka_connection, metadata)
+        return _Opened(opened, metadata)
 
     def _check_brokers(self, brokers: set[Any]) -> None:
         """A client that shares connections may have seen none break, although an address now leads to another broker."""

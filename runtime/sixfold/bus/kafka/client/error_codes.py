@@ -255,6 +255,19 @@ def get_class(code: int) -> Any:
     return NEWER_CLASSES.get(code) or kafka.kafka_errors.get(code, kafka.UnknownError)
 
 
+def create_error(code: int, topic: str = "") -> Exception:
+    """Returns the exception for an error code. It names `topic` if that needs an ACL."""
+    names = (topic,) if code == kafka.TopicAuthorizationFailedError.errno else ()
+    error: Exception = get_class(code)(*names)
+    return error
+
+
+def is_retriable(error: BaseException) -> bool:
+    """Whether the same request may succeed after `error`, which is that of a broker or of a connection."""
+    meaning = find_meaning(error)
+    return bool(getattr(error, "retriable", False)) if meaning is None else meaning.is_retriable
+
+
 def _create_class(code: int) -> type[BaseException]:
     meaning = look_up(code)
     attributes = {"errno": code, "message": meaning.name, "retriable": meaning.is_retriable}

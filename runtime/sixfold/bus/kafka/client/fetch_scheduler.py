@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
 
-from sixfold.bus.base import FETCH_SHARE_BYTES_MIN, compute_fetch_share_bytes
-from sixfold.bus.kafka.client import aiokafka_internals
+from sixfold.bus.base import FETCH_SHARE_BYTES_MIN, TopicPartition
+from sixfold.bus.kafka.client.raw_protocol import FetchRequest, FetchResponse
 
 SMALL_FETCH_BYTES = FETCH_SHARE_BYTES_MIN // 2
 """A response with fewer bytes of records shows that the consumer has no backlog at that broker."""
@@ -21,6 +20,9 @@ BACKOFF_FETCHES = 400
 USELESS_DELAYS_MAX = 2
 _BATCH_LENGTH = slice(8, 12)
 """Where a record batch has the size of its rest."""
+
+SendFetch = Callable[[int, FetchRequest], Awaitable[FetchResponse]]
+"""Sends a fetch to the broker with the given id."""
 
 
 @dataclass
@@ -42,26 +44,26 @@ class FetchScheduler:
     partitions that got records move to the end (KIP-74).
     """
 
-    def __init__(self, count_partitions: Callable[[], int]) -> None:
+    def __init__(self) -> None:
         self.interval_s = 0.0
-        self._count_partitions = count_partitions
         self._paces: dict[int, _Pace] = {}
         self._turns = itertools.count(1)
-        self._last_turns: dict[tuple[str, int], int] = {}
+        self._last_turns: dict[TopicPartition, int] = {}
         """By partition: the number of the last response with its records."""
 
-    async def fetch(self, broker: int, request: Any, send: aiokafka_internals.SendFetch) -> Any:
+    async def fetch(self, send: SendFetch, broker: int, request: FetchRequest) -> FetchResponse:
         """Sends a fetch when it is due, and returns the response."""
         loop = asyncio.get_running_loop()
         pace = self._paces.pop(broker, None) or _Pace()
         delay_s = pace.next_fetch_s - loop.time()
         if delay_s > 0:
             await asyncio.sleep(delay_s)
-        self._arrange_partitions(request)
+        partitions = sorted(request.positions, key=lambda partition: self._last_turns.get(partition, 0))
+        request.positions = {partition: request.positions[partition] for partition in partitions}
         next_fetch_s = loop.time() + self.interval_s
-        response = await send(request)
+        response = await send(broker, request)
 
-        fetched = {(topic, entry[0]): entry[-1] for topic, entries in response.topics for entry in entries if entry[-1]}
+        fetched = {partition: result.records for partition, result in response.partitions.items() if result.records}
         self._last_turns.update(dict.fromkeys(fetched, next(self._turns)))
         if not 0 < sum(map(len, fetched.values())) < SMALL_FETCH_BYTES:
             return response
@@ -79,20 +81,6 @@ class FetchScheduler:
             pace.next_fetch_s = next_fetch_s
         self._paces[broker] = pace
         return response
-
-    def _arrange_partitions(self, request: Any) -> None:
-        """Sorts the partitions of `request` by their last turn, and limits each to its share. A topic may recur."""
-        share_bytes = compute_fetch_share_bytes(self._count_partitions())
-        entries = {
-            (topic, index): (index, offset, min(bytes_max, share_bytes))
-            for topic, topic_entries in request.topics
-            for index, offset, bytes_max in topic_entries
-        }
-        partitions = sorted(entries, key=lambda partition: self._last_turns.get(partition, 0))
-        request.topics[:] = [
-            (topic, [entries[partition] for partition in group])
-            for topic, group in itertools.groupby(partitions, key=lambda partition: partition[0])
-        ]
 
 
 def _has_several_batches(first: bytes, *others: bytes) -> bool:

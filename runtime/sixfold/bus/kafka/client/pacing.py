@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import structlog
-from aiokafka.protocol.fetch import FetchRequest
-from aiokafka.protocol.produce import ProduceRequest
 
 from sixfold.bus.kafka.client import aiokafka_internals
+from sixfold.bus.kafka.client.raw_protocol import FetchRequest, ProduceRequest, get_wait_ms
 
 CHECK_INTERVAL_S = 2.0
 """Interval at which a request without a response is checked for progress."""
@@ -65,11 +64,10 @@ THROTTLING = ThrottleMeter()
 
 
 class Pacer:
-    """Wraps the method `send` of one aiokafka connection. Times are those of the event loop."""
+    """Follows the requests of one connection to the broker at `address`. Times are those of the event loop."""
 
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
-        self._timeout_s = aiokafka_internals.take_over_request_timeout(connection)
+    def __init__(self, address: str) -> None:
+        self._address = address
         self._loop = asyncio.get_running_loop()
         self.throttled_until_s = -math.inf
         self._responded_s = -math.inf
@@ -105,65 +103,40 @@ class Pacer:
         """From this time on, the connection is neither throttled nor active, unless it gets another request."""
         return max(self.throttled_until_s, self._receiving_s) + 2 * CHECK_INTERVAL_S
 
-    def send(self, send: aiokafka_internals.Send, request: Any, **options: Any) -> Awaitable[Any]:
-        """Sends `request` with `send`; call `wait_for_quota` first. The result raises TimeoutError if nothing advances."""
+    @property
+    def progress_s(self) -> float:
+        """The timeout of a request counts from this time, unless it was sent later."""
+        return max(self._responded_s, self.throttled_until_s, self.active_s)
+
+    def on_request(self, request: object, now_s: float) -> None:
+        """Call it before `request` is encoded. Under a quota, it makes a fetch smaller."""
+        if isinstance(request, FetchRequest) and self._fetch_bytes_max is not None:
+            request.bytes_max = min(request.bytes_max, self._fetch_bytes_max)
+        elif isinstance(request, ProduceRequest) and not self._is_upload_fast:
+            self._uploading_until_s = now_s + sum(map(len, request.batches.values())) / UPLOAD_BYTES_PER_S_MIN
+
+    def check(self, request: object, sent_s: float, received_bytes: int) -> None:
+        """Call it every `CHECK_INTERVAL_S` while `request` waits. `received_bytes` of its response have arrived."""
         now_s = self._loop.time()
-        if type(request) is FetchRequest and self._fetch_bytes_max is not None:
-            aiokafka_internals.set_fetch_bytes_max(request, self._fetch_bytes_max)
-        responding = send(request, **options)
-        if type(request) is ProduceRequest and not self._is_upload_fast:
-            self._uploading_until_s = now_s + aiokafka_internals.count_produce_bytes(request) / UPLOAD_BYTES_PER_S_MIN
-        return self._receive(request, responding, now_s)
+        if received_bytes and received_bytes != self._received_bytes:
+            self._receiving_s = now_s
+        self._received_bytes = received_bytes
+        late_s = sent_s + get_wait_ms(request) / 1000 + CHECK_INTERVAL_S / 4
+        if now_s >= late_s and self.received_s <= max(sent_s, now_s - CHECK_INTERVAL_S):
+            self.on_stall()
 
-    async def wait_for_quota(self) -> None:
-        """Waits until the broker accepts requests again, or the connection is closed."""
-        while self._connection.connected():
-            if (delay_s := self.throttled_until_s - self._loop.time()) <= 0:
-                break
-            await asyncio.sleep(min(delay_s, CHECK_INTERVAL_S))
-
-    async def _receive(self, request: Any, responding: Awaitable[Any], sent_s: float) -> Any:
-        late_s = sent_s + aiokafka_internals.get_fetch_wait_ms(request) / 1000 + CHECK_INTERVAL_S / 4
-        timer: asyncio.TimerHandle
-
-        def check() -> None:
-            nonlocal timer
-            now_s = self._loop.time()
-            received_bytes = aiokafka_internals.count_received_bytes(self._connection)
-            if received_bytes and received_bytes != self._received_bytes:
-                self._receiving_s = now_s
-            self._received_bytes = received_bytes
-            if now_s >= late_s and self.received_s <= max(sent_s, now_s - CHECK_INTERVAL_S):
-                self.on_stall()
-            progress_s = max(sent_s, self._responded_s, self.throttled_until_s, self.active_s)
-            remaining_s = progress_s + self._timeout_s - now_s
-            if remaining_s > 0:
-                timer = self._loop.call_later(min(remaining_s, CHECK_INTERVAL_S), check)
-            else:
-                scope.reschedule(now_s)  # noqa: F821 - the timer is cancelled before the name is deleted
-
-        timer = self._loop.call_later(min(self._timeout_s, CHECK_INTERVAL_S), check)
-        try:
-            async with asyncio.timeout(None) as scope:
-                response = await responding
-        finally:
-            timer.cancel()
-            del scope  # `check` is in a reference cycle, which would keep the task and its response in memory
-        self._on_response(request, response, sent_s)
-        return response
-
-    def _on_response(self, request: Any, response: Any, sent_s: float) -> None:
+    def on_response(self, request: object, response: Any, sent_s: float) -> None:
         self._responded_s = now_s = self._loop.time()
         delay_s = getattr(response, "throttle_time_ms", 0) / 1000
         if delay_s > 0:
             self.throttled_until_s = now_s + delay_s
-            THROTTLING.add(request, f"{self._connection.host}:{self._connection.port}", delay_s, now_s)
-        if type(request) is ProduceRequest:
+            THROTTLING.add(request, self._address, delay_s, now_s)
+        if isinstance(request, ProduceRequest):
             self._starved_since_s = math.inf  # that was an earlier client of the connection
             self._uploading_until_s = -math.inf
             self._is_upload_fast = now_s - sent_s < CHECK_INTERVAL_S / 4
-        elif type(request) is FetchRequest:
-            self._resize_fetches(is_dropped=delay_s > 0 and not response.topics, now_s=now_s)
+        elif isinstance(request, FetchRequest):
+            self._resize_fetches(is_dropped=delay_s > 0 and not response.partitions, now_s=now_s)
 
     def _resize_fetches(self, *, is_dropped: bool, now_s: float) -> None:
         if is_dropped:
@@ -174,22 +147,14 @@ class Pacer:
             self._fetch_bytes_max = 2 * self._fetch_bytes_max if self._fetch_bytes_max < FETCH_BYTES_MAX else None
 
 
-def pace(connection: Any) -> None:
-    """Gives an open aiokafka connection a `Pacer`, unless it has one."""
-    if not hasattr(connection, "pacer"):
-        connection.pacer = Pacer(connection)
-        aiokafka_internals.CONNECTION_SEND_PATCHES.add(connection, "pacing", connection.pacer.send)
-
-
-def get_pacer(client: Any, node_id: int) -> Pacer | None:
-    """The pacer of the connection on which an aiokafka client produces to a broker; None if it has leased none."""
-    return getattr(aiokafka_internals.get_data_connection(client, node_id), "pacer", None)
+def get_pacer(network: Any, node_id: int) -> Pacer | None:
+    """The pacer of the connection on which a network client produces to a broker; None if it has leased none."""
+    return getattr(aiokafka_internals.get_data_connection(network, node_id), "pacer", None)
 
 
 def list_pacers(client: Any) -> list[Pacer]:
     """The pacers of all leased connections of an aiokafka client. Another thread may call this."""
-    connections = aiokafka_internals.list_connections(client)
-    return [connection.pacer for connection in connections if hasattr(connection, "pacer")]
+    return [connection.pacer for connection in aiokafka_internals.list_connections(client)]
 
 
 def is_transferring(client: Any) -> bool:

@@ -17,7 +17,7 @@ import enum
 import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,15 +25,15 @@ from aiokafka import errors as kafka
 from aiokafka.conn import CloseReason
 from aiokafka.protocol.admin import DescribeConfigsRequest
 from aiokafka.protocol.coordination import FindCoordinatorRequest
-from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.group import HeartbeatRequest, JoinGroupRequest, SyncGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
-from sixfold.bus.kafka.client import aiokafka_internals
-from sixfold.concurrency.tasks import shield
+from sixfold.bus.kafka.client.raw_protocol import FetchRequest, get_wait_ms
 
 IDLE_TIMEOUT_S = 15.0
 """A connection is closed after this time without a request, except for the last free one."""
+LAST_IDLE_TIMEOUT_S = 540.0
+"""A minute less than the brokers' default of `connections.max.idle.ms`."""
 CONNECT_DELAY_S = 0.02
 """Periodic requests of all kinds start at the same moments. They wait this long for each other's connection."""
 CONNECT_BACKOFF_S = 0.25
@@ -67,7 +67,7 @@ _FAILURES = (CloseReason.CONNECTION_BROKEN, CloseReason.CONNECTION_TIMEOUT)
 
 
 def _classify(request: Any) -> RequestKind:
-    if aiokafka_internals.get_fetch_wait_ms(request):
+    if get_wait_ms(request):
         return RequestKind.BLOCKING
     return _KINDS.get(request.API_KEY, RequestKind.FOREGROUND)
 
@@ -88,7 +88,7 @@ class ConnectionPool:
     """The connections of a bus to one address. They close with their last client."""
 
     def __init__(self, connect: Callable[..., Coroutine[Any, Any, Any]], timeout_s: float) -> None:
-        """`connect(on_close=…)` opens a connection that has a `Pacer`. A request waits at most `timeout_s` for one."""
+        """`connect(on_close=…)` opens a `BrokerConnection`. A request waits at most `timeout_s` for one."""
         self.clients: set[VirtualConnection] = set()
         self._connect = connect
         self._timeout_s = timeout_s
@@ -249,8 +249,9 @@ class ConnectionPool:
 
     def _evict_idle(self) -> None:
         now_s = self._loop.time()
-        for connection in self._list_free()[1:]:
-            if now_s - self._used_s[connection] >= IDLE_TIMEOUT_S and not self.is_exhausted:
+        for index, connection in enumerate(self._list_free()):
+            timeout_s = IDLE_TIMEOUT_S if index and not self.is_exhausted else LAST_IDLE_TIMEOUT_S
+            if now_s - self._used_s[connection] >= timeout_s:
                 connection.close(CloseReason.IDLE_DROP)
         self._eviction_timer = self._loop.call_later(IDLE_TIMEOUT_S / 3, self._evict_idle) if self.size else None
 
@@ -290,38 +291,38 @@ class VirtualConnection:
         connections = [lease.connection for lease in (self._lease, self._fetch_lease) if lease is not None]
         return [connection for connection in connections if connection is not None]
 
-    async def send(self, request: Any, **options: Any) -> Any:
+    async def send(self, request: Any, *, expect_response: bool = True) -> Any:
         """Sends `request`, and returns its response. Raises KafkaError and TimeoutError."""
+        assert expect_response
         kind = _classify(request)
-        if request.API_KEY == FetchRequest.API_KEY:
+        if isinstance(request, FetchRequest):
             lease = self._fetch_lease
             if lease is None or lease.connection is None or lease.in_flight:
                 lease = self._fetch_lease = await self._acquire(kind)
             if self._pool.is_exhausted:
-                aiokafka_internals.limit_fetch_wait(request, EXHAUSTED_WAIT_MS)
-            responding = await self._write(lease, request, options)
+                request.wait_ms = min(request.wait_ms, EXHAUSTED_WAIT_MS)
+            responding = await self._write(lease, request, kind)
         else:
             async with self._lock:
                 lease = self._lease
                 if lease is None or lease.connection is None:
                     lease = self._lease = await self._acquire(kind)
-                responding = await self._write(lease, request, options)
-        return await shield(responding)
+                responding = await self._write(lease, request, kind)
+        return await responding
 
-    async def _write(self, lease: Lease, request: Any, options: dict[str, Any]) -> asyncio.Future[Any]:
-        """Writes `request` as soon as a quota allows it. Returns the task that receives the response."""
+    async def _write(self, lease: Lease, request: Any, kind: RequestKind) -> Awaitable[Any]:
+        """Writes `request` as soon as a quota allows it. Returns the future of the response."""
         connection = lease.connection
         lease.in_flight += 1
-        if _classify(request) is RequestKind.BLOCKING:
-            lease.kind = RequestKind.BLOCKING
+        if kind is RequestKind.BLOCKING:
+            lease.kind = kind
         try:
-            await connection.pacer.wait_for_quota()
-            responding: asyncio.Future[Any] = asyncio.ensure_future(connection.send(request, **options))
+            await connection.wait_for_quota()
+            responding: Awaitable[Any] = connection.send(request, functools.partial(self._on_done, lease))
         except BaseException:
             lease.in_flight -= 1
             self._pool.release(lease)
             raise
-        responding.add_done_callback(functools.partial(self._on_done, lease))
         return responding
 
     async def _acquire(self, kind: RequestKind) -> Lease:
@@ -332,11 +333,8 @@ class VirtualConnection:
             self._pool.release(lease)
         raise kafka.KafkaConnectionError(f"the connection to {self.host}:{self.port} is closed")
 
-    def _on_done(self, lease: Lease, responding: asyncio.Future[Any]) -> None:
+    def _on_done(self, lease: Lease, error: BaseException | None) -> None:
         lease.in_flight -= 1
-        error = TimeoutError() if responding.cancelled() else responding.exception()
-        if isinstance(error, TimeoutError) and lease.connection is not None:
-            lease.connection.close(CloseReason.CONNECTION_TIMEOUT)
         if error is not None and self in self._pool.clients:
             self.on_failure()
         self._pool.release(lease)
@@ -345,13 +343,13 @@ class VirtualConnection:
         """Fails this client's requests. At a shutdown, a fetch runs to its end, so that its connection can be used again."""
         closing = []
         if self in self._pool.clients:
+            self._pool.clients.remove(self)
             for lease in (self._lease, None if reason == CloseReason.SHUTDOWN else self._fetch_lease):
                 if lease is not None and lease.connection is not None and lease.in_flight:
                     closing.append(lease.connection.close(reason))
             if reason in _FAILURES:
                 self.on_failure()
             self._lease = self._fetch_lease = None
-            self._pool.clients.remove(self)
             if not self._pool.clients:
                 closing += self._pool.disconnect()
         return asyncio.gather(*closing, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""Encodes Produce and Fetch requests and decodes their responses, for the bus's fast `Channel` connections.
+"""Encodes Produce and Fetch requests and decodes their responses. Each reader and writer of records uses it.
 
 aiokafka's generic encoding takes a hundred times as long, which would be most of the cost of a small message. The
 versions are the newest ones that have no tagged fields and that Kafka 2.4 to 4 supports.
@@ -8,123 +8,191 @@ Source: https://kafka.apache.org/protocol.html.
 
 from __future__ import annotations
 
+import itertools
+import operator
 import struct
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
 
-from aiokafka.record.default_records import DefaultRecordBatchBuilder
+import msgspec
 
-from sixfold.bus.base import NewRecord, TopicPartition
+from sixfold.bus.base import TopicPartition
 
-PRODUCE = 0
-PRODUCE_VERSION = 7
-FETCH = 1
-FETCH_VERSION = 11
-
+NO_BROKER = -1
+_NULL_STRING = b"\xff\xff"
 _INT16 = struct.Struct(">h")
 _INT32 = struct.Struct(">i")
-_PRODUCE = struct.Struct(">hhii")  # transactional id (none), acks, timeout, topics
-_PRODUCE_PARTITION = struct.Struct(">ii")
-_PRODUCE_RESULT = struct.Struct(">ihqqq")  # partition, error, base offset, append time, log start
-# replica, max wait, min bytes, max bytes, isolation, session, session epoch, topics
-_FETCH = struct.Struct(">iiiibiii")
-_FETCH_PARTITION = struct.Struct(">iiiqqi")  # partitions, partition, leader epoch, offset, log start, max bytes
-_FETCH_RESULT = struct.Struct(
-    ">ihqqqi"
-)  # partition, error, high watermark, last stable, log start, aborted transactions
-NO_ERROR = 0
+_PRODUCE = struct.Struct(">hii")  # acks, timeout, topics
+_PRODUCE_PARTITION = struct.Struct(">ii")  # partition, size of the batch
+_PRODUCE_RESULT = struct.Struct(">ihq16x")  # partition, error, base offset
+_FETCH = struct.Struct(">iiiibiii")  # replica, wait, min bytes, max bytes, isolation, session, session epoch, topics
+_FETCH_PARTITION = struct.Struct(">iiqqi")  # partition, leader epoch, offset, log start, max bytes
+_FETCH_RESPONSE = struct.Struct(">ih4xi")  # throttle time, error, topics
+_FETCH_RESULT = struct.Struct(">ihqq8xi")  # partition, error, high watermark, last stable offset, aborted transactions
+_ABORTED = struct.Struct(">qq")  # producer, first offset
+_FETCH_RECORDS = struct.Struct(">ii")  # preferred replica, size of the batches
 
 
-class ProtocolError(ValueError):
-    """A broker's response does not fit the request."""
+class ProduceResult(NamedTuple):
+    error_code: int
+    base_offset: int
 
 
-def _encode_string(text: str) -> bytes:
+class ProduceResponse(NamedTuple):
+    partitions: dict[TopicPartition, ProduceResult]
+    throttle_time_ms: int
+
+
+@dataclass
+class ProduceRequest:
+    """Stores one encoded batch in each of several partitions."""
+
+    API_KEY: ClassVar[int] = 0
+    API_VERSION: ClassVar[int] = 7
+
+    batches: Mapping[TopicPartition, bytes]
+    acks: int
+    timeout_ms: int
+    transactional_id: str | None = None
+    before_write: Callable[[], None] | None = None
+    """May raise an error to withhold the request, which can have waited long for a connection or a quota."""
+
+    def encode(self) -> list[bytes]:
+        """Returns the body in parts, so that no batch is copied. Call it immediately before the write."""
+        if self.before_write is not None:
+            self.before_write()
+        topics = group_by_topic(sorted(self.batches))
+        parts = [_encode_string(self.transactional_id), _PRODUCE.pack(self.acks, self.timeout_ms, len(topics))]
+        for topic, partitions in topics:
+            parts.append(_encode_string(topic) + _INT32.pack(len(partitions)))
+            for partition in partitions:
+                batch = self.batches[partition]
+                parts += _PRODUCE_PARTITION.pack(partition.partition, len(batch)), batch
+        return parts
+
+    @staticmethod
+    def decode_response(data: memoryview) -> ProduceResponse:
+        """Raises struct.error and ValueError."""
+        results = {}
+        (topic_count,) = _INT32.unpack_from(data)
+        position = _INT32.size
+        for _ in range(topic_count):
+            topic, partition_count, position = _read_topic(data, position)
+            for _ in range(partition_count):
+                number, error_code, base_offset = _PRODUCE_RESULT.unpack_from(data, position)
+                results[TopicPartition(topic, number)] = ProduceResult(error_code, base_offset)
+                position += _PRODUCE_RESULT.size
+        return ProduceResponse(results, *_INT32.unpack_from(data, position))
+
+
+class FetchPosition(msgspec.Struct, frozen=True, gc=False):
+    """Where a reader continues in a partition."""
+
+    offset: int
+    leader_epoch: int = -1
+
+
+class FetchResult(msgspec.Struct, frozen=True, gc=False):
+    """What a Fetch response says about one partition."""
+
+    error_code: int
+    high_watermark: int
+    last_stable_offset: int
+    aborted: Sequence[tuple[int, int]]
+    """The producer and the first offset of each aborted transaction."""
+    preferred_replica: int
+    """The broker to fetch from instead (KIP-392), or `NO_BROKER`."""
+    records: bytes
+
+
+class FetchResponse(NamedTuple):
+    partitions: dict[TopicPartition, FetchResult]
+    """Empty after an error of the whole request, and if the response would have exceeded a quota."""
+    error_code: int = 0
+    throttle_time_ms: int = 0
+
+
+@dataclass
+class FetchRequest:
+    """Reads partitions. The broker responds as soon as it has `bytes_min`, and fills the response in their order."""
+
+    API_KEY: ClassVar[int] = 1
+    API_VERSION: ClassVar[int] = 11
+
+    positions: Mapping[TopicPartition, FetchPosition]
+    wait_ms: int
+    bytes_max: int
+    partition_bytes_max: int
+    bytes_min: int = 1
+    is_read_committed: bool = True
+    rack: str = ""
+
+    def encode(self) -> list[bytes]:
+        topics = group_by_topic(self.positions)
+        limits = self.wait_ms, self.bytes_min, self.bytes_max
+        parts = [_FETCH.pack(NO_BROKER, *limits, self.is_read_committed, 0, -1, len(topics))]
+        for topic, partitions in topics:
+            parts.append(_encode_string(topic) + _INT32.pack(len(partitions)))
+            for partition in partitions:
+                position = self.positions[partition]
+                fields = partition.partition, position.leader_epoch, position.offset, -1, self.partition_bytes_max
+                parts.append(_FETCH_PARTITION.pack(*fields))
+        parts += _INT32.pack(0), _encode_string(self.rack)  # no topics to forget
+        return [b"".join(parts)]
+
+    @staticmethod
+    def decode_response(data: memoryview) -> FetchResponse:
+        """Raises struct.error and ValueError."""
+        results = {}
+        throttle_time_ms, request_error_code, topic_count = _FETCH_RESPONSE.unpack_from(data)
+        position = _FETCH_RESPONSE.size
+        for _ in range(topic_count):
+            topic, partition_count, position = _read_topic(data, position)
+            for _ in range(partition_count):
+                number, code, high_watermark, stable_offset, aborted_count = _FETCH_RESULT.unpack_from(data, position)
+                position += _FETCH_RESULT.size
+                aborted = []
+                for _ in range(aborted_count):
+                    aborted.append(_ABORTED.unpack_from(data, position))
+                    position += _ABORTED.size
+                replica, size_bytes = _FETCH_RECORDS.unpack_from(data, position)
+                position += _FETCH_RECORDS.size
+                records = b""
+                if size_bytes > 0:
+                    records = bytes(data[position : position + size_bytes])
+                    position += size_bytes
+                result = FetchResult(code, high_watermark, stable_offset, aborted, replica, records)
+                results[TopicPartition(topic, number)] = result
+        return FetchResponse(results, request_error_code, throttle_time_ms)
+
+
+RawRequest = ProduceRequest | FetchRequest
+
+
+def get_wait_ms(request: object) -> int:
+    """Returns how long a broker may wait for records before it responds; 0 if the request is no fetch."""
+    return request.wait_ms if isinstance(request, FetchRequest) else 0
+
+
+def encode_header(request: RawRequest, correlation_id: int, client_id: str) -> bytes:
+    return struct.pack(">hhi", request.API_KEY, request.API_VERSION, correlation_id) + _encode_string(client_id)
+
+
+def group_by_topic(partitions: Iterable[TopicPartition]) -> list[tuple[str, list[TopicPartition]]]:
+    """Keeps the order, so a topic recurs unless the partitions are sorted."""
+    return [(topic, list(group)) for topic, group in itertools.groupby(partitions, operator.attrgetter("topic"))]
+
+
+def _encode_string(text: str | None) -> bytes:
+    if text is None:
+        return _NULL_STRING
     data = text.encode()
     return _INT16.pack(len(data)) + data
 
 
-def encode_request_header(api: int, version: int, correlation_id: int, client: str) -> bytes:
-    """Encodes the header of a Kafka request. `correlation_id` is the correlation id, which the response repeats."""
-    return struct.pack(">hhi", api, version, correlation_id) + _encode_string(client)
-
-
-def encode_batch(records: Sequence[NewRecord], now_ms: int, bytes_max: int) -> tuple[bytes, int]:
-    """Encodes as many of `records` as `bytes_max` allows, but at least one, as a batch.
-
-    Returns the batch and the number of its records.
-    """
-    builder = DefaultRecordBatchBuilder(2, 0, 0, -1, -1, -1, bytes_max)
-    count = 0
-    for record in records:
-        timestamp_ms = now_ms if record.timestamp_ms is None else record.timestamp_ms
-        if builder.append(count, timestamp_ms, record.key, record.value, list(record.headers)) is None:
-            break
-        count += 1
-    return builder.build(), count
-
-
-def encode_produce_request(
-    topic: str, batches: Iterable[tuple[int, bytes]], *, acks: int, timeout_ms: int
-) -> list[bytes]:
-    """Encodes a Kafka Produce request that stores one record batch in each of several partitions.
-
-    Returns pieces of bytes, to be sent one after another.
-    """
-    parts = [b""]
-    for partition, data in batches:
-        parts.append(_PRODUCE_PARTITION.pack(partition, len(data)))
-        parts.append(data)
-    parts[0] = _PRODUCE.pack(-1, acks, timeout_ms, 1) + _encode_string(topic) + _INT32.pack(len(parts) // 2)
-    return parts
-
-
-def decode_produce_response(response: bytes) -> dict[int, int]:
-    """Decodes a Produce response: the error code of each partition."""
-    try:
-        topics, name_bytes = struct.unpack_from(">ih", response)
-        position = 6 + name_bytes
-        (count,) = _INT32.unpack_from(response, position)
-        if topics != 1:
-            raise ProtocolError(f"expected one topic, found {topics}")
-        results = [
-            _PRODUCE_RESULT.unpack_from(response, position + 4 + index * _PRODUCE_RESULT.size) for index in range(count)
-        ]
-    except struct.error as error:
-        raise ProtocolError(f"invalid Produce response of {len(response)} bytes: {error}") from error
-    return {partition: code for partition, code, *_ in results}
-
-
-def encode_fetch_request(
-    partition: TopicPartition, offset: int, *, wait_ms: int, bytes_min: int, bytes_max: int, leader_epoch: int = -1
-) -> list[bytes]:
-    """Encodes a Fetch request for `partition`. The broker responds as soon as it has `bytes_min` bytes."""
-    return [
-        _FETCH.pack(-1, wait_ms, bytes_min, bytes_max, 0, 0, -1, 1),
-        _encode_string(partition.topic),
-        _FETCH_PARTITION.pack(1, partition.partition, leader_epoch, offset, -1, bytes_max),
-        b"\0\0\0\0\0\0",  # no topics to forget, no rack
-    ]
-
-
-class FetchResponse(NamedTuple):
-    """The content of a Fetch response."""
-
-    error: int
-    records: bytes
-
-
-def decode_fetch_response(response: bytes) -> FetchResponse:
-    """Decodes a Fetch response."""
-    try:
-        _, error, _, topics = struct.unpack_from(">ihii", response)  # throttle time, error, session, topics
-        if error or not topics:
-            return FetchResponse(error, b"")
-        (name_bytes,) = _INT16.unpack_from(response, 14)
-        position = 20 + name_bytes
-        _, error, _, _, _, aborted = _FETCH_RESULT.unpack_from(response, position)
-        position += _FETCH_RESULT.size + 16 * max(aborted, 0) + 4  # skips the preferred replica
-        (size,) = _INT32.unpack_from(response, position)
-    except struct.error as problem:
-        raise ProtocolError(f"invalid Fetch response of {len(response)} bytes: {problem}") from problem
-    return FetchResponse(error, response[position + 4 : position + 4 + size] if size > 0 else b"")
+def _read_topic(data: memoryview, position: int) -> tuple[str, int, int]:
+    """Returns the name of a topic, the number of its entries, and the position of the first."""
+    start = position + _INT16.size
+    end = start + _INT16.unpack_from(data, position)[0]
+    return str(data[start:end], "utf-8"), _INT32.unpack_from(data, end)[0], end + _INT32.size

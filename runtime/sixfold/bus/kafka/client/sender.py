@@ -1,8 +1,8 @@
-"""Queues records by partition, and fills the produce requests of one aiokafka producer with them.
+"""Queues the records of one idempotent producer by partition, and sends them in Produce requests.
 
 A batch is built only when its leader can take a request. Until then, records can be withdrawn, and the size of the
-request can follow the measured rate. aiokafka retries a batch with the same sequence number until the broker responds,
-so no retry stores a record twice. Each partition has at most one batch in flight.
+request can follow the measured rate. A batch is retried with the same sequence number until the broker responds, so no
+retry stores a record twice. Each partition has at most one batch in flight.
 
 The results of a consumer are sent only while it owns their input partitions. That is checked before a batch is built,
 before each retry, and when the request is written. A batch has the results of only one commit: the records of other
@@ -13,26 +13,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from aiokafka import AIOKafkaClient
 from aiokafka import errors as kafka
 
-from sixfold.bus.base import (
-    BusError,
-    BusUnavailableError,
-    FencedError,
-    Output,
-    TopicPartition,
-)
-from sixfold.bus.kafka.client import aiokafka_internals, pacing
+from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Output, TopicPartition
+from sixfold.bus.kafka.client import api_versions, connection, error_codes, pacing
+from sixfold.bus.kafka.client.broker_tasks import BrokerTasks
+from sixfold.bus.kafka.client.connector import Connector
+from sixfold.bus.kafka.client.raw_protocol import NO_BROKER, ProduceRequest, ProduceResult
+from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.bus.kafka.client.transaction_manager import TransactionManager
 from sixfold.concurrency.rate_budget import RateBudget
 
+STOP_TIMEOUT_S = 5.0
+"""How long a closing producer may take for each step: to flush, to abort its transaction, and to disconnect."""
 CHECK_INTERVAL_S = 2.0
 """Interval at which waiting records are checked for progress."""
 REQUEST_S = 2.0
@@ -40,6 +41,7 @@ REQUEST_S = 2.0
 REQUEST_BYTES_FIRST = 128 * 1024
 REQUEST_BYTES_MIN = 16 * 1024
 REQUEST_BYTES_MAX = 8 * 1024 * 1024
+_ALL_REPLICAS = -1
 
 _SIZE_ERRORS = (kafka.MessageSizeTooLargeError, kafka.RecordListTooLargeError)
 _RECORD_CODES = frozenset({-1, 2, 10, 18, 32, 87})
@@ -84,50 +86,69 @@ def _find_fenced_error(check_owned: OwnershipCheck | None) -> FencedError | None
     return None
 
 
+class _Batch(NamedTuple):
+    data: bytes
+    appends: list[Append]
+    """Each has `in_flight` records in the batch, in this order. They stay here if they end earlier."""
+    size_bytes: int
+    """Before compression."""
+
+    @property
+    def check_owned(self) -> OwnershipCheck | None:
+        return self.appends[0].check_owned
+
+
 @dataclass(slots=True)
 class _Queue:
     """The unfinished appends of one partition."""
 
     appends: deque[Append] = field(default_factory=deque)
+    batch: _Batch | None = None
+    """The batch that a broker has neither stored nor rejected yet."""
     is_sending: bool = False
-    check_owned: OwnershipCheck | None = None
-    """The check of the batch that is being sent. It stays if the batch's appends end earlier."""
+    """Whether a request has that batch. Otherwise it waits for its retry."""
     acknowledged_s: float = -math.inf
-
-
-class _Batch(NamedTuple):
-    builder: aiokafka_internals.Batch
-    appends: list[Append]
-    """Each has `in_flight` records in the batch, in this order."""
-    size_bytes: int
 
 
 @dataclass(slots=True)
 class _Request:
     """The batches that go to one leader together."""
 
-    leader: int
-    sent_s: float
+    batches: dict[TopicPartition, _Batch] = field(default_factory=dict)
     size_bytes: int = 0
     is_full: bool = False
-    is_measured: bool = False
+
+    def check_owned(self) -> None:
+        for check in {batch.check_owned for batch in self.batches.values()}:
+            if check is not None:
+                check()
 
 
 class Sender:
-    """Sends records through `producer`, a started idempotent aiokafka producer.
+    """An idempotent producer. Call `start` first, and `close` at the end.
 
+    With a `transactional_id`, it stores records in a transaction, which `transactions.end` commits.
     `check_topic` is called for a topic whose records make no progress. Its BusError fails them, unless that is
     BusUnavailableError.
     """
 
     def __init__(
-        self, producer: Any, settings: KafkaSettings, check_topic: Callable[[str], Awaitable[object]] | None = None
+        self,
+        settings: KafkaSettings,
+        transactional_id: str | None = None,
+        check_topic: Callable[[str], Awaitable[object]] | None = None,
     ) -> None:
-        self.producer = producer
+        self.network = AIOKafkaClient(request_timeout_ms=int(settings.request_timeout_s * 1000))
+        self.transactions = TransactionManager(self.network, settings, transactional_id)
         self._settings = settings
         self._check_topic = check_topic
         self._loop = asyncio.get_running_loop()
-        self._is_transactional = aiokafka_internals.is_transactional(producer)
+        self._is_transactional = transactional_id is not None
+        backoff_ms = settings.transaction_backoff_ms if self._is_transactional else settings.retry_backoff_ms
+        self._backoff_s = backoff_ms / 1000
+        self._tasks = BrokerTasks(self.network, self._start_requests, self.fail, settings.retry_backoff_ms / 1000)
+        self._topics: set[str] = set()
+        """Those whose metadata `network` keeps up to date."""
         self._queues: dict[TopicPartition, _Queue] = {}
         """In the order in which the partitions get room in a request."""
         self._budget = RateBudget(
@@ -135,18 +156,48 @@ class Sender:
         )
         self._acknowledged_s: dict[int, float] = {}
         """By broker: when it last stored a batch."""
-        self._has_sequence_gap = False
+        self._batch_ended = asyncio.Event()
         self._failure: BaseException | None = None
-        self._wake_timer: asyncio.TimerHandle | None = None
-        self._wake_s = math.inf
         self._watch_task: asyncio.Task[None] | None = None
-        aiokafka_internals.watch_sender(producer, before_drain=self._fill_requests, on_stopped=self.fail)
-        aiokafka_internals.check_produce_requests(producer, self._may_send)
 
     @property
     def has_failed(self) -> bool:
-        """Whether this sender accepts no more records. aiokafka does not recover from an error of its sending task."""
+        """Whether this sender accepts no more records."""
         return self._failure is not None
+
+    async def start(self, connector: Connector, timeout_s: float) -> None:
+        """Connects, and gets a producer id. Raises the errors of `Connector.start`, and is closed then."""
+        connector.check_apis(api_versions.TRANSACTIONS if self._is_transactional else api_versions.PRODUCER)
+        try:
+            await connector.start(self.network, timeout_s)
+            async with asyncio.timeout(timeout_s):
+                await self.transactions.init_producer_id()
+        except BaseException:
+            await self.close()
+            raise
+
+    async def close(self) -> None:
+        """Fails the records that are not stored, aborts the open transaction, and disconnects."""
+        self.fail(kafka.ProducerClosed())
+        await connection.run_shielded(self._close())
+
+    async def _close(self) -> None:
+        self.transactions.stop()
+        # Otherwise the broker aborts it when it times out, or when the next owner opens its id.
+        with contextlib.suppress(kafka.KafkaError, TimeoutError):
+            async with asyncio.timeout(STOP_TIMEOUT_S):
+                await self._abort()
+        await self._tasks.close()
+        await self.transactions.close()
+        await connection.stop(self.network.close(), self.network, STOP_TIMEOUT_S)
+
+    async def _abort(self) -> None:
+        """A batch that arrives after the abort would block the readers of its partition for good (KIP-890)."""
+        while self.transactions.is_open and any(queue.batch for queue in self._queues.values()):
+            self._batch_ended.clear()
+            await self._batch_ended.wait()
+        if self.transactions.is_open:
+            await self.transactions.end(commits=False)
 
     async def append(self, appends: Sequence[Append]) -> None:
         """Stores the records of `appends`, and waits until each append has ended. Raises the first error.
@@ -155,10 +206,13 @@ class Sender:
         the producer or stores other records does not count. After an error or a cancellation, only the records that
         are in flight may still be stored.
         """
+        if self._is_transactional:
+            async with pacing.timeout(self.network, self._settings.publish_timeout_s):
+                await self.transactions.add_partitions(append.partition for append in appends)
         try:
             for append in appends:
                 self._enqueue(append)
-            aiokafka_internals.wake_sender(self.producer)
+            self._tasks.request_plan()
             for append in appends:
                 await append.finished
         except BaseException:
@@ -186,17 +240,15 @@ class Sender:
         for queue in self._queues.values():
             for append in list(queue.appends):
                 self._withdraw(append, error)
-        if self._wake_timer is not None:
-            self._wake_timer.cancel()
         if self._watch_task is not None:
             self._watch_task.cancel()
 
     def _enqueue(self, append: Append) -> None:
         if self._failure is not None:
             raise self._failure
-        aiokafka_internals.track_topic(self.producer, append.partition.topic)
-        if self._is_transactional:
-            aiokafka_internals.add_partition_to_transaction(self.producer, append.partition)
+        if append.partition.topic not in self._topics:
+            self._topics.add(append.partition.topic)
+            self.network.add_topic(append.partition.topic)
         append.queued_s = self._loop.time()
         append.finished = self._loop.create_future()
         queue = self._queues.get(append.partition)
@@ -215,102 +267,72 @@ class Sender:
             if not append.finished.done():
                 append.finished.set_result(None)
 
-    def _fill_requests(self, busy_brokers: set[int], muted: set[Any]) -> bool:
-        """Hands batches to aiokafka just before it sends its requests. Returns False if it must not send any now."""
-        for partition in aiokafka_internals.list_queued_partitions(self.producer):
-            if error := _find_fenced_error(self._queues[partition].check_owned):
-                aiokafka_internals.fail_queued_batch(self.producer, partition, error)
-            else:
-                self._find_ready_leader(partition, busy_brokers)  # the batch may have lost its leader
-        if self._has_sequence_gap:
-            self._has_sequence_gap = False
-            if not aiokafka_internals.restart_sequences(self.producer):
-                return False
-        requests: dict[int, _Request] = {}
+    def _start_requests(self) -> None:
+        """Sends the next batches to each leader that can take a request."""
+        requests = defaultdict[int, _Request](_Request)
         for partition, queue in list(self._queues.items()):
-            if queue.is_sending or partition in muted:
+            if queue.is_sending:
                 continue
-            self._withdraw_unsendable(queue)
-            if not queue.appends:
+            self._drop_unsendable(queue)
+            if queue.batch is None and not queue.appends:
                 del self._queues[partition]
-            elif (leader := self._find_ready_leader(partition, busy_brokers)) is not None:
-                request = requests.get(leader) or requests.setdefault(leader, _Request(leader, self._loop.time()))
-                self._add_batch(partition, queue, request)
-        return True
+            elif (leader := self._find_ready_leader(partition)) is not None:
+                self._add_batch(partition, queue, requests[leader])
+        for leader, request in requests.items():
+            if request.batches:
+                self._tasks.start(leader, self._send(leader, request))
 
-    def _withdraw_unsendable(self, queue: _Queue) -> None:
-        """Ends the appends at the head of `queue` that are empty or fenced."""
-        while queue.appends:
+    def _drop_unsendable(self, queue: _Queue) -> None:
+        """Gives up the batch of `queue` if it is fenced. Then ends the appends at the head that are empty or fenced."""
+        if queue.batch is not None and (error := _find_fenced_error(queue.batch.check_owned)):
+            self._on_rejected(self._pop_batch(queue), error)
+        while queue.appends and queue.batch is None:
             first = queue.appends[0]
             error = _find_fenced_error(first.check_owned)
             if first.records and error is None:
                 return
             self._withdraw(first, error)
 
-    def _may_send(self, partitions: list[Any]) -> bool:
-        """Whether no batch that is being sent to `partitions` is fenced."""
-        checks = {self._queues[partition].check_owned for partition in partitions}
-        return not any(map(_find_fenced_error, checks))
-
-    def _find_ready_leader(self, partition: TopicPartition, busy_brokers: set[int]) -> int | None:
-        """Returns the partition's leader if it can take a request now. Otherwise, the sender is woken up later."""
-        leader: int | None = self.producer.client.cluster.leader_for_partition(partition)
-        if leader is None or leader < 0:
-            self.producer.client.force_metadata_update().add_done_callback(self._on_metadata)
+    def _find_ready_leader(self, partition: TopicPartition) -> int | None:
+        """Returns the partition's leader if it can take a request now. Otherwise, a task waits for that."""
+        if self.transactions.producer_id is None:
+            if NO_BROKER not in self._tasks.running and not self.has_failed:
+                self._tasks.start(NO_BROKER, self.transactions.init_producer_id())
             return None
-        if leader in busy_brokers:
+        leader = self._tasks.find_leader(partition)
+        if leader is None or leader in self._tasks.running:
             return None
-        pacer = pacing.get_pacer(self.producer, leader)
-        if pacer is not None and (delay_s := pacer.throttled_until_s - self._loop.time()) > 0:
-            self._wake_after(min(delay_s, CHECK_INTERVAL_S))
+        if (delay_s := self._compute_ready_s(leader) - self._loop.time()) > 0:
+            self._tasks.start(leader, asyncio.sleep(min(delay_s, CHECK_INTERVAL_S)))
             return None
         return leader
 
-    def _on_metadata(self, _: object) -> None:
-        self._wake_after(0.001 if self._has_leaders() else self._settings.retry_backoff_ms / 1000)
-
-    def _has_leaders(self) -> bool:
-        leaders = map(self.producer.client.cluster.leader_for_partition, self._queues)
-        return all(leader is not None and leader >= 0 for leader in leaders)
-
-    def _wake_after(self, delay_s: float) -> None:
-        wake_s = self._loop.time() + delay_s
-        if wake_s < self._wake_s:
-            if self._wake_timer is not None:
-                self._wake_timer.cancel()
-            self._wake_s = wake_s
-            self._wake_timer = self._loop.call_later(delay_s, self._wake)
-
-    def _wake(self) -> None:
-        self._wake_s = math.inf  # uvloop may call this a little early, so the time does not tell whether it has run
-        aiokafka_internals.wake_sender(self.producer)
+    def _compute_ready_s(self, leader: int) -> float:
+        """Returns when a quota lets `leader` take the next request."""
+        pacer = pacing.get_pacer(self.network, leader)
+        return -math.inf if pacer is None else pacer.throttled_until_s
 
     def _add_batch(self, partition: TopicPartition, queue: _Queue, request: _Request) -> None:
-        if self._is_transactional and (error := aiokafka_internals.get_transaction_error(self.producer)):
-            self.fail(error)
-            return
         room_bytes = self._budget.size_bytes - request.size_bytes
         if room_bytes < REQUEST_BYTES_MIN:
             request.is_full = True
             return
-        batch = self._build_batch(queue, room_bytes)
+        batch = queue.batch = queue.batch or self._build_batch(queue, room_bytes)
         if batch is None:
             return
+        request.batches[partition] = batch
         request.size_bytes += batch.size_bytes
         last = batch.appends[-1]
-        has_more = last is not queue.appends[-1] or len(last.offsets) + last.in_flight < len(last.records)
+        has_later = bool(queue.appends) and last is not queue.appends[-1]
+        has_more = has_later or len(last.offsets) + last.in_flight < len(last.records)
         request.is_full |= has_more and room_bytes < last.batch_bytes_max
         queue.is_sending = True
-        queue.check_owned = last.check_owned
         self._queues[partition] = self._queues.pop(partition)
-        delivery = aiokafka_internals.enqueue_batch(self.producer, batch.builder, partition)
-        delivery.add_done_callback(functools.partial(self._on_response, queue, batch, request))
 
     def _build_batch(self, queue: _Queue, room_bytes: int) -> _Batch | None:
         """Returns a batch with the next records of `queue`. It exceeds `room_bytes` only with a single record."""
         first = queue.appends[0]
-        bytes_max = min(room_bytes, first.batch_bytes_max)
-        builder = aiokafka_internals.create_batch(self.producer, bytes_max, first.records[len(first.offsets)])
+        records = RecordBatch(min(room_bytes, first.batch_bytes_max))
         appends = list[Append]()
         for append in queue.appends:
             if appends and (append.is_alone or first.is_alone or append.check_owned is not first.check_owned):
@@ -318,52 +340,90 @@ class Sender:
             start = len(append.offsets)
             unsent = map(append.records.__getitem__, range(start, len(append.records)))  # a slice would copy them all
             try:
-                append.in_flight = builder.add(unsent, append.now_ms)
+                append.in_flight = records.add(unsent, append.now_ms)
             except Exception as error:  # a field has the wrong type; only its caller may fail
                 for earlier in appends:
                     earlier.in_flight = 0
                 self._withdraw(append, error)
-                self._wake_after(0.001)
+                self._tasks.request_plan()
                 return None
             if append.in_flight:
                 appends.append(append)
             if start + append.in_flight < len(append.records):
                 break
-        builder.close()
-        return _Batch(builder, appends, builder.size())
+        batch_id = self.transactions.take_sequences(first.partition, records.count)
+        data = records.build(batch_id, is_transactional=self._is_transactional, compression=self._settings.compression)
+        return _Batch(data, appends, records.size_bytes)
 
-    def _on_response(self, queue: _Queue, batch: _Batch, request: _Request, delivery: asyncio.Future[Any]) -> None:
-        queue.is_sending = False
-        queue.check_owned = None
-        if (error := delivery.exception()) is not None:
-            self._on_rejected(batch, error)
-        else:
-            queue.acknowledged_s = self._acknowledged_s[request.leader] = self._loop.time()
-            self._measure(request)
-            offset = delivery.result().offset
-            for append in batch.appends:
-                append.offsets += range(offset, offset + append.in_flight)
-                offset += append.in_flight
-                append.in_flight = 0
-                if len(append.offsets) == len(append.records):
-                    self._withdraw(append, None)
-        if queue.appends:
-            aiokafka_internals.wake_sender(self.producer)
+    async def _send(self, leader: int, request: _Request) -> None:
+        """Sends one request. The batches that need a retry stay in their queues, and wait for a backoff."""
+        sent_s = self._loop.time()
+        produce = ProduceRequest(
+            {partition: batch.data for partition, batch in request.batches.items()},
+            _ALL_REPLICAS,
+            int(self._settings.request_timeout_s * 1000),
+            self.transactions.transactional_id,
+            before_write=request.check_owned,
+        )
+        queues = [self._queues[partition] for partition in request.batches]
+        try:
+            results = (await self.network.send(leader, produce)).partitions
+        except FencedError:
+            results = {}  # the next plan gives the fenced batches up
+        except kafka.KafkaError as error:
+            if not error_codes.is_retriable(error):
+                raise
+            self._on_retry(leader, error)
+            results = {}
+        for partition, result in results.items():
+            self._on_result(leader, partition, result)
+        if any(not result.error_code for result in results.values()):
+            self._acknowledged_s[leader] = now_s = self._loop.time()
+            duration_s = max(now_s, self._compute_ready_s(leader)) - sent_s
+            self._budget.observe(request.size_bytes, duration_s, was_full=request.is_full)
+        if any(queue.batch for queue in queues):
+            await asyncio.sleep(self._backoff_s)
+        for queue in queues:
+            queue.is_sending = False
 
-    def _measure(self, request: _Request) -> None:
-        if not request.is_measured:
-            request.is_measured = True
-            pacer = pacing.get_pacer(self.producer, request.leader)
-            ready_s = max(self._loop.time(), -math.inf if pacer is None else pacer.throttled_until_s)
-            self._budget.observe(request.size_bytes, ready_s - request.sent_s, was_full=request.is_full)
+    def _on_result(self, leader: int, partition: TopicPartition, result: ProduceResult) -> None:
+        queue = self._queues[partition]
+        if result.error_code not in (0, kafka.DuplicateSequenceNumber.errno):
+            error = error_codes.create_error(result.error_code, partition.topic)
+            if error_codes.is_retriable(error):
+                self._on_retry(leader, error)
+            else:
+                self._on_rejected(self._pop_batch(queue), error)
+            return
+        queue.acknowledged_s = self._loop.time()
+        offset = result.base_offset
+        for append in self._pop_batch(queue).appends:
+            append.offsets += range(offset, offset + append.in_flight)
+            offset += append.in_flight
+            append.in_flight = 0
+            if len(append.offsets) == len(append.records):
+                self._withdraw(append, None)
+
+    def _on_retry(self, leader: int, error: Exception) -> None:
+        connection.RETRY_LOG.warning("cannot store records at broker %s yet: %r", leader, error)
+        if getattr(error, "invalid_metadata", False):
+            self.network.force_metadata_update()
+
+    def _pop_batch(self, queue: _Queue) -> _Batch:
+        batch, queue.batch = queue.batch, None
+        assert batch is not None
+        self._batch_ended.set()
+        return batch
 
     def _on_rejected(self, batch: _Batch, error: BaseException) -> None:
         """Fails the append that `error` is about. The others stay at the head of their queue and are sent again.
 
         The failed batch has used sequence numbers, for which the broker would wait forever. A transaction can only be
-        aborted then. Other producers start new sequences with the next epoch (KIP-360).
+        aborted then. Other producers start new sequences with the next epoch (KIP-360). Batches that
+        were built before keep their epoch.
         """
-        self._has_sequence_gap = not self._is_transactional
+        if not self._is_transactional:
+            self.transactions.restart_sequences()
         for append in batch.appends:
             record_count, append.in_flight = append.in_flight, 0
             if self._is_transactional:
@@ -379,7 +439,7 @@ class Sender:
                 self._withdraw(append, error)
 
     async def _watch(self) -> None:
-        """Fails the appends that make no progress. aiokafka would wait forever for a missing broker or topic."""
+        """Fails the appends that make no progress. Their batch would wait forever for a missing broker or topic."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             if not any(queue.appends for queue in self._queues.values()):
@@ -406,10 +466,10 @@ class Sender:
         stalled: list[Append] = []
         before_s = self._loop.time() - stalled_s
         for partition, queue in self._queues.items():
-            leader = self.producer.client.cluster.leader_for_partition(partition)
-            pacer = pacing.get_pacer(self.producer, leader)
+            leader = self.network.cluster.leader_for_partition(partition)
+            pacer = pacing.get_pacer(self.network, leader)
             progress_s = max(queue.acknowledged_s, -math.inf if pacer is None else pacer.active_s)
-            if not queue.is_sending:  # it waits for room in a request
+            if queue.batch is None:  # it waits for room in a request
                 progress_s = max(progress_s, self._acknowledged_s.get(leader, -math.inf))
             stalled += [append for append in queue.appends if max(progress_s, append.queued_s) <= before_s]
         return stalled

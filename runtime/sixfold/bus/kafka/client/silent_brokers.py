@@ -18,7 +18,7 @@ from typing import Any
 import structlog
 from aiokafka import conn
 
-from sixfold.bus.kafka.client import aiokafka_internals, connection
+from sixfold.bus.kafka.client import connection
 from sixfold.concurrency.tasks import cancel_and_wait
 
 SLOW_CONNECT_S = 1.0
@@ -65,7 +65,7 @@ class SilentBrokerDetector:
                 del self._attempts[attempt]
 
     def watch(self, kafka_connection: Any) -> None:
-        """Watches an open aiokafka connection that has a `Pacer`."""
+        """Watches an open `BrokerConnection`."""
         self._connections.add(kafka_connection)
         kafka_connection.pacer.on_stall = self.check
 
@@ -116,7 +116,7 @@ class SilentBrokerDetector:
             if attempt_address == address and not attempt.expired():
                 attempt.reschedule(0)
         for kafka_connection in self._group_connections().get(address, []):
-            aiokafka_internals.abort_connection(kafka_connection)
+            kafka_connection.close(conn.CloseReason.CONNECTION_BROKEN)
 
 
 async def _wait_for_response(address: str) -> None:

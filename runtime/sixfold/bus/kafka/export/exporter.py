@@ -21,8 +21,6 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from aiokafka import errors as kafka
-from aiokafka.consumer.fetcher import READ_COMMITTED
-from aiokafka.protocol.fetch import FetchRequest
 
 from sixfold.bus import changelog_topics, changes
 from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec, UnsupportedBrokerError
@@ -30,6 +28,7 @@ from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin, offsets, topic_config
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client import aiokafka_internals, batch_reader, connection, error_codes, topic_versions
+from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, FetchResult
 
 SETTINGS_REFRESH_S = 30.0
 """Interval at which the settings and first offsets of topics are read. These are the most expensive requests."""
@@ -266,33 +265,32 @@ class KafkaExporter:
     async def _fetch(
         self, leader: int, reads: Mapping[TopicPartition, _ReadRange], ends: Mapping[TopicPartition, int]
     ) -> None:
-        positions_by_topic = collections.defaultdict(list)
-        for (topic, index), read in reads.items():
-            positions_by_topic[topic].append((index, read.next, self._context.settings.fetch_partition_bytes))
-        request = FetchRequest(0, 0, max(1, self._remaining_bytes), READ_COMMITTED, list(positions_by_topic.items()))
+        positions = {partition: FetchPosition(read.next) for partition, read in reads.items()}
+        request = FetchRequest(
+            positions, 0, max(1, self._remaining_bytes), self._context.settings.fetch_partition_bytes
+        )
 
-        async def send_fetch(client: Any) -> Any:
+        async def send_fetch(client: Any) -> dict[TopicPartition, FetchResult]:
             try:
-                return (await aiokafka_internals.send_request(client, request, leader)).topics
+                return dict((await aiokafka_internals.send_request(client, request, leader)).partitions)
             except kafka.NodeNotReadyError, kafka.KafkaConnectionError:
                 await aiokafka_internals.get_network_client(client).force_metadata_update()
-                return []
+                return {}
 
-        topic_responses = await self._context.admin.call("reading records", send_fetch)
-        has_moved = not topic_responses
-        for topic, partitions in topic_responses:
-            for index, code, _, _, _, aborted, *_, data in partitions:
-                partition = TopicPartition(topic, index)
-                error = error_codes.get_class(code)
-                if error is kafka.NoError:
-                    self._add_records(partition, reads[partition], ends[partition], data or b"", aborted or [])
-                elif error is kafka.OffsetOutOfRangeError:  # deleted by the retention
-                    self._starts.update(await self._lookup_offsets(offsets.fetch_start_offsets, [partition]))
-                    reads[partition].next = max(reads[partition].next, min(self._starts[partition], ends[partition]))
-                elif error.retriable:
-                    has_moved = True
-                else:
-                    raise connection.to_bus_error(self._context.bootstrap, f"reading {topic}:{index}", error())
+        results = await self._context.admin.call("reading records", send_fetch)
+        has_moved = not results
+        for partition, result in results.items():
+            error = error_codes.get_class(result.error_code)
+            if error is kafka.NoError:
+                self._add_records(partition, reads[partition], ends[partition], result.records, result.aborted)
+            elif error is kafka.OffsetOutOfRangeError:  # deleted by the retention
+                self._starts.update(await self._lookup_offsets(offsets.fetch_start_offsets, [partition]))
+                reads[partition].next = max(reads[partition].next, min(self._starts[partition], ends[partition]))
+            elif error.retriable:
+                has_moved = True
+            else:
+                operation = f"reading {partition.topic}:{partition.partition}"
+                raise connection.to_bus_error(self._context.bootstrap, operation, error())
         if has_moved:
             await self._find_leaders(reads)
 
@@ -307,7 +305,7 @@ class KafkaExporter:
             )
 
     def _add_records(
-        self, partition: TopicPartition, read: _ReadRange, end: int, data: bytes, aborted: list[tuple[int, int]]
+        self, partition: TopicPartition, read: _ReadRange, end: int, data: bytes, aborted: Sequence[tuple[int, int]]
     ) -> None:
         records = batch_reader.FetchedRecords(partition, data, read.next, aborted)
         for record in records:

@@ -15,22 +15,29 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
-import itertools
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold.bus import changelog_topics, changes
-from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicRejectedError, TopicSpec
+from sixfold.bus import changelog_topics, changes, record_format
+from sixfold.bus.base import (
+    BusError,
+    Cleanup,
+    EncodedRecord,
+    NewRecord,
+    Output,
+    TopicPartition,
+    TopicRejectedError,
+    TopicSpec,
+)
 from sixfold.bus.embedded import record_batch
-from sixfold.bus.kafka import admin, offset_reset, offsets, positions, producer
+from sixfold.bus.kafka import admin, offset_reset, offsets, positions
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing
+from sixfold.bus.kafka.client import connection, pacing
 from sixfold.bus.kafka.client.sender import Append, Sender
 from sixfold.bus.kafka.state import changelog
 from sixfold.bus.kafka.transactions import ClientContext
@@ -44,6 +51,7 @@ CHUNK_BYTES = 16 * 1024 * 1024
 """Size limit of a chunk, like `CHUNK_RECORDS`. The gaps of a chunk share a transaction."""
 FILLERS_MAX = 5_000_000
 """A transaction ends after about this many fillers. They take 9 bytes each."""
+BATCH_FILLERS_MAX = 8_000
 TRANSACTION_TIMEOUT_S = 600.0
 """Brokers allow 15 minutes by default."""
 POLL_INTERVAL_S = 0.005
@@ -324,28 +332,19 @@ class _Producers:
         self._context = context
         self._slot = slot
         self._stack = stack
-        self._producers: dict[bool, Any] = {}
-        self._sender: Sender | None = None
+        self._senders: dict[bool, Sender] = {}
 
-    async def get(self, *, transactional: bool) -> Any:
-        if transactional not in self._producers:
-            settings = dataclasses.replace(self._context.settings, transaction_timeout_s=TRANSACTION_TIMEOUT_S)
-            new_producer = producer.create_producer(
-                settings,
-                transactional_id=f"sixfold-restore:{self._slot}" if transactional else None,
+    async def get(self, *, transactional: bool) -> Sender:
+        if transactional not in self._senders:
+            timeout_s = self._context.settings.leader_timeout_s
+            settings = dataclasses.replace(
+                self._context.settings, transaction_timeout_s=TRANSACTION_TIMEOUT_S, publish_timeout_s=timeout_s
             )
-            self._stack.push_async_callback(producer.stop, new_producer)
-            await self._context.admin.connector.start(new_producer, settings.leader_timeout_s)
-            self._producers[transactional] = new_producer
-        return self._producers[transactional]
-
-    async def get_sender(self) -> Sender:
-        """Returns the sender of the producer without transactions."""
-        if self._sender is None:
-            settings = self._context.settings
-            settings = dataclasses.replace(settings, publish_timeout_s=settings.leader_timeout_s)
-            self._sender = Sender(await self.get(transactional=False), settings)
-        return self._sender
+            sender = Sender(settings, f"sixfold-restore:{self._slot}" if transactional else None)
+            await sender.start(self._context.admin.connector, timeout_s)
+            self._stack.push_async_callback(sender.close)
+            self._senders[transactional] = sender
+        return self._senders[transactional]
 
 
 class _PartitionWriter:
@@ -359,8 +358,8 @@ class _PartitionWriter:
         self._partition = partition
         self._progress = progress
         self._next_offset = 0
-        self._fillers: int | None = None
-        """Number of fillers in the open transaction; None if there is none."""
+        self._fillers = 0
+        """Number of fillers in the open transaction."""
 
     async def write(self, records: Iterable[_OffsetEntry], start: int, end: int) -> None:
         """Writes `records` to the partition, each at its original offset.
@@ -398,10 +397,13 @@ class _PartitionWriter:
     async def _append(self, run: list[_OffsetEntry]) -> None:
         topic, index = self._partition
         records = [NewRecord(topic, value, key, headers, index, ms) for _, (key, value, ms, headers) in run]
+        await self._store(await self._producers.get(transactional=False), records)
+
+    async def _store(self, sender: Sender, records: Sequence[Output]) -> None:
         append = Append(self._partition, records, self._context.settings.batch_bytes, 0)
         self._report_progress()
-        await (await self._producers.get_sender()).append([append])
-        self._advance(append.offsets[-1] - len(run) + 1, len(run))
+        await sender.append([append])
+        self._advance(append.offsets[-1] - len(records) + 1, len(records))
 
     async def _fill(self, until: int, timestamp_ms: int, *, aborts: bool) -> None:
         """Fills a gap in the offsets, up to `until` (exclusive), with empty records that consumers will skip.
@@ -409,35 +411,22 @@ class _PartitionWriter:
         They are written in a transaction that will be aborted. If `aborts` is true, the abort happens now, and its
         marker takes the last offset of the gap.
         """
+        # A compacted topic needs a key. An aborted record replaces no other record.
+        filler = EncodedRecord(self._partition.topic, b"", record_format.encode(b"", None, ()), None, timestamp_ms)
         while (count := until - self._next_offset) > 0:
             sender = await self._producers.get(transactional=True)
-            self._report_progress()
-            async with pacing.timeout(sender, self._context.settings.leader_timeout_s):
-                if self._fillers is None:
-                    await sender.begin_transaction()
-                    self._fillers = 0
-                if self._fillers >= FILLERS_MAX or (aborts and count == 1):
+            if self._fillers >= FILLERS_MAX or (aborts and count == 1):
+                async with pacing.timeout(sender.network, self._context.settings.leader_timeout_s):
                     await self._abort(sender)
-                else:
-                    self._fillers += await self._send_fillers(sender, count - aborts, timestamp_ms)
+            else:
+                fillers = [filler] * min(count - aborts, BATCH_FILLERS_MAX)
+                await self._store(sender, fillers)
+                self._fillers += len(fillers)
 
-    async def _send_fillers(self, sender: Any, count_max: int, timestamp_ms: int) -> int:
-        # A compacted topic needs a key. An aborted record replaces no other record.
-        filler = NewRecord(self._partition.topic, None, b"")
-        builder = aiokafka_internals.create_batch(sender, self._context.settings.batch_bytes, filler)
-        count = builder.add(itertools.repeat(filler, count_max), timestamp_ms)
-        builder.close()
-        record_metadata = await (
-            await sender.send_batch(builder, self._partition.topic, partition=self._partition.partition)
-        )
-        self._advance(record_metadata.offset, count)
-        return count
-
-    async def _abort(self, sender: Any) -> None:
-        # A partition that belongs to the transaction gets a marker even if it has got no record.
-        aiokafka_internals.add_partition_to_transaction(sender, admin.to_kafka_partition(self._partition))
-        await sender.abort_transaction()
-        self._fillers = None
+    async def _abort(self, sender: Sender) -> None:
+        await sender.transactions.add_partitions([self._partition])
+        await sender.transactions.end(commits=False)
+        self._fillers = 0
         while (end := (await _fetch_ends(self._context, [self._partition]))[self._partition]) <= self._next_offset:
             await self._context.clock.sleep(POLL_INTERVAL_S)  # the broker writes the marker after its reply
         self._advance(end - 1, 1)
