@@ -108,6 +108,18 @@ def test_each_record_is_read_once_and_only_a_bad_header_name_is_a_defect(
     ] == expected[start:]
 
 
+@pytest.mark.parametrize("count", [1, batch_reader.RUN_RECORDS, 2 * batch_reader.RUN_RECORDS + 7])
+def test_an_ordinary_batch_is_read_in_runs_by_the_compiled_parser_alone(count: int) -> None:
+    data = build_batch(0, [(b"k", b"%d" % number, ()) for number in range(count)])
+    fetched = FetchedRecords(ORDERS, data, 0)
+    values = []
+    with mock.patch.object(batch_reader, "_read_record", side_effect=AssertionError):
+        while run := fetched.take(250):
+            values += [int(record.value) for record in run]
+            assert fetched.next_fetch_offset == len(values)
+    assert values == list(range(count))
+
+
 def test_an_empty_marker_is_skipped_and_ends_no_aborted_transaction() -> None:
     batches = [
         frame(0, 0, b"", TRANSACTIONAL | CONTROL),

@@ -119,7 +119,9 @@ class FetchedRecords:
         """Reads a `batch` of `size_bytes` with aiokafka's parser."""
         topic, number = self._partition
         count = int.from_bytes(data[_COUNT_AT:_RECORDS_AT]) if data[_MAGIC_AT] >= 2 else 1
-        for raws in itertools.batched(batch, max(1, min(RUN_RECORDS, count * RUN_BYTES // size_bytes)), strict=False):
+        run_records = max(1, min(RUN_RECORDS, count * RUN_BYTES // size_bytes))
+        unread = itertools.chain(batch)  # aiokafka's iterator fails if it is asked again after its end
+        for raws in itertools.batched(unread, run_records, strict=False):
             first = self._next_offset
             has_append_time = raws[0].timestamp_type == _LOG_APPEND_TIME
             records = [
