@@ -74,7 +74,9 @@ def decode(data: bytes, key: bytes | None) -> tuple[bytes | None, list[Header]]:
         if fields[::2] == layout.starts:
             return value, list(zip(layout.names, fields[1::2]))  # noqa: B905 (equal lengths; `strict` takes a fifth more time)
     headers = []
-    _, position = _read_number(data, position)
+    while data[position] > 127:  # their number
+        position += 1
+    position += 1
     while position < len(data):
         name, position = _read_field(data, position)
         content, position = _read_field(data, position)
@@ -108,16 +110,13 @@ def _remember_layout(headers: Sequence[Header]) -> None:
     _layouts[fields.size] = _Layout(fields, tuple(starts), [name for name, _ in sizes])
 
 
-def _read_number(data: bytes, position: int) -> tuple[int, int]:
-    """Returns a number with its sign in the lowest bit, and the position after it."""
+def _read_field(data: bytes, position: int) -> tuple[bytes | None, int]:
+    """Returns the bytes that follow their length, and the position after them."""
     number = shift = 0
     while data[position] > 127:
         number |= (data[position] & 127) << shift
         shift += 7
         position += 1
-    return number | data[position] << shift, position + 1
-
-
-def _read_field(data: bytes, position: int) -> tuple[bytes | None, int]:
-    number, start = _read_number(data, position)
+    number |= data[position] << shift
+    start = position + 1
     return (None, start) if number & 1 else (data[start : start + number // 2], start + number // 2)

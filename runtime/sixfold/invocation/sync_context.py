@@ -38,6 +38,8 @@ class Portal:
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
         self._lock = threading.Lock()
+        self.windows_lock = threading.Lock()
+        """Held while windows are opened, so that two threads of a handler get the same ones."""
         self._pending: set[futures.Future[Any]] = set()
         self._is_closed = False
 
@@ -197,11 +199,13 @@ class SyncContext(BaseContext, SyncResources):
 
     def table(self, name: str, value_type: object = Any) -> SyncTable[Any]:
         """See `Context.table`."""
-        return SyncTable(self._open_table(name, value_type), _require_portal(self._portal, self.function))
+        return SyncTable(self._open_table(name, value_type), _require_portal(self._portal, self._effects.function))
 
     def window(self, spec: windows.Spec) -> SyncWindow:
         """See `Context.window`."""
-        return SyncWindow(self._open_window(spec), _require_portal(self._portal, self.function))
+        portal = _require_portal(self._portal, self.function)
+        with portal.windows_lock:
+            return SyncWindow(self._open_window(spec), portal)
 
 
 class SyncBatchContext(BaseBatchContext[SyncContext], SyncResources):

@@ -19,6 +19,7 @@ from sixfold.concurrency.context_variables import select_copy
 from sixfold.concurrency.tasks import discard_error
 from sixfold.declaration.functions import AnyFunction, is_async
 from sixfold.invocation import handled_values
+from sixfold.invocation.outputs import Draft
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal, SyncContext
 from sixfold.outcomes import DELETION, Skip
@@ -26,9 +27,9 @@ from sixfold.process import Process
 from sixfold.state.row_cache import Tables
 from sixfold.worker import call_limits, django_connections, handler_call, retry
 from sixfold.worker.executor import WorkerSlot
-from sixfold.worker.queues import QueuedRecord, RecordQueue
+from sixfold.worker.queues import RecordQueue
 from sixfold.worker.record_processor import RecordProcessor, TimeSlice
-from sixfold.worker.run import RUN_BYTES_MAX, Attempt
+from sixfold.worker.run import RUN_BYTES_MAX, Attempt, Results
 
 
 def takes_runs(function: AnyFunction, process: Process) -> bool:
@@ -38,18 +39,21 @@ def takes_runs(function: AnyFunction, process: Process) -> bool:
 
 
 class _Calls:
-    """What the thread and the event loop share during one run."""
+    """What the thread and the event loop share during one run. Of a finished call, only its results stay."""
 
     def __init__(self, slot: WorkerSlot, portal: Portal, rows: Tables) -> None:
         self.slot = slot
         self.portal = portal
+        self.lock = threading.Lock()
+        """Protects all that follows."""
+        self.is_stopped = False
+        """Whether `last` stays the last attempt."""
+        self.last: Attempt
+        self.starts_s: list[float] = []
         self.rows = rows
         """Has the writes of the finished calls, on top of the partition's rows."""
-        self.lock = threading.Lock()
-        self.is_stopped = False
-        """Whether the last of `attempts` stays the last. The lock protects it, and the lists."""
-        self.attempts: list[Attempt] = []
-        self.starts_s: list[float] = []
+        self.drafts: list[Draft] = []
+        self.size_bytes = 0
 
 
 class ThreadProcessor(RecordProcessor):
@@ -98,13 +102,13 @@ class ThreadProcessor(RecordProcessor):
             cancellation = error
         finished_count = self._add_finished(queue, calls)
         time_slice.records_left -= finished_count
-        await self._attempt_each(slot, queue, calls.attempts[-1:], wait_for_last, time_slice)
+        await self._attempt_each(slot, queue, [calls.last], wait_for_last, time_slice)
         return finished_count + 1
 
     def _begin(self, calls: _Calls, attempt: Attempt) -> None:
         """Makes `attempt` the last of the run."""
         calls.slot.started_s = started_s = self._monotonic()
-        calls.attempts.append(attempt)
+        calls.last = attempt
         calls.starts_s.append(started_s)
         if self._journal is not None:
             self._journal.begin_one(calls.slot.number, attempt.record, attempt.partition.journal_number, 1)
@@ -112,9 +116,9 @@ class ThreadProcessor(RecordProcessor):
     def _call_each(self, calls: _Calls, waiting: Iterator[Attempt], deadline_s: float) -> Any:
         """Runs in the thread. Returns the result of the last call, or raises its error."""
         function = self._function
-        attempt = calls.attempts[-1]
+        attempt = calls.last
         copy_context = select_copy()
-        size_bytes = 0
+        observes_keys = self._deletions.is_needed
         while True:
             if attempt.originals is None:
                 handled_values.remember(attempt, attempt.event)
@@ -133,12 +137,16 @@ class ThreadProcessor(RecordProcessor):
             django_connections.close_old_connections()
             with calls.lock:
                 is_leaving = calls.is_stopped or self.stopped() or not attempt.partition.accepting
-                if is_leaving or size_bytes >= RUN_BYTES_MAX or self._monotonic() >= deadline_s:
+                if is_leaving or calls.size_bytes >= RUN_BYTES_MAX or self._monotonic() >= deadline_s:
                     return result
                 if not self._end_call(attempt, result):
                     return None
-                size_bytes += attempt.size_bytes
+                calls.size_bytes += attempt.size_bytes
                 attempt.stage_rows(calls.rows)
+                if attempt.emitted:
+                    calls.drafts.append(attempt.draft())
+                if observes_keys:
+                    self._deletions.observe(attempt)
                 self._begin(calls, following)
             attempt = following
 
@@ -146,15 +154,16 @@ class ThreadProcessor(RecordProcessor):
         """Lets no further call start, and adds the records before the last one to the run. Returns their number."""
         with calls.lock:
             calls.is_stopped = True
-        last = calls.attempts[-1].record
-        count = next(index for index, record in enumerate(queue.runs[0].records) if record is last)
+        count = next(index for index, record in enumerate(queue.runs[0].records) if record is calls.last.record)
         if count:
             run = queue.pop_run(count)
-            finished = iter(calls.attempts)
-            for record, (event, _, digests) in zip(run.records, run.decoded, strict=True):
+            digests: list[int] = []
+            for record, (event, _, own_digests) in zip(run.records, run.decoded, strict=True):
                 if type(event) is Skip:
-                    self._leave_out(QueuedRecord(record, run.partition), event)
+                    self._counters.skips.add(event, record)
                 else:
-                    self._run.add_draft(run.partition, record, next(finished), digests)
+                    digests += own_digests
+            results = Results((), calls.rows.pop_writes(), calls.size_bytes)
+            self._run.add(run.partition, run.records, results, digests, calls.drafts)
         self._run.durations_s += [end_s - start_s for start_s, end_s in itertools.pairwise(calls.starts_s)]
         return count

@@ -2,12 +2,15 @@
 
 import asyncio
 import collections
+import contextlib
 import dataclasses
 import json
+import operator
 import random
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
@@ -16,8 +19,9 @@ from tests.support.examples import seeds
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import Context, PermanentError, Retry, SyncContext, function
+from sixfold import Context, PermanentError, Retry, SyncContext, Tumbling, function
 from sixfold.bus.base import NewRecord
+from sixfold.invocation import effects
 from sixfold.invocation.sync_context import Portal
 from sixfold.testing import Harness, ManualClock
 from sixfold.testing.harness import LIMITS
@@ -182,3 +186,38 @@ async def test_a_plain_handler_has_the_results_of_an_async_one(seed: int) -> Non
             )
     assert results[0] == results[1]
     assert calls[0] == calls[1]
+
+
+SUMS = Tumbling(name="sums", size_s=1, grace_s=0, initial=0, add=operator.add)
+
+
+async def test_two_threads_of_a_handler_that_open_its_state_together_lose_no_write() -> None:
+    both_open = threading.Barrier(2)
+
+    def meet_in(create: Any) -> Any:
+        def meet_and_create(*arguments: Any) -> Any:
+            with contextlib.suppress(threading.BrokenBarrierError):  # a lock may keep the other one out
+                both_open.wait(0.2)
+            return create(*arguments)
+
+        return meet_and_create
+
+    @function(on="numbers", tables="rows", windows=SUMS)
+    def count(value: dict[str, Any], ctx: SyncContext) -> None:
+        def write(name: str) -> None:
+            ctx.table("rows").put(f"{ctx.key}/{name}", 1)
+            ctx.window(SUMS).add(ctx.key, value["at_ms"], 1)
+
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(write, "xy"))
+        sums.extend(window.value for window in ctx.window(SUMS).get(ctx.key))
+
+    sums: list[int] = []
+    with (
+        mock.patch.object(effects, "Table", meet_in(effects.Table)),
+        mock.patch.object(effects, "WindowChanges", meet_in(effects.WindowChanges)),
+    ):
+        async with Harness(count) as harness:
+            await publish_backlog(harness, [{"at_ms": 1_767_225_600_000}], "ada")
+            await harness.until_idle()
+            assert (await harness.table(count, "rows"), sums) == ({"ada/x": 1, "ada/y": 1}, [2])

@@ -34,7 +34,7 @@ from sixfold.worker.executor import HandlerExecutor, WorkerSlot
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue, Run
 from sixfold.worker.record_processor import Call, RecordProcessor
-from sixfold.worker.run import NO_RESULTS, Attempt
+from sixfold.worker.run import Attempt
 
 _SETTINGS = dataclasses.replace(settings.DEFAULT, time_slice_s=math.inf, time_slice_records=settings.LONG_SLICE_RECORDS)
 
@@ -268,7 +268,7 @@ class PartitionReplay(RecordProcessor):
     async def _fail(self, slot: WorkerSlot, queue: RecordQueue, attempt: Attempt, error: BaseException) -> bool:
         if isinstance(error, ConflictError | DeletionError):  # no handler has seen it, also if it is no dead letter
             self._end_run(slot, queue, None)
-            self._run.add(attempt.partition, attempt.item.record, NO_RESULTS)
+            self._run.add(attempt.partition, [attempt.item.record])
             return True
         if isinstance(error, _CodeError) or not isinstance(error, Exception):
             raise error

@@ -9,7 +9,7 @@ import pytest
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
 from sixfold.bus import record_format
-from sixfold.bus.base import EncodedRecord, Header, NewRecord, Output
+from sixfold.bus.base import EncodedRecord, Header, NewRecord, Output, decode_outputs
 from sixfold.bus.kafka.client.record_batch import BatchId, RecordBatch
 
 NOW_MS = 1_767_225_600_000
@@ -63,4 +63,4 @@ def test_an_encoded_record_is_decoded_to_its_fields_also_after_others_of_the_sam
         headers: list[Header] = [(name, rng.choice([None, b"", b"\0", b"\2a", b"x" * 64])) for name in names]
         key, value = rng.choices([None, b"", b"k" * 64], k=2)
         encoded = EncodedRecord("t", key, record_format.encode(key, value, headers), 3, 1)
-        assert encoded.decode() == NewRecord("t", value, key, headers, 3, 1)
+        assert decode_outputs([encoded]) == [NewRecord("t", value, key, headers, 3, 1)]
