@@ -17,6 +17,7 @@ from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLa
 from sixfold.bus.kafka import admin, leader_epochs, offsets, positions, producer
 from sixfold.bus.kafka.client import aiokafka_internals, api_versions, batch_reader, connection, error_codes
 from sixfold.bus.kafka.client.broker_connection import BrokerConnection
+from sixfold.bus.kafka.client.connector import CONNECTION_ERRORS
 from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, ProduceRequest
 from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.kafka.client.settings import KafkaSettings
@@ -26,8 +27,6 @@ from sixfold.concurrency.backoff import Backoff
 
 CLIENT_ID = "sixfold-channel"
 """Not that of the other connections, so that they do not use up a quota for this client id."""
-TRANSIENT_ERRORS = (kafka.KafkaError, OSError, TimeoutError)
-"""Errors of brokers that stop or start. A retry helps."""
 
 
 class LeaderConnections:
@@ -66,7 +65,7 @@ class LeaderConnections:
                 cluster = await self._admin.call("looking for leaders", _refresh_cluster)
                 names = sorted({partition.topic for partition in partitions})
                 known_leaders = admin.get_leaders((await self._admin.describe(names, skip_denied=True)).values())
-        except (*TRANSIENT_ERRORS, BusUnavailableError) as error:
+        except (*CONNECTION_ERRORS, BusUnavailableError) as error:
             return str(error) or type(error).__name__
         leaders = {partition: known_leaders.get(partition) for partition in partitions}
         brokers = {leader: cluster.broker_metadata(leader) for leader in leaders.values() if leader is not None}
@@ -90,7 +89,7 @@ class LeaderConnections:
             existing.close()  # its address may belong to another broker now
         try:
             new_connection = await self._admin.connector.connect(broker.host, broker.port, self._on_closed, CLIENT_ID)
-        except TRANSIENT_ERRORS as error:
+        except CONNECTION_ERRORS as error:
             return f"{broker.host}:{broker.port}: {str(error) or type(error).__name__}"
         existing = self._connections.get(leader)
         if self._closed or (existing is not None and existing.connected()):  # another task was faster
@@ -218,7 +217,7 @@ class Inbox:
             data = b"" if result is None else result.records
             fetched = batch_reader.FetchedRecords(self._partition, data, self._offset)
             records = list(fetched)
-        except (*TRANSIENT_ERRORS, batch_reader.DamagedBatchError):
+        except (*CONNECTION_ERRORS, batch_reader.DamagedBatchError):
             leader.close()
             return None
         self._offset = fetched.next_fetch_offset
@@ -336,11 +335,11 @@ class Outbox:
         timeout_ms = int(self._settings.request_timeout_s * 1000)
         responses = []
         for leader, own in partitions_by_leader.items():
-            with contextlib.suppress(*TRANSIENT_ERRORS):
+            with contextlib.suppress(*CONNECTION_ERRORS):
                 responses.append(leader.send(ProduceRequest(dict.fromkeys(own, data), acks=1, timeout_ms=timeout_ms)))
         codes: dict[TopicPartition, int] = {}
         for response in responses:
-            with contextlib.suppress(*TRANSIENT_ERRORS):
+            with contextlib.suppress(*CONNECTION_ERRORS):
                 codes |= {partition: result.error_code for partition, result in (await response).partitions.items()}
         for partition, code in codes.items():
             if code:

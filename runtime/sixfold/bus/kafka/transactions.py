@@ -1,6 +1,6 @@
 """Commits outputs, table rows and offsets in Kafka transactions that fence (block) a partition's former owner.
 
-aiokafka does not support KIP-447, so a broker fences a transaction only by its producer, not by the group's generation.
+The requests are from before KIP-447, so a broker fences a transaction only by its producer, not by a group's generation.
 Therefore, each input partition has its own transactional producer. A new owner opens the same transactional id. This
 aborts open transactions of the previous owner and rejects its later writes.
 

@@ -29,7 +29,7 @@ from sixfold.bus.kafka.client import aiokafka_internals
 ORDERS = TopicPartition("orders", 0)
 ALL_VERSIONS = dict.fromkeys(range(100), (0, 99))
 EXTENSIONS = set(
-    """check_assignments fetch_high_watermarks set_brokers set_session_timeout take_over_stream
+    """_wrap check_assignments fetch_high_watermarks set_brokers set_session_timeout take_over_stream
     watch_coordinator_errors wrap_heartbeats""".split()  # noqa: SIM905 (a list would take a line for each name)
 )
 """The patches that add a hook, a setting or speed, and fix no fault."""
@@ -43,11 +43,11 @@ def patched_by[T](*names: str) -> Callable[[T], T]:
 
 
 def is_patch(definition: ast.AST) -> bool:
-    """Whether a function or a class sets an attribute of another object, or adds to a list of patches."""
+    """Whether a function or a class sets an attribute of another object, or wraps its method."""
     for node in ast.walk(definition):
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and ast.unparse(node.value) != "self":
             return True
-        if isinstance(node, ast.Name) and (node.id == "setattr" or node.id.endswith("_PATCHES")):
+        if isinstance(node, ast.Name) and node.id in ("setattr", "_wrap"):
             return True
     return False
 

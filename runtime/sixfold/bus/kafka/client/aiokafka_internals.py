@@ -5,7 +5,6 @@ Private members can change in any release, so `pyproject.toml` allows only one m
 upgrade, compare the sources of both versions. A test checks that every member used here exists.
 
 A patch changes one of Sixfold's clients, and never a class or a module: an application may have clients of its own.
-A method with several patches has a `PatchList` below, which gives their order.
 `test_aiokafka_faults.py` shows each patched fault on plain aiokafka, so an upgrade shows which patches can go.
 """
 
@@ -35,7 +34,6 @@ from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 
 from sixfold.bus.base import BusRejectedError
 from sixfold.bus.kafka.client import error_codes
-from sixfold.bus.kafka.client.patches import PatchList
 from sixfold.concurrency.backoff import Backoff
 
 _log = logging.getLogger("aiokafka.client")
@@ -45,16 +43,15 @@ BROKER_BACKOFF = Backoff(0.05, 0.5)
 """Delays the requests for one broker that is down, as `reconnect.backoff.ms` does (KIP-144). Each failure also asks
 another broker for metadata. Without the delay, these requests slow down the election that the clients wait for."""
 
-# The methods that have several patches. A request passes each list from its start, and the response from its end.
-
-METADATA_UPDATE_PATCHES = PatchList("_metadata_update", ("own_topics", "reachability"))
-COORDINATOR_SEND_PATCHES = PatchList("_send_req", ("assignment_check", "member_id", "offset_errors"))
-"""Of a group's coordinator. Each is for another kind of request."""
-HEARTBEAT_PATCHES = PatchList("_do_heartbeat", ("consumer", "newer_errors"))
-
 Send = Callable[..., Awaitable[Any]]
 """The method that a patch wraps."""
 type Client = AIOKafkaAdminClient | AIOKafkaConsumer | AIOKafkaClient
+
+
+def _wrap(owner: object, method_name: str, patch: Callable[..., Any]) -> None:
+    """Replaces a method of `owner` by `patch`, which gets that method and then the arguments of each call."""
+    setattr(owner, method_name, functools.partial(patch, getattr(owner, method_name)))
+
 
 # Network clients and their connections.
 
@@ -113,7 +110,7 @@ def route_connections(network: AIOKafkaClient, source: ConnectionSource, servers
     router = _Router(network, source)
     network.bootstrap = functools.partial(router.bootstrap, servers)
     network._get_conn = router.get_connection
-    METADATA_UPDATE_PATCHES.add(network, "reachability", router.update_metadata)
+    _wrap(network, "_metadata_update", router.update_metadata)
 
 
 class _Router:
@@ -213,7 +210,7 @@ def limit_metadata_to_own_topics(network: AIOKafkaClient) -> None:
     async def update_own_topics(update: Callable[..., Awaitable[bool]], cluster: Any, topics: Any) -> bool:
         return bool(await update(cluster, None if topics is None else _TopicNames(topics)))
 
-    METADATA_UPDATE_PATCHES.add(network, "own_topics", update_own_topics)
+    _wrap(network, "_metadata_update", update_own_topics)
 
 
 def abort_network_client(network: AIOKafkaClient) -> None:
@@ -312,15 +309,14 @@ _last_response: ContextVar[deque[Response] | None] = ContextVar("last_response",
 def name_newer_errors(client: Client) -> None:
     """Makes a new client raise the classes of `error_codes`. A consumer also needs `name_newer_consumer_errors`."""
     network = get_network_client(client)
-    send = network.send
 
-    async def send_and_note(node_id: int, request: Any, **options: Any) -> Any:
+    async def send_and_note(send: Send, node_id: int, request: Any, **options: Any) -> Any:
         response = await send(node_id, request, **options)
         if (last_response := _last_response.get()) is not None and isinstance(response, Response):
             last_response.append(response)  # new tasks inherit it, so it must not keep records in memory
         return response
 
-    network.send = send_and_note
+    _wrap(network, "send", send_and_note)
     _name_errors(network, "coordinator_lookup")
     if isinstance(client, AIOKafkaAdminClient):
         _name_errors(client, "create_partitions", "find_coordinator", "list_consumer_groups")
@@ -330,14 +326,13 @@ def name_newer_consumer_errors(consumer: AIOKafkaConsumer) -> None:
     """Continues `name_newer_errors` for the parts that a consumer creates at its start."""
     _name_errors(consumer._fetcher, "_proc_offset_request")
     if has_group(consumer):
-        coordinator = consumer._coordinator
-        _name_errors(coordinator, "_do_rejoin_group", "_do_commit_offsets", "_do_fetch_commit_offsets")
-        HEARTBEAT_PATCHES.add(coordinator, "newer_errors", _call_and_name_errors)
+        _name_errors(consumer._coordinator, "_do_rejoin_group", "_do_heartbeat")
+        _name_errors(consumer._coordinator, "_do_commit_offsets", "_do_fetch_commit_offsets")
 
 
 def _name_errors(owner: object, *method_names: str) -> None:
     for name in method_names:
-        setattr(owner, name, functools.partial(_call_and_name_errors, getattr(owner, name)))
+        _wrap(owner, name, _call_and_name_errors)
 
 
 async def _call_and_name_errors(method: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
@@ -436,7 +431,7 @@ def rejoin_with_member_id(consumer: AIOKafkaConsumer) -> None:
             last_member_id = JoinGroupRequest.UNKNOWN_MEMBER_ID
         return response
 
-    COORDINATOR_SEND_PATCHES.add(consumer._coordinator, "member_id", send_with_member_id)
+    _wrap(consumer._coordinator, "_send_req", send_with_member_id)
 
 
 def check_assignments(consumer: AIOKafkaConsumer, is_accepted: Callable[[bytes], bool]) -> None:
@@ -449,7 +444,7 @@ def check_assignments(consumer: AIOKafkaConsumer, is_accepted: Callable[[bytes],
             response.error_code = kafka.RebalanceInProgressError.errno
         return response
 
-    COORDINATOR_SEND_PATCHES.add(consumer._coordinator, "assignment_check", send_and_check)
+    _wrap(consumer._coordinator, "_send_req", send_and_check)
 
 
 SendHeartbeat = Callable[[], Awaitable[bool]]
@@ -461,7 +456,7 @@ def wrap_heartbeats(consumer: AIOKafkaConsumer, wrapper: Callable[[SendHeartbeat
 
     aiokafka does not report when a heartbeat succeeded, and its interval cannot change while the consumer runs.
     """
-    HEARTBEAT_PATCHES.add(consumer._coordinator, "consumer", wrapper)
+    _wrap(consumer._coordinator, "_do_heartbeat", wrapper)
 
 
 def disconnect_from_coordinator(consumer: AIOKafkaConsumer) -> None:
@@ -506,7 +501,7 @@ def check_offset_responses(consumer: AIOKafkaConsumer) -> None:
             response.topics = [("", [(-1, -1, "", response.error_code)])]  # partition, offset, metadata, error code
         return response
 
-    COORDINATOR_SEND_PATCHES.add(consumer._coordinator, "offset_errors", send_and_check)
+    _wrap(consumer._coordinator, "_send_req", send_and_check)
 
 
 def abort_consumer(consumer: AIOKafkaConsumer) -> None:

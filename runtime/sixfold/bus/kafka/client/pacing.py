@@ -1,8 +1,8 @@
 """Paces the requests of a connection: waits while the broker throttles it, and counts timeouts from the last progress.
 
 A broker whose quota is exceeded responds at once, names a delay in `throttle_time_ms`, and ignores the connection for
-that long (KIP-219). aiokafka does not read the delay, and gives every request the same time, whatever its size. After
-a timeout it sends the request again, so a request that needs longer would never finish.
+that long (KIP-219). A request is sent again after its timeout, so with a fixed timeout, one that needs longer because
+of a quota or of its size would never finish.
 """
 
 from __future__ import annotations
