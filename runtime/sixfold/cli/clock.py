@@ -1,7 +1,5 @@
 """`sixfold clock`: what the operator can tell the clock guard."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -3,8 +3,6 @@
 `sixfold events`: event types and samples.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """`sixfold record` and `replay`: record a function's outputs and compare versions."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Sequence

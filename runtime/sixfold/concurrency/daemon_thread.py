@@ -1,7 +1,5 @@
 """`DaemonThread`: for calls that block, and may never return."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

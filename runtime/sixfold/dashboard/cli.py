@@ -1,7 +1,5 @@
 """`sixfold dashboard`: opens the dashboard in the browser, signed in."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

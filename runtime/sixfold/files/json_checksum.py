@@ -3,8 +3,6 @@
 Use `state_file`. This module is separate for the deployment agent, which imports only the standard library.
 """
 
-from __future__ import annotations
-
 import zlib
 
 PREFIX = b'{"crc32":"'

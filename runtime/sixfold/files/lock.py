@@ -1,7 +1,5 @@
 """Exclusive file locks between processes. The kernel releases a lock when its holder ends for any reason."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

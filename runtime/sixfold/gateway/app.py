@@ -1,7 +1,5 @@
 """Builds the gateway's ASGI app: routes of the gateway and of all capabilities, behind authentication."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """The host names under which the gateway accepts requests."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket

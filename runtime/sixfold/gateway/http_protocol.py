@@ -1,7 +1,5 @@
 """uvicorn's HTTP protocol, with limits for each connection."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 

@@ -3,8 +3,6 @@
 A capability declares its places in `Capability.stores`. A topic with a retention needs no declaration.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import os

@@ -1,7 +1,5 @@
 """Settings of the schema registry client. Only this module reads them from the environment."""
 
-from __future__ import annotations
-
 import enum
 import urllib.parse
 from collections.abc import Mapping

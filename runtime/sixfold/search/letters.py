@@ -1,7 +1,5 @@
 """Finds dead letters that no id or key links to a trace, such as a signal that could not be decoded."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

@@ -3,8 +3,6 @@
 Source: proc(5).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from sixfold import platform

@@ -3,8 +3,6 @@
 Source: proc(5).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """What the supervisor knows about its place in a system of several zones. `Capability.zone_member` decides it."""
 
-from __future__ import annotations
-
 import enum
 import os
 import socket

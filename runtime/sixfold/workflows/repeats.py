@@ -1,7 +1,5 @@
 """The outcome of a start whose run exists, and of a signal whose id the run has seen. Free of I/O."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec
