@@ -343,7 +343,7 @@ class Export(_Message, tag=19, kw_only=True):
     without: tuple[str, ...]
     """Regular expressions for whole names."""
     group: str = ""
-    """If set, the page needs no records, and only the rows of this group. An older broker sends everything."""
+    """If set, the page needs no records, and only the rows of this group."""
 
 
 class Welcome(_Message, tag=20, kw_only=True):

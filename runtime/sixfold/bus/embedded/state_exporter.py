@@ -23,8 +23,6 @@ class EmbeddedStateExporter:
         self._group = group
         self._tables = tables
         self._metadata: dict[TopicPartition, str] = {}
-        self._positions: dict[str, int] = {}
-        """Only an older broker sends records."""
 
     async def read(self, sink: RowSink) -> GroupOffsets:
         page = await self._read_page(sink)
@@ -43,10 +41,8 @@ class EmbeddedStateExporter:
         return GroupOffsets(offsets, log_ids)
 
     async def _read_page(self, sink: RowSink) -> changes.Page:
-        request = protocol.Export(number=self._number, positions=self._positions, without=(), group=self._group)
+        request = protocol.Export(number=self._number, positions={}, without=(), group=self._group)
         page = (await self._connection.call(request, protocol.Exported)).page
-        for batch in page.batches:
-            self._positions[changes.format_position_key(batch.topic_id, batch.partition)] = batch.last_offset + 1
         if page.clears_tables:
             self._metadata.clear()
             sink.clear()
