@@ -5,6 +5,8 @@ the caller. `<kind>-<name>.json` has the token's SHA-256, and attributes that th
 token has 256 random bits, so a plain hash is sufficient. Deleting the JSON file revokes the access.
 """
 
+from __future__ import annotations
+
 import contextlib
 import hashlib
 import hmac

@@ -6,6 +6,8 @@ points: a path must be normalized, and the body must be signed.
 Sources: AWS IAM User Guide, "Create a signed AWS API request", "Troubleshoot Signature Version 4".
 """
 
+from __future__ import annotations
+
 import calendar
 import functools
 import hashlib

@@ -1,5 +1,7 @@
 """`sixfold clock`: what the operator can tell the clock guard."""
 
+from __future__ import annotations
+
 from typing import Annotated
 
 import typer

@@ -8,6 +8,8 @@
 A command that prints while it runs is a plain Typer command, and calls `base.run` itself.
 """
 
+from __future__ import annotations
+
 import functools
 import inspect
 import sys

@@ -1,5 +1,7 @@
 """`sixfold dlq`: lists, shows, redrives and discards dead letters."""
 
+from __future__ import annotations
+
 import base64
 import collections
 import contextlib

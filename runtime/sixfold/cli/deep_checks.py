@@ -1,5 +1,7 @@
 """The checks of `sixfold doctor --deep` for the data that the runtime stores. They change nothing."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

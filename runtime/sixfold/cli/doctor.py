@@ -4,6 +4,8 @@ No check changes anything. So the embedded bus is opened only while another proc
 opens it becomes its owner, and writes to it.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import functools

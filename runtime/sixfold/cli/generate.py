@@ -1,5 +1,7 @@
 """`sixfold generate …`: writes a function for a topic, Kafka ACLs, objects of Kubernetes, or AsyncAPI."""
 
+from __future__ import annotations
+
 import contextlib
 import difflib
 import enum

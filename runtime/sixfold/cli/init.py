@@ -1,5 +1,7 @@
 """`sixfold init`: creates a new project."""
 
+from __future__ import annotations
+
 import importlib.util
 import shlex
 from pathlib import Path

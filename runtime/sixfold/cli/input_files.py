@@ -1,5 +1,7 @@
 """Splits the input file of a command into records: its lines, or its JSON values if they span lines."""
 
+from __future__ import annotations
+
 import functools
 import itertools
 import json

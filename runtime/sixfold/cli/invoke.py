@@ -1,5 +1,7 @@
 """`sixfold invoke`: calls a function once. It publishes the outputs only with `--emit`."""
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Annotated, Any

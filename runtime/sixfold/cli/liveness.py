@@ -4,6 +4,8 @@ Only the embedded bus allows this conclusion. On Kafka, a process on another mac
 shows what it has found and waits until its own time limit.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,5 +1,7 @@
 """`sixfold logs`: prints the logs of all processes on this machine, sorted by time."""
 
+from __future__ import annotations
+
 import asyncio
 import enum
 import functools

@@ -1,5 +1,7 @@
 """The root of the `sixfold` command line. Commands are imported when they are called."""
 
+from __future__ import annotations
+
 import contextlib
 import copy
 import functools

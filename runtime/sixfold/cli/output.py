@@ -1,5 +1,7 @@
 """Output of commands: tables, JSON, records, and errors with their exit codes."""
 
+from __future__ import annotations
+
 import base64
 import contextlib
 import copy

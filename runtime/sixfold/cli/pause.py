@@ -1,5 +1,7 @@
 """`sixfold pause`, `resume`, `rewind` and `grow`."""
 
+from __future__ import annotations
+
 import contextlib
 import dataclasses
 import enum

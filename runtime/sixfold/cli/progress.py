@@ -3,6 +3,8 @@
 A terminal gets a spinner. A pipe or a file gets a line every five seconds. The text comes from `sixfold.concurrency.waits`.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import sys

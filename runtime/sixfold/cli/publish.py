@@ -3,6 +3,8 @@
 `sixfold events`: event types and samples.
 """
 
+from __future__ import annotations
+
 import contextlib
 import itertools
 import os

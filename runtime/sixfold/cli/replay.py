@@ -1,5 +1,7 @@
 """`sixfold record` and `replay`: record a function's outputs and compare versions."""
 
+from __future__ import annotations
+
 import contextlib
 import re
 from collections.abc import Sequence

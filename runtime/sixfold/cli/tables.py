@@ -1,5 +1,7 @@
 """`sixfold tables`: reads, exports and imports the tables and open windows of the user's functions."""
 
+from __future__ import annotations
+
 import contextlib
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence

@@ -1,5 +1,7 @@
 """`sixfold tls ca`: prints the certificate authority of the gateway."""
 
+from __future__ import annotations
+
 import typer
 
 from sixfold.cli import base

@@ -1,5 +1,7 @@
 """`sixfold topics show` shows one topic and who uses it. `sixfold topics delete` reads the same before it deletes."""
 
+from __future__ import annotations
+
 import asyncio
 import fnmatch
 from collections.abc import Callable, Iterator, Mapping, Sequence

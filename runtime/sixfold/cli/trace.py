@@ -1,5 +1,7 @@
 """`sixfold trace`: shows the causes and effects of an event across topics."""
 
+from __future__ import annotations
+
 from typing import Annotated, Any
 
 import msgspec

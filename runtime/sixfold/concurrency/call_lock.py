@@ -1,5 +1,7 @@
 """A readers-writer lock for the calls of a process. It lets a call run alone, to see whether it ends the process."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,5 +1,7 @@
 """Runs a command to its end with a time limit, and describes how a process has ended."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import enum

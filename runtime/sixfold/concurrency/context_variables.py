@@ -1,5 +1,7 @@
 """Gives a call of the user's code context variables of its own."""
 
+from __future__ import annotations
+
 import contextvars
 import decimal
 from collections.abc import Callable

@@ -1,5 +1,7 @@
 """Awaits a coroutine step by step, for less than a task would cost."""
 
+from __future__ import annotations
+
 import types
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any

@@ -1,5 +1,7 @@
 """`DaemonThread`: for calls that block, and may never return."""
 
+from __future__ import annotations
+
 import asyncio
 import queue
 import threading

@@ -1,5 +1,7 @@
 """Matches replies to the requests that wait for them, for clients that read all replies in one task."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

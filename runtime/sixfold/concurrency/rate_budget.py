@@ -1,5 +1,7 @@
 """Sizes work by the measured rate, so that each portion takes about the same time on any connection. Free of I/O."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass
 
 

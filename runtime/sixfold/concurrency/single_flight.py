@@ -1,5 +1,7 @@
 """A lock for work that concurrent callers share, such as opening a connection or refreshing a cache."""
 
+from __future__ import annotations
+
 import asyncio
 from types import TracebackType
 

@@ -1,5 +1,7 @@
 """Ends tasks in an orderly way. A cancellation of the caller is always raised, after the tasks have ended."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Awaitable, Coroutine
 from typing import Any

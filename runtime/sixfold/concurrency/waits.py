@@ -3,6 +3,8 @@
 Code that may take long declares a `Wait`. That prints nothing; `sixfold.cli.progress` shows the current waits.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import Self
 

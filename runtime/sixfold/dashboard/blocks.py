@@ -4,6 +4,8 @@ Blocks are data. They contain no markup, so no text in them can run as code. Onl
 another site.
 """
 
+from __future__ import annotations
+
 import datetime
 from collections.abc import Sequence
 from typing import Literal, NamedTuple

@@ -1,5 +1,7 @@
 """`sixfold dashboard`: opens the dashboard in the browser, signed in."""
 
+from __future__ import annotations
+
 import os
 import re
 import secrets

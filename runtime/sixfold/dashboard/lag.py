@@ -1,5 +1,7 @@
 """The tab of a function's page that shows its lag by partition."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Sequence
 

@@ -4,6 +4,8 @@ A panel calls the gateway's own APIs as this user. So the same policies and prot
 and the calls appear in the audit trail.
 """
 
+from __future__ import annotations
+
 import hashlib
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -5,6 +5,8 @@ Only the operator may see events, tables and logs. The command line and the rout
 All open pages share one cache of the functions and topics with their status, so more viewers cause little more work.
 """
 
+from __future__ import annotations
+
 import asyncio
 import collections
 import contextlib

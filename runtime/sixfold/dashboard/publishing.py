@@ -1,5 +1,7 @@
 """The buttons that publish an event. They call `POST /events` as the signed-in user, so its checks apply."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import uuid

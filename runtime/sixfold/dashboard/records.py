@@ -1,5 +1,7 @@
 """Reads the dashboard's data from the bus, within limits: newest records, rates, dead letters and table rows."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import itertools

@@ -1,5 +1,7 @@
 """The pages that search a topic and trace an event. Like all pages with events, they are for the operator only."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 
 from sixfold import errors, times

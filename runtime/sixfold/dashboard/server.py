@@ -5,6 +5,8 @@ cookies to all ports of a host, and deployed applications listen on the same hos
 HTML Living Standard, "Server-sent events".
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import functools

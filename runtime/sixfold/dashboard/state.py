@@ -1,5 +1,7 @@
 """The tab of a function's page that shows its tables, open windows and timers. It is for the operator only."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Mapping
 

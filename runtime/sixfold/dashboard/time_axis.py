@@ -1,5 +1,7 @@
 """A time axis with breaks, so that steps of milliseconds stay visible beside days in which nothing happens."""
 
+from __future__ import annotations
+
 import bisect
 import itertools
 from collections.abc import Iterable

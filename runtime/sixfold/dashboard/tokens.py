@@ -6,6 +6,8 @@ Each token names an access key and is signed with that key's secret. So the secr
 no sessions. A token stops working when its access key does.
 """
 
+from __future__ import annotations
+
 import base64
 import hmac
 from typing import Annotated, Literal

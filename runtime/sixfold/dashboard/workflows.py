@@ -1,5 +1,7 @@
 """The panel of workflows: their runs by status, and each run as a timeline. Like events, it is for the operator only."""
 
+from __future__ import annotations
+
 import asyncio
 import collections
 from collections.abc import Awaitable, Callable, Sequence

@@ -3,6 +3,8 @@
 Source: AsyncAPI 3.0.0; Kafka Bindings 0.5.0; CloudEvents Kafka Protocol Binding 1.0.2 (the headers).
 """
 
+from __future__ import annotations
+
 import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any

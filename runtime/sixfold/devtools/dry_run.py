@@ -5,6 +5,8 @@ results were passed to the method `DryRun.commit`. External side effects of a ha
 happen, and failed attempts are not retried. An inbox commits only for Lambda's Invoke, which is a real delivery.
 """
 
+from __future__ import annotations
+
 import asyncio
 import functools
 from collections import defaultdict

@@ -1,5 +1,7 @@
 """Writes the Python source of an event class for an existing topic, from an Avro schema."""
 
+from __future__ import annotations
+
 import json
 import keyword
 import re

@@ -1,5 +1,7 @@
 """Describes samples of JSON by an Avro schema, from which `event_class.py` writes a class."""
 
+from __future__ import annotations
+
 import datetime
 import re
 from collections.abc import Mapping, Sequence

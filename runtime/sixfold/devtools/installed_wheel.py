@@ -3,6 +3,8 @@
 Source: https://packaging.python.org/en/latest/specifications/binary-distribution-format/
 """
 
+from __future__ import annotations
+
 import base64
 import csv
 import hashlib

@@ -4,6 +4,8 @@ Table writes are kept in memory and returned. Nothing is stored and no offset is
 with `emit=True`. External side effects of the handler (files, calls to other systems) do happen.
 """
 
+from __future__ import annotations
+
 import base64
 import contextlib
 import functools

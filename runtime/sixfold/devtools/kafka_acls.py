@@ -5,6 +5,8 @@ A function may create only the topics that match a pattern of its `emits=`. For 
 Authorization and ACLs.
 """
 
+from __future__ import annotations
+
 import re
 import shlex
 from collections.abc import Iterable, Sequence

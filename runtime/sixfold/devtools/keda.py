@@ -3,6 +3,8 @@
 Source: KEDA 2.21, "ScaledObject specification" and the scaler "Apache Kafka".
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from typing import Any
 

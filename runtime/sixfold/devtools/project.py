@@ -4,6 +4,8 @@ Sixfold is not on PyPI, so a package of that name there could be anyone's. A pro
 Sixfold, and refers to it only by its path.
 """
 
+from __future__ import annotations
+
 import importlib.util
 import keyword
 import os

@@ -3,6 +3,8 @@
 They fit the project's Containerfile. docs/operations/kubernetes.md explains them.
 """
 
+from __future__ import annotations
+
 _OBJECT_NAME_CHARS_MAX = 50
 """Kubernetes allows 63 characters for a Service or a Job, whose name has a suffix."""
 

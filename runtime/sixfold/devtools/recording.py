@@ -4,6 +4,8 @@ It only reads from the bus: it joins no consumer group and commits no offset. Th
 offsets of a function belong to the same moment, so a replay knows which records had already changed the rows.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import heapq

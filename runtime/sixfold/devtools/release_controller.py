@@ -1,5 +1,7 @@
 """The objects of Kubernetes that run the controller of releases in one namespace."""
 
+from __future__ import annotations
+
 from typing import Any
 
 from sixfold.kubernetes import build_tolerations

@@ -10,6 +10,8 @@ If they are the result of exactly its records, from the start of the log, the re
 produce these rows. Otherwise, the replay starts with these rows and notes that the results may differ.
 """
 
+from __future__ import annotations
+
 import enum
 import heapq
 import operator

@@ -1,5 +1,7 @@
 """Handles a series of records as a worker would, on a copy of the tables. `replay` and `tables repair` use it."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,5 +1,7 @@
 """Sample events: stored ones for the types that Sixfold's functions consume, generated ones for all others."""
 
+from __future__ import annotations
+
 import datetime
 import decimal
 import enum

@@ -1,5 +1,7 @@
 """Generates a module for an existing topic: finds out what its records are, writes a class, and tries it on them."""
 
+from __future__ import annotations
+
 import collections
 import contextlib
 import json

@@ -3,6 +3,8 @@
 Use `state_file`. This module is separate for the deployment agent, which imports only the standard library.
 """
 
+from __future__ import annotations
+
 import zlib
 
 PREFIX = b'{"crc32":"'

@@ -1,5 +1,7 @@
 """Exclusive file locks between processes. The kernel releases a lock when its holder ends for any reason."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import fcntl

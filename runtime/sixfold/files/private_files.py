@@ -3,6 +3,8 @@
 Writes are atomic, also if the process dies or the power fails.
 """
 
+from __future__ import annotations
+
 import contextlib
 import glob
 import os

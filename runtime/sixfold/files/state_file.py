@@ -9,6 +9,8 @@ fields of a struct; any other value is in the member `value`. Files have mode 06
 Name each declaration in `Capability.state_files`, or in `RUNTIME` below, so that `sixfold doctor --deep` reads its files.
 """
 
+from __future__ import annotations
+
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Literal

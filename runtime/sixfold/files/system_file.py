@@ -3,6 +3,8 @@
 `gateway.json` contains only the gateway's URL, for clients that need nothing else (git's credential helper).
 """
 
+from __future__ import annotations
+
 import os
 from pathlib import Path
 

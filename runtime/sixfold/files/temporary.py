@@ -1,5 +1,7 @@
 """Temporary directories that are deleted even if their process is killed: the next process deletes them."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import os

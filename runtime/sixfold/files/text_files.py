@@ -1,5 +1,7 @@
 """Reads the text files of users: UTF-8 with or without a byte order mark, and UTF-16, which PowerShell writes."""
 
+from __future__ import annotations
+
 import contextlib
 import io
 import json

@@ -1,5 +1,7 @@
 """Builds the gateway's ASGI app: routes of the gateway and of all capabilities, behind authentication."""
 
+from __future__ import annotations
+
 import contextlib
 import dataclasses
 import functools

@@ -1,5 +1,7 @@
 """Authentication of HTTP requests, in front of all routes."""
 
+from __future__ import annotations
+
 import base64
 import binascii
 from collections.abc import Sequence

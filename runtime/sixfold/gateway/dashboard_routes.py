@@ -1,5 +1,7 @@
 """The routes of the dashboard. Its code is imported at the first request, so it costs nothing until then."""
 
+from __future__ import annotations
+
 import functools
 from typing import Any, NamedTuple
 

@@ -5,6 +5,8 @@ it is atomic as far as the bus supports it. Encrypted fields are encrypted with 
 CloudEvents HTTP Protocol Binding 1.0.2, CloudEvents JSON Format 1.0.2.
 """
 
+from __future__ import annotations
+
 import asyncio
 import base64
 import binascii

@@ -4,6 +4,8 @@ The bus is asked at most once per `STATUS_CACHE_TTL_S`, regardless of the number
 asked every `POLL_INTERVAL_S`, so that a stall is noticed.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 

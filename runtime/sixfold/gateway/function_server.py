@@ -3,6 +3,8 @@
 It is a gateway without capabilities. It runs in the process that supervises the functions, so no handler can block it.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import functools

@@ -13,6 +13,8 @@ probably wrong. A released function without a worker is `sleeping`. The host rep
 an event does not wake it.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 

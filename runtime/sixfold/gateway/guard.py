@@ -1,5 +1,7 @@
 """Enforces the rules of a route after authentication: who may call it, its permission, and the size of the body."""
 
+from __future__ import annotations
+
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 

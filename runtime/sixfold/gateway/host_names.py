@@ -1,5 +1,7 @@
 """The host names under which the gateway accepts requests."""
 
+from __future__ import annotations
+
 import contextlib
 import ipaddress
 import socket

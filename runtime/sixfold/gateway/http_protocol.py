@@ -1,5 +1,7 @@
 """uvicorn's HTTP protocol, with limits for each connection."""
 
+from __future__ import annotations
+
 import asyncio
 import collections
 

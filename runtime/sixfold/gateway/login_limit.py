@@ -5,6 +5,8 @@ Failures are counted by address, and by address and claimed identity. The first 
 credential that has logged in from that address before.
 """
 
+from __future__ import annotations
+
 import collections
 import functools
 import ipaddress

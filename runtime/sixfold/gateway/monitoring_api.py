@@ -3,6 +3,8 @@
 The data comes from the bus, the supervisor, and the reports that processes publish.
 """
 
+from __future__ import annotations
+
 import asyncio
 import collections
 import contextlib

@@ -4,6 +4,8 @@ The record at an offset changes only by retention, so its timestamp is cached fo
 `PARTITIONS_MAX` partitions with one record each, and takes at most `WAIT_S` seconds.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 from collections.abc import Collection, Mapping

@@ -4,6 +4,8 @@ A handler finds its resource itself, for example the repository of a pull reques
 not rely on that: it sends a successful response only if the declared permission was allowed during the call.
 """
 
+from __future__ import annotations
+
 import contextvars
 import fnmatch
 from collections.abc import Iterable

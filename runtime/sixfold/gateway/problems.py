@@ -1,5 +1,7 @@
 """Errors of the gateway as JSON problem details. Source: RFC 9457."""
 
+from __future__ import annotations
+
 import http
 from collections.abc import Mapping
 from typing import Any

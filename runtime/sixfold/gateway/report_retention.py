@@ -1,5 +1,7 @@
 """Deletes old metrics reports. Their topic keeps one for each process name, and each pod has a new name."""
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Iterable
 

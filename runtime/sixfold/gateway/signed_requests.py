@@ -4,6 +4,8 @@ Only S3's bodies are streamed. Requests can be signed with the bootstrap credent
 `bootstrap`, its token as the secret) and with access keys that capabilities know.
 """
 
+from __future__ import annotations
+
 import asyncio
 import hashlib
 from collections.abc import Sequence

@@ -12,6 +12,8 @@ The partitions go to `NAME.by-key`, because Sixfold can pause its only writer, `
 Each step can be repeated. What the next one would overwrite is stored on the bus first, as a `Growth`.
 """
 
+from __future__ import annotations
+
 import contextlib
 import dataclasses
 import datetime

@@ -1,5 +1,7 @@
 """Discards the dead letters whose events a function will read again, so that a redrive does not count them twice."""
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Mapping
 from typing import NamedTuple

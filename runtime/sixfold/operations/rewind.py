@@ -7,6 +7,8 @@ Rows are deleted with ordinary commits. So local replicas and standby replicas o
 changelog, and the operator needs no permission to delete topics. Source: the application reset tool of Kafka Streams.
 """
 
+from __future__ import annotations
+
 import contextlib
 import datetime
 import shlex

@@ -3,6 +3,8 @@
 A capability declares its places in `Capability.stores`. A topic with a retention needs no declaration.
 """
 
+from __future__ import annotations
+
 import contextlib
 import fnmatch
 import os

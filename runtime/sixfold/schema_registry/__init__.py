@@ -5,6 +5,8 @@ process. `registration.py` implements `sixfold schemas register`. Without a regi
 (`announcements.py`).
 """
 
+from __future__ import annotations
+
 from sixfold import errors
 from sixfold_events import DecodeError
 

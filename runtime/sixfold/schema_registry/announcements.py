@@ -8,6 +8,8 @@ Sixfold's own events are not announced, because their schemas are installed with
 (`sixfold_events.embedded_schema`).
 """
 
+from __future__ import annotations
+
 import json
 import os
 import weakref

@@ -6,6 +6,8 @@ Failed requests are retried, with the next URL if there are several. All request
 twice is safe, and repeating a deletion reports that it was done.
 """
 
+from __future__ import annotations
+
 import functools
 import json
 import random

@@ -1,5 +1,7 @@
 """Settings of the schema registry client. Only this module reads them from the environment."""
 
+from __future__ import annotations
+
 import enum
 import urllib.parse
 from collections.abc import Mapping

@@ -4,6 +4,8 @@ Such a class reads JSON, so nothing else shows that the option is missing. The f
 because it would then depend on which producer writes first.
 """
 
+from __future__ import annotations
+
 import asyncio
 
 from sixfold import errors

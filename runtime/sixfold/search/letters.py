@@ -1,5 +1,7 @@
 """Finds dead letters that no id or key links to a trace, such as a signal that could not be decoded."""
 
+from __future__ import annotations
+
 import re
 from collections.abc import Collection
 

@@ -3,6 +3,8 @@
 The position of a record without an id is its id. So the effects of the old record seem to be those of the new one.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Mapping, Sequence
 
 from sixfold.declaration import key_by

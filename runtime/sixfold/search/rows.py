@@ -1,5 +1,7 @@
 """Searches the rows of a table by prefix and text, one page at a time."""
 
+from __future__ import annotations
+
 import itertools
 from typing import Any, NamedTuple
 

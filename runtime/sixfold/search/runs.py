@@ -1,5 +1,7 @@
 """Condenses the topics of workflows for a trace: a run is one node, and so is each message to it from outside."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 
 from sixfold import clock as clocks

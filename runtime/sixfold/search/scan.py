@@ -1,5 +1,7 @@
 """Reads ranges of a topic within limits, and describes what it did not read."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import math

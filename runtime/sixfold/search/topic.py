@@ -1,5 +1,7 @@
 """Searches one topic by key, time, offset, filter pattern and text. A value is decoded only if all else matches."""
 
+from __future__ import annotations
+
 import collections
 import contextlib
 import heapq

@@ -4,6 +4,8 @@ There is no index. Each pass reads the headers of all topics, and collects the r
 far. A correlation id or a position usually needs one pass, and a key or an event id two.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import heapq

@@ -1,5 +1,7 @@
 """Arranges records as a tree of causes and effects. Free of I/O; `trace.py` finds the records."""
 
+from __future__ import annotations
+
 import re
 from collections.abc import Iterable
 from typing import Literal, NamedTuple

@@ -1,5 +1,7 @@
 """The outbox: events that are committed with the user's rows. `relay.py` publishes them."""
 
+from __future__ import annotations
+
 import dataclasses
 import functools
 import hashlib

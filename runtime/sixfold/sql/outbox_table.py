@@ -11,6 +11,8 @@ NULL    ready    The relay publishes these in the order of their ids.
 The states only keep rows out of the way. The order comes from `find_predecessors`, which sees the rows of all states.
 """
 
+from __future__ import annotations
+
 import collections
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple

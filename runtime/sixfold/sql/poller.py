@@ -4,6 +4,8 @@ Drivers wait without a limit for a server that is gone, and a blocked thread can
 the task with its connection, and starts another one.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator

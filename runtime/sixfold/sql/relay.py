@@ -9,6 +9,8 @@ So a row is published once, also after an outage that is longer than any functio
 One poller publishes the ready rows. A second one measures the table and retries the failed rows, which so delay nothing.
 """
 
+from __future__ import annotations
+
 import contextlib
 import datetime
 import functools

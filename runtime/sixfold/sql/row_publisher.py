@@ -1,5 +1,7 @@
 """Turns the rows of an outbox into records, and publishes each of them once."""
 
+from __future__ import annotations
+
 import collections
 import contextlib
 import os

@@ -4,6 +4,8 @@ It also has the event as its class encoded it. That is what gets published, so n
 event again. Only an event that an operator has changed is built from its JSON.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import json

@@ -4,6 +4,8 @@ Each partition of a table has a `Declaration` in the row `rows.DECLARATION_KEY`.
 it is deleted with them. The function `NAME.key-by` has no table, so it commits its keys with its offsets.
 """
 
+from __future__ import annotations
+
 import datetime
 import time
 import zlib

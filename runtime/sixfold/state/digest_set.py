@@ -4,6 +4,8 @@ Python's `set` takes about seven times the memory, and stalls while it resizes. 
 Source: W. Litwin, "Linear Hashing: A New Tool for File and Table Addressing", VLDB 1980.
 """
 
+from __future__ import annotations
+
 import struct
 from array import array
 from collections.abc import Collection

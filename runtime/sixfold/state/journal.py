@@ -7,6 +7,8 @@ Kubernetes restarts a container after waits that grow to five minutes, during wh
 attempts during which a container has ended are also counted separately, and a record gets fewer of them.
 """
 
+from __future__ import annotations
+
 import collections
 import itertools
 import math

@@ -9,6 +9,8 @@ key: `KEY`, and the nested rows `KEY/…`. Two cases need more than this rule:
   Its first keys are compared exactly, and their majority sets the depth. So one odd key cannot shut out all others.
 """
 
+from __future__ import annotations
+
 import itertools
 import threading
 import urllib.parse

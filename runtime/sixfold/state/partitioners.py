@@ -6,6 +6,8 @@ One that would remove all is a conflict: it changes nothing, and its record is n
 the same claims, so each remaining partitioner finds all state. What a worker has read earlier includes what remains now.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 from collections.abc import Collection, Iterable

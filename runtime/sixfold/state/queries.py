@@ -3,6 +3,8 @@
 Rows come from the bus, not from a worker. So they are committed rows, and the function need not run.
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Literal, NamedTuple, overload

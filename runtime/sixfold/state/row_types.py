@@ -1,5 +1,7 @@
 """Describes the type of a table's rows, and finds stored values that another type would read wrongly. Free of I/O."""
 
+from __future__ import annotations
+
 import contextlib
 import datetime
 import enum

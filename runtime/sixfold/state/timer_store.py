@@ -15,6 +15,8 @@ entries. When the rounded time comes, the entry is replaced by one with the exac
 becomes a near one. Timers fire in the order of time and name, so none fires that sorts after the first entry.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import struct

@@ -8,6 +8,8 @@ after a crash a timer may fire again, with the same event id.
 `timer_store.py` describes the rows of the table.
 """
 
+from __future__ import annotations
+
 import heapq
 from collections.abc import Iterable, Mapping
 

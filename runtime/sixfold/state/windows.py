@@ -30,6 +30,8 @@ Handlers use `Window`, and the worker uses `close_due`. Both write through a cac
 Model: Akidau et al., "The Dataflow Model" (VLDB 2015).
 """
 
+from __future__ import annotations
+
 import bisect
 import copy
 import datetime

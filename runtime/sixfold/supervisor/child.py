@@ -1,5 +1,7 @@
 """Runs one process of the system: starts it, waits until it is ready, and restarts it after a crash."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import enum

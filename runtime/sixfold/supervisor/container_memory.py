@@ -5,6 +5,8 @@ At the limit, the kernel kills all processes of the container, and Kubernetes wa
 Source: Linux, "Control Group v2", `memory.oom.group`; Kubernetes documentation, "Downward API".
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import os

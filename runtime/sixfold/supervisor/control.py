@@ -6,6 +6,8 @@ Processes have the names that `sixfold status` shows. Any other name selects all
 `sixfold up` and `sixfold run --detach` can share a data directory, so each supervisor has its own socket and lock.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import fcntl

@@ -4,6 +4,8 @@ Each process locks its name. So two processes never write the files of the same 
 `Process.stopping`. At the end, everything is closed.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import os

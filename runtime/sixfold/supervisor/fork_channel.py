@@ -1,5 +1,7 @@
 """Messages of fork servers and of the processes that they fork: four bytes with the length, then JSON."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import socket

@@ -6,6 +6,8 @@ random numbers (`random` and OpenSSL do this themselves after a fork). Unlike ex
 same memory layout and the same seed of `hash`.
 """
 
+from __future__ import annotations
+
 import gc
 import importlib
 import logging

@@ -5,6 +5,8 @@ directory. It also covers data without a version number, and formats that this v
 version numbers in the data itself. They also reveal data that was copied into the directory.
 """
 
+from __future__ import annotations
+
 import functools
 import importlib.metadata
 import re

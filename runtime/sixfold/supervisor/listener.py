@@ -3,6 +3,8 @@
 Several gateways share it, so that connections are accepted while one of them is down (`gateway/server.py`).
 """
 
+from __future__ import annotations
+
 import contextlib
 import errno
 import json

@@ -7,6 +7,8 @@ same one. The name also contains an id of the data directory, so that directorie
 containers with the same host name and path.
 """
 
+from __future__ import annotations
+
 import contextlib
 import re
 import uuid

@@ -3,6 +3,8 @@
 `sixfold up --dry-run` prints it.
 """
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

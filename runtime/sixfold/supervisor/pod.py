@@ -10,6 +10,8 @@ requests, but it gets events. So a pod follows three rules:
    It is never ready again, and runs its functions only while no other pod does.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import random

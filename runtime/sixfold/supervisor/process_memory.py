@@ -3,6 +3,8 @@
 Source: proc(5).
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 
 from sixfold import platform

@@ -3,6 +3,8 @@
 Source: proc(5).
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 from collections.abc import Collection

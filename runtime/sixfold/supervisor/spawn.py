@@ -10,6 +10,8 @@ kernel makes the supervisor their parent (`PR_SET_CHILD_SUBREAPER`). So exit cod
 Only commands that start with Python's `-P -m` are forked. Without Linux's features, all commands are executed.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import os

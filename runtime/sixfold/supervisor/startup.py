@@ -3,6 +3,8 @@
 The started process removes each value when it reads it, so that its own children do not inherit it.
 """
 
+from __future__ import annotations
+
 import enum
 import json
 from collections.abc import Mapping, MutableMapping

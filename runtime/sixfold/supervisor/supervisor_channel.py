@@ -9,6 +9,8 @@ If the supervisor dies, the kernel closes its side, and the child stops. A separ
 long. So no child outlives its supervisor for long, even after `kill -9`.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import os

@@ -3,6 +3,8 @@
 It decodes as the readers do (`bus/own_events.py`), so an event that only has a new field is readable.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import importlib

@@ -1,5 +1,7 @@
 """What the supervisor knows about its place in a system of several zones. `Capability.zone_member` decides it."""
 
+from __future__ import annotations
+
 import enum
 import os
 import socket

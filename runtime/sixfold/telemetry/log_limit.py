@@ -1,5 +1,7 @@
 """Limits repeated warnings and errors in the log, and reports how many were left out."""
 
+from __future__ import annotations
+
 import threading
 from collections.abc import Callable, Hashable, MutableMapping
 from dataclasses import dataclass

@@ -6,6 +6,8 @@ A process calls `to_file` or `to_terminal` once at its start. All other code use
 errors of the standard library's logging (uvicorn, aiokafka) are included.
 """
 
+from __future__ import annotations
+
 import asyncio
 import collections
 import contextlib

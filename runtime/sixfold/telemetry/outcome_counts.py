@@ -1,5 +1,7 @@
 """Adds up what has become of a function's records, from the reports of its processes."""
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

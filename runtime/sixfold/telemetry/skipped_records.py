@@ -1,5 +1,7 @@
 """Counts the records that a function leaves out, by reason and type. `outcomes.py` decides which these are."""
 
+from __future__ import annotations
+
 from collections import Counter
 
 import structlog

@@ -4,6 +4,8 @@ Its key derives from a secret: the zones' secret if there is one, so that all zo
 sections 4.2.1.1 to 4.2.1.12, whose extensions strict clients require; RFC 5869 (HKDF).
 """
 
+from __future__ import annotations
+
 import datetime
 import ipaddress
 import secrets

@@ -1,5 +1,7 @@
 """The certificates that a gateway presents: the operator's, which is reloaded, and generated ones, which are renewed."""
 
+from __future__ import annotations
+
 import datetime
 import os
 import secrets

@@ -1,5 +1,7 @@
 """Whether a gateway serves TLS, and with which certificate."""
 
+from __future__ import annotations
+
 import ipaddress
 import os
 import re

@@ -4,6 +4,8 @@
 derived from it.
 """
 
+from __future__ import annotations
+
 import datetime
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple

@@ -1,5 +1,7 @@
 """Finds topics that lose records which a function needs. Functions and `sixfold doctor` use the same checks."""
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 

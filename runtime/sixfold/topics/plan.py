@@ -3,6 +3,8 @@
 A plan is data. It is decided first and applied second, so a dry run prints the same plan. `plan` is free of I/O.
 """
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal

@@ -1,5 +1,7 @@
 """`Attempt`: one call of a step's handler, in the event loop or in a thread. `scheduler.py` decides when it starts."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import functools

@@ -3,6 +3,8 @@
 They wait here before the run's start, while it has `SIGNALS_MAX` signals in memory, and after its end.
 """
 
+from __future__ import annotations
+
 import math
 
 from sixfold.state.table import Table

@@ -1,5 +1,7 @@
 """`ExecutionCache`: the coroutines of recently active runs. Another run is rebuilt by a replay of its history."""
 
+from __future__ import annotations
+
 from typing import NamedTuple
 
 from sixfold.workflows.execution import Execution

@@ -1,5 +1,7 @@
 """Replays the open runs on a bus with new code, to find those that it would make stuck. It writes nothing."""
 
+from __future__ import annotations
+
 from collections.abc import Collection, Iterable
 
 import msgspec

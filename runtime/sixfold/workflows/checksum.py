@@ -5,6 +5,8 @@ Each field that may hold its default has a checksum of its own, so such a field 
 cannot change. Encrypted fields are left out.
 """
 
+from __future__ import annotations
+
 import datetime
 import functools
 import zlib

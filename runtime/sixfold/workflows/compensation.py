@@ -1,5 +1,7 @@
 """`Compensation`: the block of `run.compensation()`, which no cancellation and no error can leave unfinished."""
 
+from __future__ import annotations
+
 import asyncio
 import sys
 from types import TracebackType

@@ -4,6 +4,8 @@ A timer enters the inbox only after the router has copied all that came before i
 overtakes an earlier timer waits here, until that timer has fired or was cancelled. The ends of children count as signals.
 """
 
+from __future__ import annotations
+
 from sixfold.bus.base import Record
 from sixfold.state.table import Table
 from sixfold.workflows import store

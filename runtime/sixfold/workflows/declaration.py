@@ -1,5 +1,7 @@
 """Frozen descriptions of a workflow and its steps. `decorators.py` creates them."""
 
+from __future__ import annotations
+
 import datetime
 import functools
 import inspect

@@ -1,5 +1,7 @@
 """`@workflow` and `@step`, and the checks of their options."""
 
+from __future__ import annotations
+
 import datetime
 import inspect
 import re

@@ -7,6 +7,8 @@ Nothing is patched, and there is no audit hook, which would slow the whole proce
   first entries of each kind and name.
 """
 
+from __future__ import annotations
+
 import _thread
 import builtins
 import collections

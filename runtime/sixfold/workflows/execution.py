@@ -1,5 +1,7 @@
 """`Execution`: the coroutine of one run. It turns entries into commands, and does no I/O."""
 
+from __future__ import annotations
+
 import asyncio
 import contextvars
 import itertools

@@ -1,5 +1,7 @@
 """The errors of workflows, and how an exception crosses the history as a `Failure`."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import types

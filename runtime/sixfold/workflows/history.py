@@ -3,6 +3,8 @@
 These types are stored. They can be read without the workflow's code, because all values are MessagePack.
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 

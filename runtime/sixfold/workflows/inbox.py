@@ -3,6 +3,8 @@
 Each workflow has its own event classes, because a class names its topic. They need only the workflow's name.
 """
 
+from __future__ import annotations
+
 import functools
 from typing import Literal, cast
 

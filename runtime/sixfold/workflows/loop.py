@@ -6,6 +6,8 @@ This is the only module that uses private parts of asyncio: `_enter_task`, `_lea
 `tasks._discard_awaited_by`, and the frames of callers in asyncio.
 """
 
+from __future__ import annotations
+
 import asyncio
 import collections
 import contextlib

@@ -1,5 +1,7 @@
 """`Operations`: numbers the commands of a run, and tracks its open steps, children and timers."""
 
+from __future__ import annotations
+
 import asyncio
 import itertools
 import random

@@ -1,5 +1,7 @@
 """`Owner`: the extension of the worker that owns runs. It applies the inbox to them, and runs their steps."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Sequence
 

@@ -1,5 +1,7 @@
 """`PendingEntries`: the entries of a run that are not in its history yet, and the order in which it gets them."""
 
+from __future__ import annotations
+
 from collections import deque
 from collections.abc import Awaitable, Callable
 

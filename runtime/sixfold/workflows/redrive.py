@@ -4,6 +4,8 @@ The history is cut before the step's error. That is only right if the run has ha
 released its goods must not go on to charge for them.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -1,5 +1,7 @@
 """The outcome of a start whose run exists, and of a signal whose id the run has seen. Free of I/O."""
 
+from __future__ import annotations
+
 import hashlib
 
 import msgspec

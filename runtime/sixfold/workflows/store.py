@@ -17,6 +17,8 @@
 All rows of a run are in the partition of its id. Values are bytes that hold MessagePack.
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Any, Literal, NamedTuple, Protocol

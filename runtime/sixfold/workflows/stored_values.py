@@ -4,6 +4,8 @@ So a replay gets the values that the first execution got. Values are MessagePack
 that holds a tag and its content. Classes are stored by name, and are looked up in the annotation.
 """
 
+from __future__ import annotations
+
 import datetime
 import decimal
 import enum

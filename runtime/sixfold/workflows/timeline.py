@@ -1,5 +1,7 @@
 """Turns a run's history into spans: one for each step, child, timer, signal and emitted event. It needs no user code."""
 
+from __future__ import annotations
+
 import collections
 from typing import Any, Literal
 

@@ -4,6 +4,8 @@ A message becomes an entry, which joins the end of the run's pending entries. Th
 unless it is stuck. Signals that it cannot take wait in its backlog.
 """
 
+from __future__ import annotations
+
 import contextlib
 import datetime
 import random

@@ -3,6 +3,8 @@
 It returns to the inbox with a failure, so it takes the way of every dead letter, and can be redriven.
 """
 
+from __future__ import annotations
+
 import datetime
 from collections.abc import AsyncIterator, Callable
 

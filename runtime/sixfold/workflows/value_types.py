@@ -1,5 +1,7 @@
 """`Types`: the classes that an annotation allows. A history finds the classes of its values among them."""
 
+from __future__ import annotations
+
 import enum
 import functools
 import types

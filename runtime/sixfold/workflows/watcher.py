@@ -1,5 +1,7 @@
 """`StatusWatcher`: wakes the callers that wait for runs. All of them share one reader of the topic `NAME.status`."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import itertools

@@ -1,5 +1,7 @@
 """Decides which rows, windows and timers a repair writes. What differs between its two replays is left alone."""
 
+from __future__ import annotations
+
 import contextlib
 import itertools
 from collections.abc import Mapping

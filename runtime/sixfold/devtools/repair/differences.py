@@ -4,6 +4,8 @@ A changed output has the cause, topic, type and key of a sent one. An output tha
 a reward that came one purchase late, is neither missing nor surplus: its consumers have it.
 """
 
+from __future__ import annotations
+
 import collections
 import itertools
 from collections.abc import Iterable, Iterator

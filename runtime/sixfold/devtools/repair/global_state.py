@@ -1,5 +1,7 @@
 """Finds module-level values that the user's code changes. The workers had them from earlier events; a replay does not."""
 
+from __future__ import annotations
+
 import collections
 import functools
 import gc

@@ -1,5 +1,7 @@
 """Finds the records that a function has handled between two snapshots, and sorts them as a worker does."""
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from typing import NamedTuple

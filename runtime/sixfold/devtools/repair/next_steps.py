@@ -1,5 +1,7 @@
 """Says whom the wrong outputs of a function have reached, and what a repair leaves to do. Free of I/O."""
 
+from __future__ import annotations
+
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

@@ -1,5 +1,7 @@
 """The files in which a repair lists the outputs that differ. `sixfold publish` reads that of the missing ones."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

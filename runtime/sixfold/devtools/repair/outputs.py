@@ -3,6 +3,8 @@
 They are matched by their cause. Their ids count a handler's emits, so a missing emit shifts them.
 """
 
+from __future__ import annotations
+
 import collections
 import contextlib
 import functools

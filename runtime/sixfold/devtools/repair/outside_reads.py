@@ -3,6 +3,8 @@
 Both replays get the same values, so only their source shows that the workers may have had others.
 """
 
+from __future__ import annotations
+
 import contextvars
 import functools
 import inspect

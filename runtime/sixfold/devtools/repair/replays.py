@@ -1,5 +1,7 @@
 """Replays the records of one partition number on a copy of an export, with the record loop of a worker."""
 
+from __future__ import annotations
+
 import asyncio
 import dataclasses
 import itertools

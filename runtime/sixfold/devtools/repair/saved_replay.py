@@ -1,5 +1,7 @@
 """Keeps the replay of a preview in the data directory, so that `--apply` continues from it."""
 
+from __future__ import annotations
+
 import contextlib
 import hashlib
 import inspect

@@ -8,6 +8,8 @@ Each event is replayed twice: with the time of its record, and with the current 
 A preview saves its replays, and step 1 continues from them.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import datetime

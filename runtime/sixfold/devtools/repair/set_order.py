@@ -1,5 +1,7 @@
 """Finds results that can depend on the order of a set, which differs in each process for texts, bytes and dates."""
 
+from __future__ import annotations
+
 import ast
 import functools
 import inspect

@@ -5,6 +5,8 @@ to a table, many in each row. The hash of an output's cause selects a bucket. A 
 of that bucket, and the first replay subtracts it. A bucket whose balance is zero has no difference.
 """
 
+from __future__ import annotations
+
 import enum
 import hashlib
 import itertools

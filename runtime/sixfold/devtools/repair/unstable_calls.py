@@ -8,6 +8,8 @@ A profile makes the handler several times as slow. So after the first calls, it 
 names something that this module cannot read, such as a library.
 """
 
+from __future__ import annotations
+
 import collections
 import contextlib
 import datetime

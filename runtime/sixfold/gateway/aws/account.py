@@ -5,6 +5,8 @@ never change, because policies and clients' settings contain it. ARNs always hav
 region.
 """
 
+from __future__ import annotations
+
 import os
 import re
 from collections.abc import Mapping

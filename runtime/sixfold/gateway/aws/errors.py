@@ -1,5 +1,7 @@
 """The error of all AWS APIs. This module imports nothing that does I/O, so pure code can raise it."""
 
+from __future__ import annotations
+
 from typing import Any
 
 

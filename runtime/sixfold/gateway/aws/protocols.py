@@ -3,6 +3,8 @@
 A gateway without them still accepts requests that are signed in their headers, and answers with problem details.
 """
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Mapping
 from typing import Any, Protocol

@@ -1,5 +1,7 @@
 """Interface for capabilities that implement AWS services: `Service`, its operations and `Call`."""
 
+from __future__ import annotations
+
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple

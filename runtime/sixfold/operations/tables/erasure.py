@@ -1,5 +1,7 @@
 """Makes Kafka remove the rows that an import deletes, and finds what their keys still have, also in exports."""
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path

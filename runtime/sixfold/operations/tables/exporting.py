@@ -1,5 +1,7 @@
 """Writes the state of a function to a file. `lines.py` has its format."""
 
+from __future__ import annotations
+
 import asyncio
 import collections
 from collections.abc import Callable, Iterator

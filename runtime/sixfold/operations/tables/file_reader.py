@@ -1,5 +1,7 @@
 """Reads an export, or a file with single rows, and checks each line against a function. Changes nothing on the bus."""
 
+from __future__ import annotations
+
 import contextlib
 import re
 import stat

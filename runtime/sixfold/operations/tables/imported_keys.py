@@ -4,6 +4,8 @@ Each table has those of its partition in the row `rows.IMPORTED_KEY`, with the t
 because the import may have erased them.
 """
 
+from __future__ import annotations
+
 import collections
 import hashlib
 import itertools

@@ -3,6 +3,8 @@
 An export replaces all state, so the function must not have moved since. A file without a head changes only what it lists.
 """
 
+from __future__ import annotations
+
 import collections
 import dataclasses
 import itertools

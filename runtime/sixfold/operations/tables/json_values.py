@@ -4,6 +4,8 @@ What JSON lacks is an object with one member, as in MongoDB's Extended JSON: `{"
 `{"$binary": BASE64}`, `{"$float": "nan"}`, and `{"$map": [[KEY, VALUE]]}` for keys that are no text or begin with `$`.
 """
 
+from __future__ import annotations
+
 import contextlib
 import datetime
 import decimal

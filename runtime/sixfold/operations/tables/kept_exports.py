@@ -1,5 +1,7 @@
 """The exports that releases, rewinds and repairs keep in the data directory. Each application has a directory of its own."""
 
+from __future__ import annotations
+
 import collections
 import contextlib
 import datetime

@@ -1,5 +1,7 @@
 """The lines of an export. Each is a JSON object, whose first field says what it is. Free of I/O."""
 
+from __future__ import annotations
+
 import hashlib
 from typing import Annotated, Any, Literal
 

@@ -3,6 +3,8 @@
 It has one commit of each partition number. Partitions share no state, so the function can run meanwhile.
 """
 
+from __future__ import annotations
+
 import hashlib
 import itertools
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -5,6 +5,8 @@ partition gets all its keys from one old partition, its parent. It also inherits
 and times. `Writes` stores the higher partitions first, so a row is never deleted before its copy is stored.
 """
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable
 

@@ -3,6 +3,8 @@
 The stored bytes stay in the line, so that an unchanged timer returns exactly, also after a change of its class.
 """
 
+from __future__ import annotations
+
 import msgspec
 
 from sixfold.bus import binding

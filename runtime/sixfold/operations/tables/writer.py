@@ -4,6 +4,8 @@ The function is paused meanwhile, and its pause names the command. So after a ki
 repeated. Rows are written with ordinary commits, which all replicas read from the changelogs.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import hashlib
